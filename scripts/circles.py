@@ -34,75 +34,75 @@ class Module:
     def __init__(self, name, parent, path, code):
         self.name, self.parent, self.path = name, parent, path
         self.children, self.imports, self.globs = {}, {}, []
-        self.handed_on = {}
+        self.reexports = {}
         self.code, self.uses = code, []
         self.root = parent.root if parent else self
 
-    def where(self):
+    def qualified_name(self):
         """Returns the module's path from the crate root, such as `engine::shard`."""
-        return f"{self.parent.where()}::{self.name}" if self.parent else self.name
+        return f"{self.parent.qualified_name()}::{self.name}" if self.parent else self.name
 
     def ancestry(self):
         """Returns the module's ancestors and the module itself, starting at the crate root."""
         return [*(self.parent.ancestry() if self.parent else []), self]
 
 
-def circles_of(crate_root):
+def find_cycles(crate_root):
     """Returns the import cycles of the crate whose `lib.rs` or `main.rs` is `crate_root`.
 
     Each cycle is a pair of the parent module's path and the edges, as `{(from, to): ["file:line name", ...]}`.
     """
     modules = list(read_crate(crate_root))
-    arrows = collections.defaultdict(list)
+    edges = collections.defaultdict(list)
     for module in modules:
         for target, name, line in imports_of(module):
             if target is not module:
-                arrows[module, target].append(f"{module.path.name}:{line} {name}")
+                edges[module, target].append(f"{module.path.name}:{line} {name}")
     found = []
     for above in modules:
         if not above.children:
             continue
-        between = collections.defaultdict(list)
-        for (importer, imported), names in arrows.items():
-            pair = room_below(above, importer), room_below(above, imported)
+        sibling_edges = collections.defaultdict(list)
+        for (importer, imported), names in edges.items():
+            pair = child_containing(above, importer), child_containing(above, imported)
             if None not in pair and above not in pair and pair[0] is not pair[1]:
-                between[pair].extend(names)
-        for rooms in tied(between):
-            inside = {pair: names for pair, names in between.items() if pair[0] in rooms and pair[1] in rooms}
-            found.append((above.where(), {(a.where(), b.where()): names for (a, b), names in inside.items()}))
+                sibling_edges[pair].extend(names)
+        for subtrees in strongly_connected_components(sibling_edges):
+            inside = {pair: names for pair, names in sibling_edges.items() if pair[0] in subtrees and pair[1] in subtrees}
+            found.append((above.qualified_name(), {(a.qualified_name(), b.qualified_name()): names for (a, b), names in inside.items()}))
     return found
 
 
-def room_below(above, module):
+def child_containing(above, module):
     """Returns the child of `above` that contains `module`, `above` itself if they are equal, or else None."""
-    way = module.ancestry()
-    if above not in way:
+    chain = module.ancestry()
+    if above not in chain:
         return None
-    depth = way.index(above)
-    return way[min(depth + 1, len(way) - 1)]
+    depth = chain.index(above)
+    return chain[min(depth + 1, len(chain) - 1)]
 
 
-def tied(arrows):
+def strongly_connected_components(edges):
     """Yields the strongly connected components that contain a cycle, in a deterministic order."""
-    onward = collections.defaultdict(set)
-    for a, b in arrows:
-        onward[a].add(b)
+    successors = collections.defaultdict(set)
+    for a, b in edges:
+        successors[a].add(b)
 
-    def reach(start):
-        seen, ahead = set(), [start]
-        while ahead:
-            for room in onward[ahead.pop()] - seen:
-                seen.add(room)
-                ahead.append(room)
+    def reachable_from(start):
+        seen, stack = set(), [start]
+        while stack:
+            for subtree in successors[stack.pop()] - seen:
+                seen.add(subtree)
+                stack.append(subtree)
         return seen
 
-    reached = {room: reach(room) for room in list(onward)}
+    reached = {subtree: reachable_from(subtree) for subtree in list(successors)}
     done = set()
-    for room in sorted(reached, key=Module.where):
-        if room in reached[room] and room not in done:
-            together = {other for other in reached[room] if room in reached.get(other, ())}
-            done |= together
-            yield together
+    for subtree in sorted(reached, key=Module.qualified_name):
+        if subtree in reached[subtree] and subtree not in done:
+            component = {other for other in reached[subtree] if subtree in reached.get(other, ())}
+            done |= component
+            yield component
 
 
 def read_crate(crate_root):
@@ -170,12 +170,12 @@ def end_of_item(code, start):
 
 def imports_of(module):
     """Yields the defining module, the name and the line number of each import in `module`."""
-    scopes(module)
+    parse_uses(module)
     code = module.code
     for found in USE.finditer(code):
         code = code[: found.start()] + blank(found[0]) + code[found.end() :]
-    for path, line, is_handed_on in module.uses:
-        if is_handed_on and not re.search(rf"(?<![\w:]){path[-1]}\b", code):
+    for path, line, is_reexport in module.uses:
+        if is_reexport and not re.search(rf"(?<![\w:]){path[-1]}\b", code):
             continue
         target = resolve(module, path)
         # Importing a module is not an edge by itself. The paths that use it are handled by the next loop.
@@ -188,14 +188,14 @@ def imports_of(module):
             yield target[0], "::".join(path), code.count("\n", 0, found.start()) + 1
 
 
-def scopes(module):
+def parse_uses(module):
     """Parses the `use` items of a module into its name tables, unless that was already done."""
     if module.uses or module.imports or module.globs:
         return
     module.defined = set(DEFINED.findall(module.code))
     for found in USE.finditer(module.code):
         line = module.code.count("\n", 0, found.start(3)) + 1
-        for path, alias in spread(re.sub(r"\s+", " ", found[3]).strip()):
+        for path, alias in flatten_use_tree(re.sub(r"\s+", " ", found[3]).strip()):
             if path[-1] == "*":
                 module.globs.append(path[:-1])
                 continue
@@ -203,29 +203,29 @@ def scopes(module):
             module.uses.append((path, line, bool(found[2])))
 
 
-def spread(tree, before=()):
+def flatten_use_tree(tree, prefix=()):
     """Flattens a use tree: `a::{b, c as d}` yields `(["a", "b"], "b")` and `(["a", "c"], "d")`."""
     head, brace, rest = tree.partition("{")
     if brace:
-        before = (*before, *re.findall(r"\w+", head))
+        prefix = (*prefix, *re.findall(r"\w+", head))
         depth, part = 0, ""
         for letter in rest[: rest.rindex("}")] + ",":
             depth += (letter == "{") - (letter == "}")
             if letter == "," and depth == 0:
                 if part.strip():
-                    yield from spread(part.strip(), before)
+                    yield from flatten_use_tree(part.strip(), prefix)
                 part = ""
             else:
                 part += letter
         return
     path, _, alias = tree.partition(" as ")
-    path = [*before, *re.findall(r"\w+|\*", path)]
+    path = [*prefix, *re.findall(r"\w+|\*", path)]
     if path[-1] == "self" and len(path) > 1:
         path = path[:-1]
     yield path, alias.strip() or path[-1]
 
 
-def resolve(module, path, in_code=False, asked=()):
+def resolve(module, path, in_code=False, visited=()):
     """Resolves a path to `(module, name)`, to `(module, None)` for a module, or to None if it is external."""
     head, rest = path[0], list(path[1:])
     if head == "crate":
@@ -237,71 +237,71 @@ def resolve(module, path, in_code=False, asked=()):
     elif head in module.children:
         at = module.children[head]
     elif in_code and head in module.imports and module.imports[head][0] != head:
-        return follow(module, [head, *rest], asked)
+        return follow(module, [head, *rest], visited)
     else:
         return None
     while at and rest and rest[0] == "super":
         at, rest = at.parent, rest[1:]
-    return follow(at, rest, asked) if at else None
+    return follow(at, rest, visited) if at else None
 
 
-def follow(at, rest, asked):
+def follow(at, rest, visited):
     """Resolves the segments `rest`, starting at module `at` and following re-exports."""
-    scopes(at)
+    parse_uses(at)
     while rest and rest[0] in at.children:
         at, rest = at.children[rest[0]], rest[1:]
-        scopes(at)
+        parse_uses(at)
     if not rest:
         return at, None
     name = rest[0]
-    if (at, name) in asked:
+    if (at, name) in visited:
         return None
-    asked = (*asked, (at, name))
+    visited = (*visited, (at, name))
     if name in at.imports and name not in at.defined:
         target = at.imports[name]
         # An import from another crate resolves to None.
-        return resolve(at, [*target, *rest[1:]], asked=asked)
+        return resolve(at, [*target, *rest[1:]], visited=visited)
     if name in at.defined:
         return at, name
     for path in at.globs:
-        target = resolve(at, [*path, *rest], asked=asked)
+        target = resolve(at, [*path, *rest], visited=visited)
         if target and target[1] is not None and target[1] in getattr(target[0], "defined", ()):
             return target
     return at, name
 
 
-def rooms_of(circle):
+def subtree_names(cycle):
     """Returns the sorted names of the subtrees in a cycle."""
-    above, arrows = circle
-    return sorted({room.removeprefix(above + "::") for pair in arrows for room in pair})
+    above, edges = cycle
+    return sorted({subtree.removeprefix(above + "::") for pair in edges for subtree in pair})
 
 
-def described(circle):
+def format_cycle(cycle):
     """Formats a cycle: its shortest loop first, then the other edges between its subtrees."""
-    above, arrows = circle
-    onward = collections.defaultdict(list)
-    for a, b in sorted(arrows):
-        onward[a].append(b)
-    way = min((way for room in onward if (way := way_round(onward, room))), key=lambda way: (len(way), way))
-    pairs = list(zip(way, way[1:]))
-    lines = [f"cycle in {above}: " + " -> ".join(room.removeprefix(above + "::") for room in way)]
-    for pair in [*pairs, *sorted(pair for pair in arrows if pair not in pairs)]:
-        names = sorted(set(arrows[pair]))
+    above, edges = cycle
+    successors = collections.defaultdict(list)
+    for a, b in sorted(edges):
+        successors[a].append(b)
+    chain = min((chain for subtree in successors if (chain := shortest_cycle(successors, subtree))), key=lambda chain: (len(chain), chain))
+    pairs = list(zip(chain, chain[1:]))
+    lines = [f"cycle in {above}: " + " -> ".join(subtree.removeprefix(above + "::") for subtree in chain)]
+    for pair in [*pairs, *sorted(pair for pair in edges if pair not in pairs)]:
+        names = sorted(set(edges[pair]))
         more = f" and {len(names) - 4} more" if len(names) > 4 else ""
         lines.append(f"    {'  ' if pair in pairs else '(and) '}{pair[0]} -> {pair[1]}: " + ", ".join(names[:4]) + more)
     return "\n".join(lines)
 
 
-def way_round(onward, start):
+def shortest_cycle(successors, start):
     """Returns the shortest path from `start` back to itself, or None."""
-    ways = collections.deque([[start]])
+    queue = collections.deque([[start]])
     seen = set()
-    while ways:
-        way = ways.popleft()
-        for room in onward[way[-1]]:
-            if room == start:
-                return [*way, start]
-            if room not in seen:
-                seen.add(room)
-                ways.append([*way, room])
+    while queue:
+        chain = queue.popleft()
+        for subtree in successors[chain[-1]]:
+            if subtree == start:
+                return [*chain, start]
+            if subtree not in seen:
+                seen.add(subtree)
+                queue.append([*chain, subtree])
     return None

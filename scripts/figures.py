@@ -11,7 +11,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 os.environ.setdefault("MILLRACE_BIN", str(ROOT / "target" / "release" / "millrace"))
 
-TURNS = int(os.environ.get("MILLRACE_TURNS", "5"))
+RUNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 
 
 def bench(node, scenario, *arguments, repeat=1, seconds=2):
@@ -22,18 +22,18 @@ def bench(node, scenario, *arguments, repeat=1, seconds=2):
     return json.loads(out.read_text())["rows"]
 
 
-def median(rows, figure):
-    return statistics.median(row[figure]["median"] for row in rows)
+def median(rows, field):
+    return statistics.median(row[field]["median"] for row in rows)
 
 
 def compare(rows):
     """Prints p50 and p99 for each named list of rows, and their ratios to the first list."""
     first = next(iter(rows.values()))
-    for name, of in rows.items():
-        figures = (f"{f[:3]} {median(of, f):6.0f} us, x {median(of, f) / median(first, f):.2f}" for f in ("p50_us", "p99_us"))
-        print(f"{name:40}", *figures, sep="   ", flush=True)
+    for name, samples in rows.items():
+        columns = (f"{f[:3]} {median(samples, f):6.0f} us, x {median(samples, f) / median(first, f):.2f}" for f in ("p50_us", "p99_us"))
+        print(f"{name:40}", *columns, sep="   ", flush=True)
 
 
-def in_turns(ways):
-    turns = [[way() for way in ways.values()] for _ in range(TURNS)]
-    return dict(zip(ways, zip(*turns)))
+def run_alternating(variants):
+    runs = [[measure() for measure in variants.values()] for _ in range(RUNS)]
+    return dict(zip(variants, zip(*runs)))

@@ -5,8 +5,8 @@ use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-env-changed=MILLRACE_COMMIT");
-    let given = std::env::var("MILLRACE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = given.or_else(|| git(&["rev-parse", "--short=12", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
+    let from_env = std::env::var("MILLRACE_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=MILLRACE_COMMIT={commit}");
     // The reflog of HEAD changes on every commit and checkout. Without git, only this script is watched.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])

@@ -7,7 +7,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 CALL_SECONDS_MAX = 20
 
 
-class Reflected:
+class ReflectionClient:
     """A client for `package`. `client.Append(input=...)` calls a method; `client.types.AppendInput` is a message."""
 
     def __init__(self, channel, package="s2.v1alpha", services=None):
@@ -51,11 +51,11 @@ class Caller:
 
     def call(self, name, requests):
         method = self.reflected.methods[name]
-        answer = message_factory.GetMessageClass(method.output_type)
+        response_type = message_factory.GetMessageClass(method.output_type)
         kind = ("stream" if method.client_streaming else "unary") + "_" + ("stream" if method.server_streaming else "unary")
         path = f"/{method.containing_service.full_name}/{name}"
         stub = getattr(self.reflected.channel, kind)(
-            path, request_serializer=lambda m: m.SerializeToString(), response_deserializer=answer.FromString
+            path, request_serializer=lambda m: m.SerializeToString(), response_deserializer=response_type.FromString
         )
         return stub(requests, timeout=self.seconds_max, metadata=self.metadata)
 
@@ -63,8 +63,8 @@ class Caller:
         method = self.reflected.methods[name]
         if method.client_streaming:
             return lambda requests: self.call(name, requests)
-        make = message_factory.GetMessageClass(method.input_type)
-        return lambda **fields: self.call(name, make(**fields))
+        request_type = message_factory.GetMessageClass(method.input_type)
+        return lambda **fields: self.call(name, request_type(**fields))
 
 
 def plain(target, **arguments):

@@ -17,10 +17,10 @@ def frame(kind, flags, stream_id, payload=b""):
 
 def literal(name, value):
     """Encodes a header as an HPACK literal without indexing or Huffman coding."""
-    return b"\x00" + length_of(name) + name + length_of(value) + value
+    return b"\x00" + encode_length(name) + name + encode_length(value) + value
 
 
-def length_of(text):
+def encode_length(text):
     """Encodes the length of a literal as an HPACK integer with a 7-bit prefix (RFC 7541, section 5.1)."""
     length = len(text)
     if length < 127:

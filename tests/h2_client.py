@@ -11,13 +11,13 @@ import raw_http
 
 
 class Client:
-    def __init__(self, target, takes=True):
+    def __init__(self, target, releases_window=True):
         self.socket = socket.create_connection(raw_http.host_and_port(target), timeout=10)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self.connection.initiate_connection()
         # If False, received data is never acknowledged, so the server's send window runs out.
-        self.takes = takes
+        self.releases_window = releases_window
         self.heads, self.bodies, self.ended = {}, {}, set()
         self.flush()
 
@@ -69,7 +69,7 @@ class Client:
                 self.heads[event.stream_id] = dict(event.headers)
             elif isinstance(event, h2.events.DataReceived):
                 self.bodies[event.stream_id] += event.data
-                if self.takes:
+                if self.releases_window:
                     self.connection.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             elif isinstance(event, (h2.events.StreamEnded, h2.events.StreamReset)):
                 self.ended.add(event.stream_id)
@@ -85,7 +85,7 @@ class Client:
             self.receive(0.05)
         return condition()
 
-    def ask(self, method, path, headers=(), body=b"", seconds=10):
+    def request(self, method, path, headers=(), body=b"", seconds=10):
         """Sends one request and returns the response status, or None on timeout."""
         stream_id = self.open(method, path, headers, ends=not body)
         deadline = time.monotonic() + seconds

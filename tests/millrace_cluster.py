@@ -18,9 +18,9 @@ class Cluster:
     """A set of nodes with data directories in `folder`. Peer connections are plaintext unless `encrypt` is set."""
 
     def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False):
-        self.founding = ["--encrypt"] if encrypt else []
+        self.init_flags = ["--encrypt"] if encrypt else []
         # Flags with which `millrace cluster` commands present a client certificate.
-        self.shown = []
+        self.certificate_flags = []
         self.folder = pathlib.Path(folder)
         self.driver, self.arguments = driver, arguments
         self.nodes = [self.node(number) for number in range(1, nodes + 1)]
@@ -40,9 +40,9 @@ class Cluster:
         """Starts all nodes, bootstraps the cluster and waits until every node knows a leader for every group."""
         for node in self.nodes:
             self.spawn_new(node)
-        founded = self.command("init", *self.founding, *(node.peer for node in self.nodes))
-        if founded.returncode != 0:
-            raise RuntimeError(f"cluster init failed: {founded.stderr}")
+        result = self.command("init", *self.init_flags, *(node.peer for node in self.nodes))
+        if result.returncode != 0:
+            raise RuntimeError(f"cluster init failed: {result.stderr}")
         return self.wait()
 
     def spawn_new(self, node):
@@ -50,14 +50,14 @@ class Cluster:
         node.spawn()
         deadline = time.monotonic() + READY_SECONDS_MAX
         while "waits on" not in node.log_end():
-            self.look_alive(deadline)
+            self.sleep_and_check(deadline)
 
     def command(self, *arguments):
         return subprocess.run(
-            [millrace_process.binary(), "cluster", *arguments, *self.shown], capture_output=True, text=True, timeout=120, check=False
+            [millrace_process.binary(), "cluster", *arguments, *self.certificate_flags], capture_output=True, text=True, timeout=120, check=False
         )
 
-    def lead_by(self, node):
+    def move_all_leaders_to(self, node):
         """Moves all leadership to `node` by draining the others, which stay drained until they restart."""
         for other in self.nodes:
             if other is not node:
@@ -67,9 +67,9 @@ class Cluster:
     def status(self, *arguments):
         """Returns the output of `cluster status --json` from the first node that responds."""
         for node in filter(Millrace.alive, self.nodes):
-            asked = self.command("status", "--json", *arguments, node.peer)
-            if asked.stdout:
-                return json.loads(asked.stdout)
+            result = self.command("status", "--json", *arguments, node.peer)
+            if result.stdout:
+                return json.loads(result.stdout)
         return {"verdict": "no node responded", "nodes": []}
 
     def leads(self, node, stream):
@@ -82,7 +82,7 @@ class Cluster:
         deadline = time.monotonic() + READY_SECONDS_MAX
         for node in nodes or self.nodes:
             while not self.ready(node):
-                self.look_alive(deadline)
+                self.sleep_and_check(deadline)
         return self
 
     def ready(self, node):
@@ -91,15 +91,15 @@ class Cluster:
         except (OSError, millrace_process.raw_http.http.client.HTTPException):
             return False
 
-    def look_alive(self, deadline):
+    def sleep_and_check(self, deadline):
         time.sleep(0.02)
         for node in self.nodes:
             if node.process is not None and node.process.poll() not in (None, -signal.SIGKILL, 0):
                 raise RuntimeError(f"a node exited with status {node.process.returncode}:\n{node.log_end()}")
         if time.monotonic() > deadline:
             logs = "\n".join(node.log_end(1500) for node in self.nodes)
-            said = "\n".join(self.command("status", node.peer).stdout for node in self.nodes)
-            raise RuntimeError(f"not ready after {READY_SECONDS_MAX} s:\n{said}\n{logs}")
+            statuses = "\n".join(self.command("status", node.peer).stdout for node in self.nodes)
+            raise RuntimeError(f"not ready after {READY_SECONDS_MAX} s:\n{statuses}\n{logs}")
 
     def fault(self, node, fault):
         """Configures a fault for the node's next start. Returns the file whose existence enables the fault."""

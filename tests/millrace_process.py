@@ -69,9 +69,9 @@ def has_io_uring():
 
 def memory_bound(server):
     """Returns the resident memory limit in bytes from the startup banner, plus the allowance for connections so far."""
-    said = re.findall(r"in all at most (\d+) MiB, and up to (\d+) KiB for each connection", server.log_path.read_text("utf-8", "replace"))
-    assert said, server.log_end()
-    mib, kib = map(int, said[-1])
+    matches = re.findall(r"in all at most (\d+) MiB, and up to (\d+) KiB for each connection", server.log_path.read_text("utf-8", "replace"))
+    assert matches, server.log_end()
+    mib, kib = map(int, matches[-1])
     return (mib << 20) + (kib << 10) * int(server.metric("millrace_connections_total"))
 
 
@@ -157,7 +157,7 @@ class Millrace:
             self.kill()
             raise RuntimeError(f"still running {STOP_SECONDS_MAX} s after SIGTERM:\n{self.log_end()}") from None
 
-    def begin_to_drain(self):
+    def start_drain(self):
         """Sends SIGTERM and waits until `/health` returns 503. An open session must keep the server running."""
         self.process.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS_MAX

@@ -24,10 +24,10 @@ class Document:
     """The OpenAPI document of one server."""
 
     def __init__(self, target):
-        answer = raw_http.request(target, "GET", "/openapi.json")
-        assert answer.status == 200 and answer.headers["content-type"] == "application/json", answer
-        self.value = answer.json()
-        self.answers = _validators(_closed(self.value))
+        response = raw_http.request(target, "GET", "/openapi.json")
+        assert response.status == 200 and response.headers["content-type"] == "application/json", response
+        self.value = response.json()
+        self.responses = _validators(_closed(self.value))
         self.requests = _validators(self.value)
 
     def operations(self):
@@ -56,43 +56,43 @@ class Document:
             return None
         return best
 
-    def check(self, method, path, answer):
+    def check(self, method, path, response):
         """Asserts that the document describes this response.
 
         Returns `(method, template, status, media type)`, or None if the request matches no operation.
         """
         if method == "HEAD":
             # HEAD is documented only in prose: it returns the GET response without the body.
-            assert not answer.body, answer
+            assert not response.body, response
             return None
         template = self.template(path)
         operation = self.value["paths"].get(template, {}).get(method.lower())
         if operation is None:
             if method != "OPTIONS":
-                assert answer.status in (404, 405) and answer.code in ("not_found", "method_not_allowed"), answer
+                assert response.status in (404, 405) and response.code in ("not_found", "method_not_allowed"), response
             return None
-        where = f"{method} {path}: {answer}"
-        described = operation["responses"].get(str(answer.status))
-        assert described, f"the document has no {answer.status} for {where}"
-        self._check_headers(described.get("headers", {}), answer, where)
-        media_type = answer.headers.get("content-type", "").split(";")[0] or None
+        where = f"{method} {path}: {response}"
+        documented = operation["responses"].get(str(response.status))
+        assert documented, f"the document has no {response.status} for {where}"
+        self._check_headers(documented.get("headers", {}), response, where)
+        media_type = response.headers.get("content-type", "").split(";")[0] or None
         if media_type is None:
-            assert "content" not in described and not answer.body, where
+            assert "content" not in documented and not response.body, where
         else:
-            assert media_type in described.get("content", {}), f"the document has no {media_type} for {where}"
+            assert media_type in documented.get("content", {}), f"the document has no {media_type} for {where}"
         if media_type == "application/json":
-            pointer = ["paths", template, method.lower(), "responses", str(answer.status), "content", media_type, "schema"]
-            _validate(self.answers(pointer), json.loads(plain(answer)), where)
-        return method, template, answer.status, media_type
+            pointer = ["paths", template, method.lower(), "responses", str(response.status), "content", media_type, "schema"]
+            _validate(self.responses(pointer), json.loads(plain(response)), where)
+        return method, template, response.status, media_type
 
-    def _check_headers(self, described, answer, where):
-        for name in answer.headers:
-            known = name in HTTP_HEADERS or name in described or name.startswith(CORS_HEADERS)
+    def _check_headers(self, documented, response, where):
+        for name in response.headers:
+            known = name in HTTP_HEADERS or name in documented or name.startswith(CORS_HEADERS)
             assert known, f"the document has no header {name} for {where}"
-        for name, header in described.items():
-            assert name in answer.headers or not header.get("required"), f"{name} is missing: {where}"
-            if name in answer.headers:
-                value = answer.headers[name]
+        for name, header in documented.items():
+            assert name in response.headers or not header.get("required"), f"{name} is missing: {where}"
+            if name in response.headers:
+                value = response.headers[name]
                 jsonschema.validate(int(value) if header["schema"]["type"] == "integer" else value, header["schema"])
 
     def permits(self, method, template, body):
@@ -110,19 +110,19 @@ class Witness:
         self.seen = set()
 
     def __call__(self, target, method, path, headers=None, body=None, **options):
-        answer = self.request(target, method, path, headers, body, **options)
-        self.seen.add(self.document.check(method, path, answer))
-        return answer
+        response = self.request(target, method, path, headers, body, **options)
+        self.seen.add(self.document.check(method, path, response))
+        return response
 
 
-def plain(answer):
+def plain(response):
     """Returns the decompressed body."""
-    coding = answer.headers.get("content-encoding")
+    coding = response.headers.get("content-encoding")
     if coding == "gzip":
-        return gzip.decompress(answer.body)
+        return gzip.decompress(response.body)
     if coding == "zstd":
-        return zstandard.ZstdDecompressor().decompressobj().decompress(answer.body)
-    return answer.body
+        return zstandard.ZstdDecompressor().decompressobj().decompress(response.body)
+    return response.body
 
 
 def _closed(value):

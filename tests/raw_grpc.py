@@ -24,7 +24,7 @@ def messages(body):
         body = body[5 + length :]
 
 
-class Answer:
+class Response:
     def __init__(self):
         self.head, self.body, self.trailers = {}, b"", {}
 
@@ -41,7 +41,7 @@ class Answer:
 def call(target, path, body, headers=(), timeout=10):
     """Makes one call on a new connection. The body must fit in the initial HTTP/2 flow-control window."""
     connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
-    answer = Answer()
+    response = Response()
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as sock:
         connection.initiate_connection()
         head = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "localhost", "te": "trailers",
@@ -57,14 +57,14 @@ def call(target, path, body, headers=(), timeout=10):
                 raise EOFError("the connection closed before the response ended")
             for event in connection.receive_data(received):
                 if isinstance(event, h2.events.ResponseReceived):
-                    answer.head = dict(event.headers)
+                    response.head = dict(event.headers)
                 elif isinstance(event, h2.events.DataReceived):
-                    answer.body += event.data
+                    response.body += event.data
                     connection.acknowledge_received_data(event.flow_controlled_length, 1)
                 elif isinstance(event, h2.events.TrailersReceived):
-                    answer.trailers = dict(event.headers)
+                    response.trailers = dict(event.headers)
                 elif isinstance(event, h2.events.StreamReset):
                     raise EOFError(f"the stream was reset: {event.error_code}")
                 elif isinstance(event, h2.events.StreamEnded):
-                    return answer
+                    return response
             sock.sendall(connection.data_to_send())

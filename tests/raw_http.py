@@ -13,7 +13,7 @@ import uuid
 # ---------------------------------------------------------------- HTTP
 
 
-class Answer:
+class Response:
     """One whole HTTP response."""
 
     def __init__(self, status, headers, body):
@@ -51,7 +51,7 @@ def request(target, method, path, headers=None, body=None, timeout=30):
 def request_on(connection, method, path, headers=None, body=None):
     connection.request(method, path, body=body, headers=headers or {})
     response = connection.getresponse()
-    return Answer(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
+    return Response(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
 
 
 def segment(name):
@@ -79,8 +79,8 @@ class Account:
 
     def create_basin(self, config=None, name=None):
         name = name or unique("basin")
-        answer = self.send("POST", "/basins", {"basin": name, "config": config or {}})
-        assert answer.status == 201, answer
+        response = self.send("POST", "/basins", {"basin": name, "config": config or {}})
+        assert response.status == 201, response
         return Basin(self.target, name)
 
 
@@ -96,8 +96,8 @@ class Basin(Account):
 
     def create_stream(self, config=None, name=None):
         name = name or unique("stream")
-        answer = self.send("POST", "/streams", {"stream": name, "config": config or {}})
-        assert answer.status == 201, answer
+        response = self.send("POST", "/streams", {"stream": name, "config": config or {}})
+        assert response.status == 201, response
         return Stream(self, name)
 
     def stream(self, name):
@@ -113,8 +113,8 @@ class Stream:
         self.name = name
         self.path = "/streams/" + segment(name)
 
-    def send(self, method, below="", value=None, headers=None, body=None, **options):
-        return self.basin.send(method, self.path + below, value, headers, body, **options)
+    def send(self, method, subpath="", value=None, headers=None, body=None, **options):
+        return self.basin.send(method, self.path + subpath, value, headers, body, **options)
 
     def append(self, *bodies, headers=None, **conditions):
         """Appends text records as JSON. `conditions` are additional fields of the append input."""
@@ -128,9 +128,9 @@ class Stream:
         return self.send("GET", "/records?" + urllib.parse.urlencode(query), None, headers)
 
     def tail(self):
-        answer = self.send("GET", "/records/tail")
-        assert answer.status == 200, answer
-        return answer.json()["tail"]
+        response = self.send("GET", "/records/tail")
+        assert response.status == 200, response
+        return response.json()["tail"]
 
     def fence(self, token):
         return self.append_records([command("fence", token)])

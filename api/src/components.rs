@@ -15,30 +15,33 @@ pub fn components() -> Map<String, Value> {
     let mut generator = generator();
     json::describe_requests(&mut generator);
     let mut schemas = generator.take_definitions(true);
-    for (name, schema) in json::answer_schemas() {
-        let former = schemas.insert(name.to_owned(), schema);
-        assert!(former.is_none(), "duplicate schema name {name}");
+    for (name, schema) in json::response_schemas() {
+        let previous = schemas.insert(name.to_owned(), schema);
+        assert!(previous.is_none(), "duplicate schema name {name}");
     }
     schemas.insert("MetricSetResponse".to_owned(), usage::response_schema());
-    schemas.insert("Error".to_owned(), error());
+    schemas.insert("Error".to_owned(), error_schema());
     schemas
 }
 
 /// Returns the schema of an error response, which lists every error code.
-fn error() -> Value {
+fn error_schema() -> Value {
     let codes: Vec<&str> = Code::ALL.iter().map(|code| code.as_str()).collect();
-    let mut about = String::from(
+    let mut description = String::from(
         "An error response. `code` is machine-readable and always has the same HTTP status. `message` is \
          human-readable. The codes are:\n",
     );
     for code in Code::ALL {
-        about += &format!("\n- `{}` ({}): {}", code.as_str(), code.status(), code.about());
+        description += &format!("\n- `{}` ({}): {}", code.as_str(), code.status(), code.description());
     }
     object(
-        &about,
+        &description,
         [
             ("code", json!({ "type": "string", "enum": codes })),
-            ("message", text("A human-readable description of the error and how to resolve it. The wording may change.")),
+            (
+                "message",
+                text("A human-readable description of the error and how to resolve it. The wording may change."),
+            ),
         ],
     )
 }

@@ -4,7 +4,7 @@ use model::Operation;
 
 use super::*;
 use crate::query::{ListQuery, ReadQuery};
-use crate::schema::{Names, Parameter};
+use crate::schema::{NameKind, Parameter};
 use crate::usage::{AccountSet, BasinSet, Interval, MetricSet, StreamSet, UsageQuery};
 
 fn strings(list: &Value) -> Vec<&str> {
@@ -17,29 +17,32 @@ fn every_error_code_is_described() {
     let codes = strings(&error["properties"]["code"]["enum"]);
     assert_eq!(codes, Code::ALL.iter().map(|code| code.as_str()).collect::<Vec<_>>());
     for code in Code::ALL {
-        let line = format!("- `{}` ({}): {}", code.as_str(), code.status(), code.about());
+        let line = format!("- `{}` ({}): {}", code.as_str(), code.status(), code.description());
         assert!(error["description"].as_str().expect("text").contains(&line), "{line}");
-        assert!(code.about().ends_with('.') && code.about().len() > 10, "{code:?}");
+        assert!(code.description().ends_with('.') && code.description().len() > 10, "{code:?}");
     }
 }
 
 #[test]
-fn every_operation_can_be_asked_for() {
+fn every_operation_is_listed_in_the_token_scope() {
     let ops = &components()["AccessTokenScopeInput"]["properties"]["ops"]["anyOf"][0]["items"]["enum"];
     assert_eq!(strings(ops), Operation::ALL.map(Operation::as_str));
 }
 
 fn check_sets<S: MetricSet>(count: usize) {
     let parameters = UsageQuery::<S>::parameters();
-    let of = |name: &str| parameters.iter().find(|parameter| parameter.name == name).expect("described");
+    let parameter_named = |name: &str| parameters.iter().find(|parameter| parameter.name == name).expect("described");
     let sets: Vec<&str> = S::SETS.iter().map(|(name, _, _)| *name).collect();
-    assert_eq!(strings(&of("set").schema["enum"]), sets);
+    assert_eq!(strings(&parameter_named("set").schema["enum"]), sets);
     assert_eq!(sets.len(), count);
     for (name, _, intervals) in S::SETS {
         let intervals: Vec<&str> = intervals.iter().map(|interval| interval.name()).collect();
-        assert!(of("set").about.contains(&format!("- `{name}`: {}", intervals.join(", "))), "{name}");
+        assert!(
+            parameter_named("set").description.contains(&format!("- `{name}`: {}", intervals.join(", "))),
+            "{name}"
+        );
     }
-    assert_eq!(strings(&of("interval").schema["enum"]), Interval::ALL.map(Interval::name));
+    assert_eq!(strings(&parameter_named("interval").schema["enum"]), Interval::ALL.map(Interval::name));
 }
 
 #[test]
@@ -55,7 +58,7 @@ fn every_parameter_is_read() {
     type Parse = fn(&str) -> bool;
     let parsers: [(Vec<Parameter>, &str, Parse); 3] = [
         (ReadQuery::parameters(), "", |query| ReadQuery::parse(query).is_ok()),
-        (ListQuery::parameters(Names::Streams), "", |query| ListQuery::parse_streams(query).is_ok()),
+        (ListQuery::parameters(NameKind::Streams), "", |query| ListQuery::parse_streams(query).is_ok()),
         (UsageQuery::<BasinSet>::parameters(), "set=append-ops&start=1&end=2&", |query| {
             UsageQuery::<BasinSet>::parse(query, 9).is_ok()
         }),
@@ -69,7 +72,7 @@ fn every_parameter_is_read() {
 }
 
 #[test]
-fn no_reference_leads_nowhere() {
+fn every_reference_resolves() {
     let schemas = components();
     let all = Value::from(schemas.clone()).to_string();
     for part in all.split(r##""$ref":"#/components/schemas/"##).skip(1) {

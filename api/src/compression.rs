@@ -116,10 +116,10 @@ impl Decompressor {
         compression: Compression,
         bytes: &[u8],
         bytes_max: usize,
-        is_enough: impl FnMut(&[u8]) -> bool,
+        should_stop: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<u8>, &'static str> {
         match compression {
-            Compression::Gzip => gunzip_until(bytes, bytes_max, is_enough),
+            Compression::Gzip => gunzip_until(bytes, bytes_max, should_stop),
             Compression::None | Compression::Zstd => self.decompress(compression, bytes, bytes_max),
         }
     }
@@ -134,9 +134,9 @@ impl Decompressor {
         if self.zstd.is_none() {
             self.zstd = zstd::bulk::Decompressor::new().ok();
         }
-        let zstd = self.zstd.as_mut().ok_or(ZSTD_DAMAGED)?;
+        let zstd = self.zstd.as_mut().ok_or(ZSTD_CORRUPT)?;
         // A full buffer is reported like corruption. It occurs only if the frame omits or misstates its size.
-        zstd.decompress_to_buffer(bytes, &mut plain).map_err(|_| ZSTD_DAMAGED)?;
+        zstd.decompress_to_buffer(bytes, &mut plain).map_err(|_| ZSTD_CORRUPT)?;
         if plain.len() < plain.capacity() / 2 {
             plain.shrink_to_fit();
         }
@@ -164,25 +164,25 @@ fn gzip(parts: &[&[u8]]) -> Option<Vec<u8>> {
 fn gunzip(bytes: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
     let mut plain = Vec::new();
     let decoder = flate2::bufread::MultiGzDecoder::new(bytes);
-    let plain_bytes = decoder.take(bytes_max as u64 + 1).read_to_end(&mut plain).map_err(|_| GZIP_DAMAGED)?;
+    let plain_bytes = decoder.take(bytes_max as u64 + 1).read_to_end(&mut plain).map_err(|_| GZIP_CORRUPT)?;
     if plain_bytes > bytes_max { Err(TOO_LARGE) } else { Ok(plain) }
 }
 
 fn gunzip_until(
     bytes: &[u8],
     bytes_max: usize,
-    mut is_enough: impl FnMut(&[u8]) -> bool,
+    mut should_stop: impl FnMut(&[u8]) -> bool,
 ) -> Result<Vec<u8>, &'static str> {
     let mut plain = Vec::new();
     let mut decoder = flate2::bufread::MultiGzDecoder::new(bytes).take(bytes_max as u64 + 1);
     let mut seen_bytes = 0;
     loop {
-        let piece = decoder.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut plain).map_err(|_| GZIP_DAMAGED)?;
+        let piece = decoder.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut plain).map_err(|_| GZIP_CORRUPT)?;
         if plain.len() > bytes_max {
             return Err(TOO_LARGE);
         }
         // Do not scan a small document, which the caller is about to parse anyway.
-        if piece < PIECE_BYTES || is_enough(&plain[seen_bytes..]) {
+        if piece < PIECE_BYTES || should_stop(&plain[seen_bytes..]) {
             return Ok(plain);
         }
         seen_bytes = plain.len();
@@ -196,8 +196,8 @@ pub const COMPRESSED_BYTES_MIN: usize = 1024;
 /// The fastest regular level, because a client waits while a batch is compressed.
 const ZSTD_LEVEL: i32 = 1;
 const TOO_LARGE: &str = "decompressed payload exceeds the limit";
-const ZSTD_DAMAGED: &str = "zstd: the payload is corrupt or exceeds the limit";
-const GZIP_DAMAGED: &str = "gzip: the payload is corrupt";
+const ZSTD_CORRUPT: &str = "zstd: the payload is corrupt or exceeds the limit";
+const GZIP_CORRUPT: &str = "gzip: the payload is corrupt";
 
 #[cfg(test)]
 mod tests {
@@ -209,12 +209,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_compressed_reads_back(word in prop::collection::vec(any::<u8>(), 1..20), times in 1..2000usize) {
+        fn compression_round_trips(word in prop::collection::vec(any::<u8>(), 1..20), times in 1..2000usize) {
             let plain = word.repeat(times);
             for compression in BOTH {
                 let mut compressor = Compressor::new(compression);
-                let (front, back) = plain.split_at(plain.len() / 3);
-                let Some(compressed) = compressor.compress(&[front, back]) else { continue };
+                let (head, back) = plain.split_at(plain.len() / 3);
+                let Some(compressed) = compressor.compress(&[head, back]) else { continue };
                 prop_assert!(plain.len() >= COMPRESSED_BYTES_MIN);
                 let mut decompressor = Decompressor::default();
                 let back = decompressor.decompress(compression, &compressed, plain.len());
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused() {
+    fn decompression_bomb_is_rejected() {
         let plain = vec![0u8; 8 << 20];
         for compression in BOTH {
             let bomb = Compressor::new(compression).compress(&[&plain]).expect("compressible");
@@ -242,12 +242,12 @@ mod tests {
         }
         let streamed = zstd::stream::encode_all(&plain[..], 1).expect("in memory");
         assert_eq!(announced_bytes(&streamed), None, "a streaming encoder does not know the size");
-        assert_eq!(Decompressor::default().decompress(Compression::Zstd, &streamed, 1 << 20), Err(ZSTD_DAMAGED));
+        assert_eq!(Decompressor::default().decompress(Compression::Zstd, &streamed, 1 << 20), Err(ZSTD_CORRUPT));
         assert!(Decompressor::default().decompress(Compression::Zstd, &streamed, plain.len()).is_ok());
     }
 
     #[test]
-    fn a_document_ends_where_nobody_reads_on() {
+    fn gzip_decompression_stops_early_on_request() {
         let bomb = Compressor::new(Compression::Gzip).compress(&[&vec![7u8; 8 << 20]]).expect("compressible");
         let mut seen_bytes = 0;
         let out = Decompressor::default().decompress_until(Compression::Gzip, &bomb, 8 << 20, |piece| {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn small_and_incompressible_payloads_go_as_they_are() {
+    fn small_and_incompressible_payloads_are_not_compressed() {
         let small = [0u8; COMPRESSED_BYTES_MIN - 1];
         let mut state = 1u64;
         let noise: Vec<u8> = (0..4096)

@@ -9,7 +9,7 @@ use crate::status::ApiError;
 /// It buffers at most one partial frame and one chunk, provided that the caller takes all frames before pushing the
 /// next chunk. A frame that lies within one chunk is returned without copying.
 #[derive(Default)]
-pub(crate) struct Cutter {
+pub(crate) struct FrameSplitter {
     /// The unconsumed part of the last chunk.
     chunk: Bytes,
     /// The start of a frame that spans chunks. Invariant: it is shorter than the frame, and if it is not empty between
@@ -17,7 +17,7 @@ pub(crate) struct Cutter {
     partial: BytesMut,
 }
 
-impl Cutter {
+impl FrameSplitter {
     /// Adds the next chunk of the body.
     pub(crate) fn push(&mut self, chunk: Bytes) {
         if self.chunk.is_empty() {
@@ -39,7 +39,7 @@ impl Cutter {
 
     /// Returns the next complete frame, if any. `frame_bytes` computes a frame's length from its first `head_bytes`
     /// bytes.
-    pub(crate) fn cut(
+    pub(crate) fn next_frame(
         &mut self,
         head_bytes: usize,
         frame_bytes: impl Fn(&[u8]) -> Result<Option<usize>, ApiError>,
@@ -50,13 +50,13 @@ impl Cutter {
             {
                 return Ok(Some(self.chunk.split_to(frame_bytes)));
             }
-            self.gather(usize::MAX);
+            self.fill_partial(usize::MAX);
             return Ok(None);
         }
-        self.gather(head_bytes);
+        self.fill_partial(head_bytes);
         let Some(frame_bytes) = frame_bytes(&self.partial)? else { return Ok(None) };
         // Grow the buffer with the received data, not the declared length, so that a few bytes cannot allocate 2 MiB.
-        self.gather(frame_bytes);
+        self.fill_partial(frame_bytes);
         if self.partial.len() < frame_bytes {
             return Ok(None);
         }
@@ -64,7 +64,7 @@ impl Cutter {
     }
 
     /// Moves bytes from `chunk` to `partial` until `partial` has `bytes` bytes or `chunk` is empty.
-    fn gather(&mut self, bytes: usize) {
+    fn fill_partial(&mut self, bytes: usize) {
         let missing = bytes.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.extend_from_slice(&self.chunk.split_to(missing));
     }

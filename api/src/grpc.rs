@@ -70,16 +70,16 @@ pub fn stream_name(name: &str) -> Result<StreamName, ApiError> {
 pub fn list_query(
     (prefix, start_after): (&str, &str),
     limit: Option<u64>,
-    prefix_of: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
+    parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
 ) -> Result<ListQuery, ApiError> {
     let limit = limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    ListQuery::new((prefix, start_after), limit, prefix_of)
+    ListQuery::new((prefix, start_after), limit, parse_prefix)
 }
 
 fn bad_name(error: InvalidName) -> ApiError {
     invalid(error.0)
 }
 
-fn invalid(why: impl Into<String>) -> ApiError {
-    ApiError::new(Code::Invalid, why)
+fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(Code::Invalid, message)
 }

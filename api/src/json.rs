@@ -18,18 +18,18 @@ mod token;
 pub use ahead::decompress_input;
 pub use append::append_input;
 pub use config::{basin_config, resolved_stream_config, stream_config, stream_config_header};
-pub use first::{first_form_ack, first_form_input};
+pub use first::{legacy_append_ack, legacy_append_input};
 pub use location::{LocationInfo, is_location, location_info, location_list, parse_location};
 pub use object::Object;
 pub use patch::{parse_basin_reconfiguration, parse_stream_reconfiguration};
 pub use read::{append_ack, read_batch, tail_response};
-pub(crate) use read::{damaged, put_read_batch, read_batch_bytes};
+pub(crate) use read::{corrupt_records, put_read_batch, read_batch_bytes};
 pub use request::{
     CreateBasin, CreateStream, EnsureBasin, parse_create_basin, parse_create_stream, parse_ensure_basin,
     parse_ensure_stream,
 };
 pub use resource::{BasinInfo, StreamInfo, basin_info, basin_list, cipher_name, stream_info, stream_list};
-pub use resources::{BasinResource, InvalidResources, Resources, StreamResource, parse_resources};
+pub use resources::{BasinResource, ResourceSpec, ResourceSpecError, StreamResource, parse_resources};
 
 pub use time::rfc3339;
 pub use token::{IssueAccessToken, access_token_list, issued_access_token, parse_issue_access_token};
@@ -52,18 +52,18 @@ pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
 }
 
 /// Returns the hand-written schemas: all responses, and the two request bodies that have custom decoders.
-pub(crate) fn answer_schemas() -> Vec<(&'static str, Value)> {
+pub(crate) fn response_schemas() -> Vec<(&'static str, Value)> {
     let mut schemas = vec![
         ("AppendInput", append::input_schema()),
         ("FirstFormInput", first::input_schema()),
         ("FirstFormAck", first::ack_schema()),
-        ("LocationInfo", location::answer_schema()),
+        ("LocationInfo", location::response_schema()),
     ];
-    schemas.extend(config::answer_schemas());
-    schemas.extend(read::answer_schemas());
-    schemas.extend(resource::answer_schemas());
-    schemas.extend(token::answer_schemas());
-    schemas.extend(crate::status::answer_schemas());
+    schemas.extend(config::response_schemas());
+    schemas.extend(read::response_schemas());
+    schemas.extend(resource::response_schemas());
+    schemas.extend(token::response_schemas());
+    schemas.extend(crate::status::response_schemas());
     schemas
 }
 

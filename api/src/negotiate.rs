@@ -8,7 +8,7 @@ use crate::text::Format;
 
 /// The encoding of a unary request or response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wire {
+pub enum BodyEncoding {
     /// `application/json`
     Json,
     /// `application/protobuf`
@@ -23,7 +23,7 @@ pub enum ReadKind {
     /// Server-sent events.
     Sse,
     /// A single response.
-    Unary(Wire),
+    Unary(BodyEncoding),
 }
 
 /// The protocol of an append request.
@@ -34,13 +34,13 @@ pub enum AppendKind {
     /// A single batch.
     Unary {
         /// Encoding of the request.
-        input: Wire,
+        input: BodyEncoding,
         /// Encoding of the response.
-        output: Wire,
+        output: BodyEncoding,
     },
 }
 
-impl Wire {
+impl BodyEncoding {
     /// Returns the `content-type` of a response in this encoding.
     #[must_use]
     pub const fn content_type(self) -> &'static str {
@@ -72,8 +72,8 @@ pub fn read_kind(content_type: Option<&str>, accept: Option<&str>) -> ReadKind {
     }
     match media_type(accept) {
         MediaType::EventStream => ReadKind::Sse,
-        MediaType::Proto => ReadKind::Unary(Wire::Proto),
-        MediaType::Json | MediaType::S2s | MediaType::Other => ReadKind::Unary(Wire::Json),
+        MediaType::Proto => ReadKind::Unary(BodyEncoding::Proto),
+        MediaType::Json | MediaType::S2s | MediaType::Other => ReadKind::Unary(BodyEncoding::Json),
     }
 }
 
@@ -85,13 +85,13 @@ pub fn read_kind(content_type: Option<&str>, accept: Option<&str>) -> ReadKind {
 pub fn append_kind(content_type: Option<&str>, accept: Option<&str>) -> Result<AppendKind, ApiError> {
     let input = match media_type(content_type) {
         MediaType::S2s => return Ok(AppendKind::S2s),
-        MediaType::Proto => Wire::Proto,
-        MediaType::Json => Wire::Json,
+        MediaType::Proto => BodyEncoding::Proto,
+        MediaType::Json => BodyEncoding::Json,
         MediaType::EventStream | MediaType::Other => return Err(json_expected()),
     };
     let output = match media_type(accept) {
-        MediaType::Proto => Wire::Proto,
-        MediaType::Json | MediaType::S2s | MediaType::EventStream | MediaType::Other => Wire::Json,
+        MediaType::Proto => BodyEncoding::Proto,
+        MediaType::Json | MediaType::S2s | MediaType::EventStream | MediaType::Other => BodyEncoding::Json,
     };
     Ok(AppendKind::Unary { input, output })
 }
@@ -141,14 +141,14 @@ pub fn unary_compression(accept_encoding: Option<&str>, body_len: usize) -> Comp
     if body_len <= COMPRESSED_BYTES_MIN {
         return Compression::None;
     }
-    let liking = |name: &str| {
+    let weight = |name: &str| {
         codings(accept_encoding)
             .filter(|(coding, _)| coding.eq_ignore_ascii_case(name))
             .map(|(_, q)| q)
             .max()
             .unwrap_or(0)
     };
-    let (zstd, gzip) = (liking("zstd"), liking("gzip"));
+    let (zstd, gzip) = (weight("zstd"), weight("gzip"));
     if zstd == 0 && gzip == 0 {
         Compression::None
     } else if zstd >= gzip {
@@ -240,19 +240,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn get_records_is_what_the_spec_says() {
+    fn read_protocol_is_negotiated_like_s2() {
         let rows: [(Option<&str>, Option<&str>, ReadKind); 11] = [
-            (None, None, ReadKind::Unary(Wire::Json)),
+            (None, None, ReadKind::Unary(BodyEncoding::Json)),
             (Some("S2S/proto"), Some("text/event-stream"), ReadKind::S2s),
             (Some("s2s/proto; v=1"), Some("application/protobuf"), ReadKind::S2s),
             (None, Some("text/event-stream"), ReadKind::Sse),
-            (None, Some("application/json, text/event-stream"), ReadKind::Unary(Wire::Json)),
+            (None, Some("application/json, text/event-stream"), ReadKind::Unary(BodyEncoding::Json)),
             (None, Some("text/event-stream;q=0.5, application/json"), ReadKind::Sse),
-            (None, Some("application/vnd.x+json"), ReadKind::Unary(Wire::Json)),
-            (None, Some("*/*"), ReadKind::Unary(Wire::Json)),
-            (None, Some("application/x-protobuf"), ReadKind::Unary(Wire::Proto)),
-            (Some("application/json"), Some("application/protobuf"), ReadKind::Unary(Wire::Proto)),
-            (None, Some("éé"), ReadKind::Unary(Wire::Json)),
+            (None, Some("application/vnd.x+json"), ReadKind::Unary(BodyEncoding::Json)),
+            (None, Some("*/*"), ReadKind::Unary(BodyEncoding::Json)),
+            (None, Some("application/x-protobuf"), ReadKind::Unary(BodyEncoding::Proto)),
+            (Some("application/json"), Some("application/protobuf"), ReadKind::Unary(BodyEncoding::Proto)),
+            (None, Some("éé"), ReadKind::Unary(BodyEncoding::Json)),
         ];
         for (content_type, accept, kind) in rows {
             assert_eq!(read_kind(content_type, accept), kind, "{content_type:?} {accept:?}");
@@ -260,13 +260,17 @@ mod tests {
     }
 
     #[test]
-    fn post_records_is_what_the_spec_says() {
+    fn append_protocol_is_negotiated_like_s2() {
         let unary = |input, output| Ok(AppendKind::Unary { input, output });
         let rows = [
             (Some("s2s/proto"), Some("s2s/proto"), Ok(AppendKind::S2s)),
-            (Some("application/x-protobuf"), None, unary(Wire::Proto, Wire::Json)),
-            (Some("application/json; charset=utf-8"), Some("application/protobuf"), unary(Wire::Json, Wire::Proto)),
-            (Some("application/a+JSON"), Some("text/event-stream"), unary(Wire::Json, Wire::Json)),
+            (Some("application/x-protobuf"), None, unary(BodyEncoding::Proto, BodyEncoding::Json)),
+            (
+                Some("application/json; charset=utf-8"),
+                Some("application/protobuf"),
+                unary(BodyEncoding::Json, BodyEncoding::Proto),
+            ),
+            (Some("application/a+JSON"), Some("text/event-stream"), unary(BodyEncoding::Json, BodyEncoding::Json)),
             (Some("application/+json"), None, Err(400)),
             (Some("text/plain"), None, Err(400)),
             (None, None, Err(400)),
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_prefer_zstd_and_skip_what_has_no_weight() {
+    fn sessions_prefer_zstd_and_skip_codings_with_zero_weight() {
         for (header, expected) in [
             (None, Compression::None),
             (Some("gzip, zstd;q=0.1"), Compression::Zstd),
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn large_unary_answers_get_the_coding_liked_best() {
+    fn large_unary_responses_use_the_coding_with_the_highest_weight() {
         for (header, len, expected) in [
             (Some("gzip, zstd"), 1024, Compression::None),
             (Some("gzip, zstd"), 1025, Compression::Zstd),
@@ -326,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_content_encodings_are_refused() {
+    fn unknown_content_encodings_are_rejected() {
         assert_eq!(content_encoding(Some("GZIP")), Ok(Compression::Gzip));
         assert_eq!(content_encoding(None), Ok(Compression::None));
         assert!(content_encoding(Some("br")).is_err());

@@ -20,10 +20,10 @@ use crate::{AppendAck, AppendConditions};
 /// 400 `bad_proto` if the message is malformed, or 422 `invalid` if it exceeds a limit.
 pub fn append_input(input: Bytes) -> Result<(Batch, AppendConditions), ApiError> {
     match decode_in_place(&input)? {
-        Decoded::Input(batch, conditions) => Ok((batch, conditions)),
-        Decoded::Scattered => match decode_in_place(&Bytes::from(gathered(&input)?))? {
-            Decoded::Input(batch, conditions) => Ok((batch, conditions)),
-            Decoded::Scattered => unreachable!("the headers were just made adjacent"),
+        DecodeOutcome::Input(batch, conditions) => Ok((batch, conditions)),
+        DecodeOutcome::Scattered => match decode_in_place(&Bytes::from(reorder_fields(&input)?))? {
+            DecodeOutcome::Input(batch, conditions) => Ok((batch, conditions)),
+            DecodeOutcome::Scattered => unreachable!("the headers were just made adjacent"),
         },
     }
 }
@@ -149,7 +149,7 @@ pub(crate) fn push_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     push_bytes(out, HEADER_VALUE, value);
 }
 
-enum Decoded {
+enum DecodeOutcome {
     Input(Batch, AppendConditions),
     /// A record has non-adjacent headers.
     Scattered,
@@ -159,7 +159,7 @@ enum Decoded {
 ///
 /// A malformed message takes precedence over an exceeded limit, regardless of position, as if decoding had finished
 /// before validation. The exception is the record count limit, which stops decoding immediately.
-fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
+fn decode_in_place(input: &Bytes) -> Result<DecodeOutcome, ApiError> {
     let mut builder = BatchBuilder::new(input.clone());
     let mut match_seq_num = None;
     let mut fencing_token = None;
@@ -171,7 +171,7 @@ fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(too_many_records()),
             (1, Value::Bytes(record, start)) => {
                 records_count += 1;
-                let Some(record) = Located::find(record, start)? else { return Ok(Decoded::Scattered) };
+                let Some(record) = RecordLayout::scan(record, start)? else { return Ok(DecodeOutcome::Scattered) };
                 if invalid.is_none() {
                     invalid = record.push_to(&mut builder).err();
                 }
@@ -190,44 +190,44 @@ fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
         (Some(invalid), _) => Err(invalid.into()),
         (None, Err(too_long)) => Err(ApiError::new(Code::Invalid, too_long.to_string())),
         (None, Ok(fencing_token)) => {
-            Ok(Decoded::Input(builder.finish()?, AppendConditions { match_seq_num, fencing_token }))
+            Ok(DecodeOutcome::Input(builder.finish()?, AppendConditions { match_seq_num, fencing_token }))
         }
     }
 }
 
 /// The fields of one record. Spans are offsets into the whole input.
 #[derive(Debug, Clone, Copy, Default)]
-struct Located {
+struct RecordLayout {
     timestamp: Option<u64>,
     headers: Span,
     body: Span,
 }
 
-impl Located {
+impl RecordLayout {
     /// Scans `record`, which starts at offset `base`. Returns `None` if its headers are not adjacent.
-    fn find(record: &[u8], base: usize) -> Result<Option<Self>, ApiError> {
-        let mut located = Self::default();
+    fn scan(record: &[u8], base: usize) -> Result<Option<Self>, ApiError> {
+        let mut layout = Self::default();
         let mut headers: Option<(usize, usize)> = None;
         let mut fields = Fields::new(record);
         loop {
             let start = fields.offset();
             let Some(field) = fields.next() else { break };
             match field? {
-                (1, Value::Varint(timestamp)) => located.timestamp = Some(timestamp),
+                (1, Value::Varint(timestamp)) => layout.timestamp = Some(timestamp),
                 (2, Value::Bytes(..)) => match &mut headers {
                     None => headers = Some((start, fields.offset())),
                     Some((_, end)) if *end == start => *end = fields.offset(),
                     Some(_) => return Ok(None),
                 },
-                (3, Value::Bytes(body, start)) => located.body = span(base + start, body.len())?,
+                (3, Value::Bytes(body, start)) => layout.body = span(base + start, body.len())?,
                 (1..=3, _) => return Err(Malformed.into()),
                 _ => {}
             }
         }
         if let Some((start, end)) = headers {
-            located.headers = span(base + start, end - start)?;
+            layout.headers = span(base + start, end - start)?;
         }
-        Ok(Some(located))
+        Ok(Some(layout))
     }
 
     fn push_to(&self, builder: &mut BatchBuilder) -> Result<(), InvalidBatch> {
@@ -248,7 +248,7 @@ impl Located {
 }
 
 /// Re-encodes the input so that the headers of each record are adjacent. Unknown record fields are dropped.
-fn gathered(input: &[u8]) -> Result<Vec<u8>, ApiError> {
+fn reorder_fields(input: &[u8]) -> Result<Vec<u8>, ApiError> {
     let mut out = Vec::with_capacity(input.len());
     let mut fields = Fields::new(input);
     let mut records_count = 0;
@@ -259,7 +259,7 @@ fn gathered(input: &[u8]) -> Result<Vec<u8>, ApiError> {
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(too_many_records()),
             (1, Value::Bytes(record, _)) => {
                 records_count += 1;
-                gather_record(record, &mut out)?;
+                reorder_record_fields(record, &mut out)?;
             }
             _ => out.extend_from_slice(&input[start..fields.offset()]),
         }
@@ -267,21 +267,21 @@ fn gathered(input: &[u8]) -> Result<Vec<u8>, ApiError> {
     Ok(out)
 }
 
-fn gather_record(record: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+fn reorder_record_fields(record: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     let mut kept_bytes = 0;
     for number in [1, 2, 3] {
-        for_fields(record, number, |field| kept_bytes += field.len())?;
+        for_each_field(record, number, |field| kept_bytes += field.len())?;
     }
     out.push(RECORD);
     varint::push(out, kept_bytes as u64);
     for number in [1, 2, 3] {
-        for_fields(record, number, |field| out.extend_from_slice(field))?;
+        for_each_field(record, number, |field| out.extend_from_slice(field))?;
     }
     Ok(())
 }
 
 /// Calls `each` with the encoded bytes, including the tag, of every field with this number.
-fn for_fields(message: &[u8], number: u32, mut each: impl FnMut(&[u8])) -> Result<(), Malformed> {
+fn for_each_field(message: &[u8], number: u32, mut each: impl FnMut(&[u8])) -> Result<(), Malformed> {
     let mut fields = Fields::new(message);
     loop {
         let start = fields.offset();
@@ -317,8 +317,8 @@ fn utf8(bytes: &[u8]) -> Result<&str, ApiError> {
         .map_err(|_| bad_proto("AppendInput.fencing_token: invalid string value: data is not UTF-8 encoded"))
 }
 
-fn bad_proto(why: &str) -> ApiError {
-    ApiError::new(Code::BadProto, format!("failed to decode Protobuf message: {why}"))
+fn bad_proto(reason: &str) -> ApiError {
+    ApiError::new(Code::BadProto, format!("failed to decode Protobuf message: {reason}"))
 }
 
 /// Returns the encoded size of a bytes field. An empty field is omitted.

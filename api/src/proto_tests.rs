@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 
 /// An owned record: timestamp, headers and body.
-type Plain = (Option<u64>, Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
+type OwnedRecord = (Option<u64>, Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
 
-fn plain(batch: &Batch) -> Vec<Plain> {
+fn owned_records(batch: &Batch) -> Vec<OwnedRecord> {
     let bytes = batch.bytes();
     let headers = |r: &model::RecordSpan| r.headers(bytes).map(|(n, v)| (n.to_vec(), v.to_vec())).collect();
     batch.records().iter().map(|r| (r.timestamp, headers(r), r.body(bytes).to_vec())).collect()
@@ -17,13 +17,13 @@ fn code(result: Result<(Batch, AppendConditions), ApiError>) -> Option<Code> {
     result.expect_err("rejected").code()
 }
 
-fn records() -> impl Strategy<Value = Vec<Plain>> {
+fn records() -> impl Strategy<Value = Vec<OwnedRecord>> {
     let bytes = |len| prop::collection::vec(any::<u8>(), len);
     let header = (bytes(1..9), bytes(0..40));
     prop::collection::vec((any::<Option<u64>>(), prop::collection::vec(header, 0..4), bytes(0..200)), 1..9)
 }
 
-fn encode(records: &[Plain], conditions: &AppendConditions) -> Vec<u8> {
+fn encode(records: &[OwnedRecord], conditions: &AppendConditions) -> Vec<u8> {
     let headers: Vec<Vec<(&[u8], &[u8])>> =
         records.iter().map(|(_, headers, _)| headers.iter().map(|(n, v)| (&n[..], &v[..])).collect()).collect();
     let records: Vec<_> = records
@@ -36,16 +36,16 @@ fn encode(records: &[Plain], conditions: &AppendConditions) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn inputs_read_back(records in records(), match_seq_num in any::<Option<u64>>(), token in "\\PC{0,9}", has_token: bool) {
+    fn inputs_round_trip(records in records(), match_seq_num in any::<Option<u64>>(), token in "\\PC{0,9}", has_token: bool) {
         let fencing_token = has_token.then(|| FencingToken::try_from(token.as_str()).expect("at most 36 bytes"));
         let conditions = AppendConditions { match_seq_num, fencing_token };
         let (batch, back) = append_input(encode(&records, &conditions).into()).expect("valid");
-        prop_assert_eq!(plain(&batch), records);
+        prop_assert_eq!(owned_records(&batch), records);
         prop_assert_eq!(back, conditions);
     }
 
     #[test]
-    fn cut_or_flipped_inputs_never_panic(records in records(), at: prop::sample::Index, flip: u8) {
+    fn truncated_or_corrupted_inputs_never_panic(records in records(), at: prop::sample::Index, flip: u8) {
         let mut bytes = encode(&records, &AppendConditions::default());
         let at = at.index(bytes.len());
         let _ = append_input(bytes[..at].to_vec().into());
@@ -54,7 +54,7 @@ proptest! {
     }
 
     #[test]
-    fn fields_in_any_order_mean_the_same(fields in prop::collection::vec((0..4u8, any::<u8>()), 0..12)) {
+    fn field_order_does_not_matter(fields in prop::collection::vec((0..4u8, any::<u8>()), 0..12)) {
         let (mut record, mut expected) = (Vec::new(), (None, Vec::new(), Vec::new()));
         for (kind, byte) in fields {
             match kind {
@@ -66,7 +66,7 @@ proptest! {
         }
         let input = [&[0x0a, u8::try_from(record.len()).expect("short")][..], &record].concat();
         let (batch, _) = append_input(input.into()).expect("valid");
-        prop_assert_eq!(plain(&batch), [expected]);
+        prop_assert_eq!(owned_records(&batch), [expected]);
     }
 
     #[test]
@@ -79,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn acks_read_back(n in any::<[u64; 6]>(), zeros in any::<[bool; 6]>()) {
+    fn acks_round_trip(n in any::<[u64; 6]>(), zeros in any::<[bool; 6]>()) {
         let n: Vec<u64> = n.iter().zip(zeros).map(|(n, zero)| if zero { 0 } else { *n }).collect();
         let at = |i: usize| Position { seq_num: n[i], timestamp: n[i + 1] };
         let ack = AppendAck { start: at(0), end: at(2), tail: at(4) };
@@ -98,7 +98,7 @@ fn an_input_is_decoded_in_place() {
 }
 
 #[test]
-fn odd_but_legal_inputs_are_understood() {
+fn unusual_but_valid_encodings_are_accepted() {
     let header = |name: &[u8]| [&[0x12, 3, 0x0a, 1], name].concat();
     // In order: a body, a header, two timestamps (the last wins), an unknown field, a header, and a second body.
     let record =
@@ -109,13 +109,13 @@ fn odd_but_legal_inputs_are_understood() {
     input.extend([0x78, 1, 0x10, 7]);
     let (batch, conditions) = append_input(input.into()).expect("valid");
     let named = |name: &str| (name.as_bytes().to_vec(), vec![]);
-    assert_eq!(plain(&batch), [(Some(2), vec![named("a"), named("b")], b"y".to_vec())]);
+    assert_eq!(owned_records(&batch), [(Some(2), vec![named("a"), named("b")], b"y".to_vec())]);
     assert_eq!(conditions.match_seq_num, Some(7));
     assert_eq!(conditions.fencing_token.expect("given").as_str(), "me");
 }
 
 #[test]
-fn what_is_wrong_gets_its_code() {
+fn invalid_inputs_have_the_expected_code() {
     let conditions = |token: &str| [&[0x1a, u8::try_from(token.len()).expect("short")], token.as_bytes()].concat();
     let record: &[u8] = &[0x0a, 0];
     let scattered: &[u8] = &[0x0a, 8, 0x12, 2, 0x0a, 0, 0x1a, 0, 0x12, 0];
@@ -128,12 +128,12 @@ fn what_is_wrong_gets_its_code() {
         ("a header name that is a number", vec![0x0a, 4, 0x12, 2, 0x08, 0], Code::BadProto),
         ("a header without a name that is no command", vec![0x0a, 2, 0x12, 0], Code::Invalid),
         ("too many records", record.repeat(1001), Code::Invalid),
+        ("too many records, followed by unparsed garbage", [&record.repeat(1001)[..], &[0x0a]].concat(), Code::Invalid),
         (
-            "too many records, followed by unparsed garbage",
-            [&record.repeat(1001)[..], &[0x0a]].concat(),
-            Code::Invalid,
+            "the maximum number of records, followed by garbage",
+            [&record.repeat(1000)[..], &[0x0a]].concat(),
+            Code::BadProto,
         ),
-        ("the maximum number of records, followed by garbage", [&record.repeat(1000)[..], &[0x0a]].concat(), Code::BadProto),
         (
             "too many scattered records, followed by garbage",
             [&scattered.repeat(1001)[..], &[0x0a]].concat(),
@@ -142,8 +142,8 @@ fn what_is_wrong_gets_its_code() {
         ("a long token", [record, &conditions(&"x".repeat(37))].concat(), Code::Invalid),
         ("a token that is not UTF-8", [record, &[0x1a, 1, 0xff]].concat(), Code::BadProto),
     ];
-    for (what, input, expected) in rows {
-        assert_eq!(code(append_input(input.into())), Some(expected), "{what}");
+    for (case, input, expected) in rows {
+        assert_eq!(code(append_input(input.into())), Some(expected), "{case}");
     }
 }
 

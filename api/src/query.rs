@@ -8,7 +8,7 @@ use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, LIST_ITEMS_MAX, 
 use model::{InvalidName, NamePrefix};
 use serde_json::json;
 
-use crate::schema::{self, Names, Parameter, boolean};
+use crate::schema::{self, NameKind, Parameter, boolean};
 use crate::status::{ApiError, Code};
 
 /// The start position of a read.
@@ -62,14 +62,14 @@ impl ReadQuery {
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
-                "seq_num" => set(&mut seq_num, "seq_num", &value)?,
-                "timestamp" => set(&mut timestamp, "timestamp", &value)?,
-                "tail_offset" => set(&mut tail_offset, "tail_offset", &value)?,
-                "clamp" => set(&mut clamp, "clamp", &value)?,
-                "count" => set(&mut count, "count", &value)?,
-                "bytes" => set(&mut bytes, "bytes", &value)?,
-                "until" => set(&mut until, "until", &value)?,
-                "wait" => set(&mut wait_secs, "wait", &value)?,
+                "seq_num" => set_once(&mut seq_num, "seq_num", &value)?,
+                "timestamp" => set_once(&mut timestamp, "timestamp", &value)?,
+                "tail_offset" => set_once(&mut tail_offset, "tail_offset", &value)?,
+                "clamp" => set_once(&mut clamp, "clamp", &value)?,
+                "count" => set_once(&mut count, "count", &value)?,
+                "bytes" => set_once(&mut bytes, "bytes", &value)?,
+                "until" => set_once(&mut until, "until", &value)?,
+                "wait" => set_once(&mut wait_secs, "wait", &value)?,
                 _ => {}
             }
         }
@@ -79,7 +79,7 @@ impl ReadQuery {
             (None, None, tail_offset) => ReadStart::TailOffset(tail_offset.unwrap_or(0)),
             _ => return Err(invalid("only one of seq_num, timestamp, or tail_offset can be provided")),
         };
-        Self { start, clamp: clamp.unwrap_or(false), count, bytes, until, wait_secs }.checked()
+        Self { start, clamp: clamp.unwrap_or(false), count, bytes, until, wait_secs }.validate()
     }
 
     /// Checks that the values are consistent.
@@ -87,7 +87,7 @@ impl ReadQuery {
     /// # Errors
     ///
     /// 422 `invalid` if the start timestamp is not before `until`.
-    pub fn checked(self) -> Result<Self, ApiError> {
+    pub fn validate(self) -> Result<Self, ApiError> {
         match (self.start, self.until) {
             (ReadStart::Timestamp(timestamp), Some(until)) if timestamp >= until => {
                 Err(invalid("start `timestamp` exceeds or equal to `until`"))
@@ -156,7 +156,7 @@ impl ReadQuery {
 
     /// Returns true if a limit is 0, in which case the response is empty regardless of the start.
     #[must_use]
-    pub fn wants_nothing(&self) -> bool {
+    pub fn has_zero_limit(&self) -> bool {
         self.count == Some(0) || self.bytes == Some(0)
     }
 }
@@ -191,7 +191,7 @@ impl ListQuery {
 
     /// Describes the parameters of a listing for OpenAPI.
     #[must_use]
-    pub fn parameters(names: Names) -> Vec<Parameter> {
+    pub fn parameters(names: NameKind) -> Vec<Parameter> {
         let limit = json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX, "default": LIST_ITEMS_MAX });
         vec![
             Parameter::optional(
@@ -204,22 +204,26 @@ impl ListQuery {
                 "List only names that sort after this value in byte order.",
                 names.prefix("A name or a name prefix. Default: empty."),
             ),
-            Parameter::optional("limit", "Maximum number of items. 0 and values above 1000 are treated as 1000.", limit),
+            Parameter::optional(
+                "limit",
+                "Maximum number of items. 0 and values above 1000 are treated as 1000.",
+                limit,
+            ),
         ]
     }
 
-    fn parse(query: &str, prefix_of: impl Fn(&str) -> Result<NamePrefix, InvalidName>) -> Result<Self, ApiError> {
+    fn parse(query: &str, parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>) -> Result<Self, ApiError> {
         let (mut prefix, mut start_after, mut limit) = (None::<String>, None::<String>, None::<usize>);
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
-                "prefix" => set(&mut prefix, "prefix", &value)?,
-                "start_after" => set(&mut start_after, "start_after", &value)?,
-                "limit" => set(&mut limit, "limit", &value)?,
+                "prefix" => set_once(&mut prefix, "prefix", &value)?,
+                "start_after" => set_once(&mut start_after, "start_after", &value)?,
+                "limit" => set_once(&mut limit, "limit", &value)?,
                 _ => {}
             }
         }
-        Self::new((&prefix.unwrap_or_default(), &start_after.unwrap_or_default()), limit, prefix_of)
+        Self::new((&prefix.unwrap_or_default(), &start_after.unwrap_or_default()), limit, parse_prefix)
     }
 
     /// Creates a query whose names are validated by `parse_prefix`. An out-of-range `limit` becomes the maximum.
@@ -230,9 +234,9 @@ impl ListQuery {
     pub fn new(
         (prefix, start_after): (&str, &str),
         limit: Option<usize>,
-        prefix_of: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
+        parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
     ) -> Result<Self, ApiError> {
-        let name = |key: &str, given: &str| prefix_of(given).map_err(|error| bad_query(&format!("{key}: {error}")));
+        let name = |key: &str, given: &str| parse_prefix(given).map_err(|error| bad_query(&format!("{key}: {error}")));
         let limit = match limit {
             Some(limit @ 1..LIST_ITEMS_MAX) => limit,
             Some(_) | None => LIST_ITEMS_MAX,
@@ -242,7 +246,7 @@ impl ListQuery {
 }
 
 /// Parses a parameter into `slot`, and rejects a duplicate.
-pub(crate) fn set<T: FromStr<Err: fmt::Display>>(
+pub(crate) fn set_once<T: FromStr<Err: fmt::Display>>(
     slot: &mut Option<T>,
     name: &str,
     value: &str,
@@ -258,12 +262,12 @@ pub(crate) fn set<T: FromStr<Err: fmt::Display>>(
 pub(crate) fn pairs(query: &str) -> impl Iterator<Item = Result<(Cow<'_, str>, Cow<'_, str>), ApiError>> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Ok((decoded(name)?, decoded(value)?))
+        Ok((form_decode(name)?, form_decode(value)?))
     })
 }
 
 /// Decodes form encoding, in which `+` is a space and `%xx` is a byte.
-fn decoded(text: &str) -> Result<Cow<'_, str>, ApiError> {
+fn form_decode(text: &str) -> Result<Cow<'_, str>, ApiError> {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return Ok(Cow::Borrowed(text));
     }
@@ -276,12 +280,12 @@ fn decoded(text: &str) -> Result<Cow<'_, str>, ApiError> {
     percent_encoding::percent_decode_str(text).decode_utf8().map_err(not_utf8)
 }
 
-pub(crate) fn bad_query(why: &str) -> ApiError {
-    ApiError::new(Code::BadQuery, format!("Failed to deserialize query string: {why}"))
+pub(crate) fn bad_query(message: &str) -> ApiError {
+    ApiError::new(Code::BadQuery, format!("Failed to deserialize query string: {message}"))
 }
 
-pub(crate) fn invalid(why: &str) -> ApiError {
-    ApiError::new(Code::Invalid, why)
+pub(crate) fn invalid(message: &str) -> ApiError {
+    ApiError::new(Code::Invalid, message)
 }
 
 #[cfg(test)]

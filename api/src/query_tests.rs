@@ -8,7 +8,7 @@ const TAIL: ReadQuery =
     ReadQuery { start: ReadStart::TailOffset(0), clamp: false, count: None, bytes: None, until: None, wait_secs: None };
 
 #[test]
-fn reads_are_what_they_say() {
+fn valid_read_queries_are_parsed() {
     let rows = [
         ("", TAIL),
         ("&&other=1&x", TAIL),
@@ -26,7 +26,7 @@ fn reads_are_what_they_say() {
 }
 
 #[test]
-fn what_is_wrong_gets_its_code_and_text() {
+fn invalid_queries_have_the_expected_code_and_message() {
     let bad = "Failed to deserialize query string: ";
     let rows = [
         ("seq_num=x", Code::BadQuery, format!("{bad}seq_num: invalid digit found in string")),
@@ -48,7 +48,7 @@ fn what_is_wrong_gets_its_code_and_text() {
 }
 
 #[test]
-fn unary_reads_are_capped_and_follow_only_when_told_to_wait() {
+fn unary_reads_are_capped_and_follow_only_with_wait() {
     let unary = |query| ReadQuery::parse(query).expect("valid").unary();
     let capped = unary("count=5000&bytes=9999999&wait=61");
     assert_eq!((capped.count, capped.bytes, capped.wait_secs), (Some(1000), Some(1 << 20), Some(60)));
@@ -65,7 +65,7 @@ fn unary_reads_are_capped_and_follow_only_when_told_to_wait() {
 }
 
 #[test]
-fn listings_are_what_they_say() {
+fn list_queries_are_parsed_and_validated() {
     for (query, prefix, start_after, limit) in [
         ("", "", "", 1000),
         ("limit=0", "", "", 1000),

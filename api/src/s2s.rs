@@ -15,7 +15,7 @@ use model::limits::FRAME_PAYLOAD_BYTES_MAX;
 
 use crate::AppendConditions;
 use crate::compression::{Compression, Decompressor};
-use crate::cut::Cutter;
+use crate::cut::FrameSplitter;
 use crate::proto;
 use crate::status::{ApiError, Code, ErrorBody};
 
@@ -45,7 +45,7 @@ pub enum Frame {
 /// next chunk.
 #[derive(Default)]
 pub struct FrameDecoder {
-    cutter: Cutter,
+    splitter: FrameSplitter,
     decompressor: Decompressor,
 }
 
@@ -58,7 +58,7 @@ impl FrameDecoder {
 
     /// Adds the next chunk of the body.
     pub fn push(&mut self, chunk: Bytes) {
-        self.cutter.push(chunk);
+        self.splitter.push(chunk);
     }
 
     /// Returns the next frame, or `None` if more bytes are needed.
@@ -67,14 +67,14 @@ impl FrameDecoder {
     ///
     /// 400 `bad_frame`. The rest of the body cannot be decoded.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, ApiError> {
-        let Some(frame) = self.cutter.cut(LENGTH_BYTES, frame_bytes)? else { return Ok(None) };
+        let Some(frame) = self.splitter.next_frame(LENGTH_BYTES, frame_bytes)? else { return Ok(None) };
         self.decode(&frame).map(Some)
     }
 
     /// Returns the number of buffered bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.cutter.held_bytes()
+        self.splitter.held_bytes()
     }
 
     /// Checks for leftover bytes at the end of the body.
@@ -83,7 +83,7 @@ impl FrameDecoder {
     ///
     /// 400 `bad_frame` if the body ends inside a frame.
     pub fn finish(&self) -> Result<(), ApiError> {
-        if self.cutter.is_between_frames() { Ok(()) } else { Err(bad_frame("bytes remaining on stream")) }
+        if self.splitter.is_between_frames() { Ok(()) } else { Err(bad_frame("bytes remaining on stream")) }
     }
 
     fn decode(&mut self, frame: &Bytes) -> Result<Frame, ApiError> {
@@ -187,8 +187,8 @@ fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
     Ok(Some(LENGTH_BYTES + length))
 }
 
-fn bad_frame(why: &str) -> ApiError {
-    ApiError::new(Code::BadFrame, why)
+fn bad_frame(message: &str) -> ApiError {
+    ApiError::new(Code::BadFrame, message)
 }
 
 const LENGTH_BYTES: usize = 3;

@@ -11,8 +11,8 @@ fn regular(payload: &[u8], compression: Compression, reconnect_advised: bool) ->
     let mut compressor = Compressor::new(compression);
     let compressed = compressor.compress(&[payload]);
     let compression = if compressed.is_some() { compression } else { Compression::None };
-    let sent = compressed.as_deref().unwrap_or(payload);
-    let wire = [&frame_header(sent.len(), Flags { compression, reconnect_advised })[..], sent].concat();
+    let encoded = compressed.as_deref().unwrap_or(payload);
+    let wire = [&frame_header(encoded.len(), Flags { compression, reconnect_advised })[..], encoded].concat();
     (wire, Frame::Regular { payload: payload.to_vec().into(), reconnect_advised })
 }
 
@@ -28,7 +28,7 @@ fn decode_all(decoder: &mut FrameDecoder, wire: &[u8], chunk_bytes: usize) -> Re
     Ok(frames)
 }
 
-fn refusal(wire: &[u8]) -> String {
+fn error_message(wire: &[u8]) -> String {
     let error = decode_all(&mut FrameDecoder::new(), wire, 1000).expect_err("rejected");
     assert_eq!(error.code(), Some(Code::BadFrame));
     let ErrorBody::Coded(_, message) = error.body else { panic!("the error has a code") };
@@ -37,7 +37,7 @@ fn refusal(wire: &[u8]) -> String {
 
 proptest! {
     #[test]
-    fn frames_read_back_however_the_body_is_cut(
+    fn frames_round_trip_with_any_chunk_size(
         frames in prop::collection::vec((any::<u8>(), 0..3000usize, 0..3usize, any::<bool>()), 0..8),
         chunk_bytes in 1..4000usize,
     ) {
@@ -86,7 +86,7 @@ fn chunks_pushed_too_early_are_not_lost() {
 }
 
 #[test]
-fn the_samples_of_the_spec_are_met() {
+fn encoding_matches_the_protocol_samples() {
     assert_eq!(frame_header(0, Flags::default()), [0, 0, 1, 0]);
     let ack = AppendAck {
         start: Position { seq_num: 1, timestamp: 1 },
@@ -105,7 +105,7 @@ fn the_samples_of_the_spec_are_met() {
 }
 
 #[test]
-fn terminal_frames_are_read_back() {
+fn terminal_frames_round_trip() {
     let wire = terminal(&ErrorBody::SeqNumMismatch(3).into());
     let body = Bytes::from_static(br#"{"seq_num_mismatch":3}"#);
     let frames = decode_all(&mut FrameDecoder::new(), &wire, 5).expect("valid");
@@ -113,7 +113,7 @@ fn terminal_frames_are_read_back() {
 }
 
 #[test]
-fn bad_frames_are_told_apart() {
+fn malformed_frames_have_distinct_messages() {
     for (wire, message) in [
         (&[0, 0, 0][..], "empty frame payload"),
         (&[0x20, 0, 1, 0], "frame exceeds 2 MiB"),
@@ -124,14 +124,14 @@ fn bad_frames_are_told_apart() {
         (&[0, 0, 2, 0], "bytes remaining on stream"),
         (&[0], "bytes remaining on stream"),
     ] {
-        assert_eq!(refusal(wire), message);
+        assert_eq!(error_message(wire), message);
     }
     let error = append_input(vec![0x0a].into()).expect_err("cut off");
     assert_eq!(error.code(), Some(Code::BadFrame));
 }
 
 #[test]
-fn a_payload_that_grows_beyond_a_frame_is_refused() {
+fn payload_that_decompresses_beyond_the_frame_limit_is_rejected() {
     for compression in [Compression::Zstd, Compression::Gzip] {
         for (len, fits) in [(FRAME_PAYLOAD_BYTES_MAX, true), (FRAME_PAYLOAD_BYTES_MAX + 1, false)] {
             let (wire, _) = regular(&vec![0; len], compression, false);

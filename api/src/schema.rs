@@ -16,7 +16,7 @@ pub struct Parameter {
     /// The parameter's name.
     pub name: &'static str,
     /// The parameter's documentation.
-    pub about: String,
+    pub description: String,
     /// The schema of the value.
     pub schema: Value,
     /// True if the parameter is required.
@@ -26,14 +26,14 @@ pub struct Parameter {
 impl Parameter {
     /// Creates an optional parameter.
     #[must_use]
-    pub fn optional(name: &'static str, about: impl Into<String>, schema: Value) -> Self {
-        Self { name, about: about.into(), schema, is_required: false }
+    pub fn optional(name: &'static str, description: impl Into<String>, schema: Value) -> Self {
+        Self { name, description: description.into(), schema, is_required: false }
     }
 
     /// Creates a required parameter.
     #[must_use]
-    pub fn required(name: &'static str, about: impl Into<String>, schema: Value) -> Self {
-        Self { name, about: about.into(), schema, is_required: true }
+    pub fn required(name: &'static str, description: impl Into<String>, schema: Value) -> Self {
+        Self { name, description: description.into(), schema, is_required: true }
     }
 }
 
@@ -61,10 +61,10 @@ const PATH: &str = "#/components/schemas";
 
 /// Returns the schema of an object in which all of `keys` are required.
 #[must_use]
-pub fn object<const N: usize>(about: &str, keys: [(&str, Value); N]) -> Value {
+pub fn object<const N: usize>(description: &str, keys: [(&str, Value); N]) -> Value {
     let required: Vec<&str> = keys.iter().map(|(key, _)| *key).collect();
     let properties: Map<String, Value> = keys.iter().map(|(key, schema)| ((*key).to_owned(), schema.clone())).collect();
-    json!({ "type": "object", "description": about, "properties": properties, "required": required })
+    json!({ "type": "object", "description": description, "properties": properties, "required": required })
 }
 
 /// Adds optional keys to an object schema.
@@ -78,14 +78,14 @@ pub fn with_optional<const N: usize>(mut object: Value, keys: [(&str, Value); N]
 
 /// Returns the schema of a string.
 #[must_use]
-pub fn text(about: &str) -> Value {
-    json!({ "type": "string", "description": about })
+pub fn text(description: &str) -> Value {
+    json!({ "type": "string", "description": description })
 }
 
 /// Returns the schema of a base64 string.
 #[must_use]
-pub fn base64(about: &str) -> Value {
-    json!({ "type": "string", "contentEncoding": "base64", "pattern": BASE64, "description": about })
+pub fn base64(description: &str) -> Value {
+    json!({ "type": "string", "contentEncoding": "base64", "pattern": BASE64, "description": description })
 }
 
 /// Matches canonical base64: padded, and with zero trailing bits.
@@ -93,48 +93,48 @@ const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2
 
 /// Returns the schema of a string enum.
 #[must_use]
-pub fn one_of<'a>(about: &str, names: impl IntoIterator<Item = &'a str>) -> Value {
+pub fn one_of<'a>(description: &str, names: impl IntoIterator<Item = &'a str>) -> Value {
     let names: Vec<&str> = names.into_iter().collect();
-    json!({ "type": "string", "description": about, "enum": names })
+    json!({ "type": "string", "description": description, "enum": names })
 }
 
 /// Returns the schema of an RFC 3339 time.
 #[must_use]
-pub fn time(about: &str) -> Value {
-    json!({ "type": "string", "format": "date-time", "description": about })
+pub fn time(description: &str) -> Value {
+    json!({ "type": "string", "format": "date-time", "description": description })
 }
 
 /// Returns the schema of an integer from 0 to 2^64-1.
 #[must_use]
-pub fn u64(about: &str) -> Value {
-    json!({ "type": "integer", "format": "uint64", "minimum": 0, "maximum": u64::MAX, "description": about })
+pub fn u64(description: &str) -> Value {
+    json!({ "type": "integer", "format": "uint64", "minimum": 0, "maximum": u64::MAX, "description": description })
 }
 
 /// Returns the schema of an integer from 0 to 2^32-1.
 #[must_use]
-pub fn u32(about: &str) -> Value {
-    json!({ "type": "integer", "format": "uint32", "minimum": 0, "maximum": u32::MAX, "description": about })
+pub fn u32(description: &str) -> Value {
+    json!({ "type": "integer", "format": "uint32", "minimum": 0, "maximum": u32::MAX, "description": description })
 }
 
 /// Returns the schema of a boolean.
 #[must_use]
-pub fn boolean(about: &str) -> Value {
-    json!({ "type": "boolean", "description": about })
+pub fn boolean(description: &str) -> Value {
+    json!({ "type": "boolean", "description": description })
 }
 
 /// Returns the schema of an array of `item`.
 #[must_use]
-pub fn list_of(about: &str, item: Value) -> Value {
-    json!({ "type": "array", "description": about, "items": item })
+pub fn list_of(description: &str, item: Value) -> Value {
+    json!({ "type": "array", "description": description, "items": item })
 }
 
 /// Returns a schema that also accepts null.
 #[must_use]
 pub fn nullable(mut schema: Value) -> Value {
-    let about = schema.as_object_mut().and_then(|fields| fields.remove("description"));
+    let description = schema.as_object_mut().and_then(|fields| fields.remove("description"));
     let mut either = json!({ "anyOf": [schema, { "type": "null" }] });
-    if let Some(about) = about {
-        either["description"] = about;
+    if let Some(description) = description {
+        either["description"] = description;
     }
     either
 }
@@ -148,8 +148,10 @@ pub fn page(key: &str, item: &str) -> Value {
             (key, list_of("At most `limit` items.", reference(item))),
             (
                 "has_more",
-                boolean("True if more items follow. To get the next page, set `start_after` to the last name on this \
-                 page."),
+                boolean(
+                    "True if more items follow. To get the next page, set `start_after` to the last name on this \
+                 page.",
+                ),
             ),
         ],
     )
@@ -180,7 +182,7 @@ pub fn stream_name() -> Value {
 
 /// A kind of resource name, as used in listings and token scopes.
 #[derive(Debug, Clone, Copy)]
-pub enum Names {
+pub enum NameKind {
     /// Basin names.
     Basins,
     /// Stream names.
@@ -189,10 +191,10 @@ pub enum Names {
     Tokens,
 }
 
-impl Names {
+impl NameKind {
     /// Returns the schema of a complete name.
     #[must_use]
-    pub fn whole(self) -> Value {
+    pub fn full_name(self) -> Value {
         match self {
             Self::Basins => basin_name(),
             Self::Streams => stream_name(),
@@ -202,23 +204,23 @@ impl Names {
 
     /// Returns the schema of a name prefix, which may be empty.
     #[must_use]
-    pub fn prefix(self, about: &str) -> Value {
+    pub fn prefix(self, description: &str) -> Value {
         let (pattern, bytes_max) = match self {
             Self::Basins => ("^([a-z0-9][a-z0-9-]*)?$", *BASIN_NAME_BYTES.end()),
             Self::Streams => ("^[^\\u0000]*$", STREAM_NAME_BYTES_MAX),
             Self::Tokens => ("^[^\\u0000]*$", TOKEN_ID_BYTES_MAX),
         };
-        json!({ "type": "string", "pattern": pattern, "maxLength": bytes_max, "description": about })
+        json!({ "type": "string", "pattern": pattern, "maxLength": bytes_max, "description": description })
     }
 
     /// Returns the schema of a resource set in a token scope.
-    fn set(self, about: &str) -> Value {
+    fn resource_set(self, description: &str) -> Value {
         let exact = json!({
-            "anyOf": [{ "const": "" }, self.whole()], "description": "Exactly this name. An empty string matches nothing.",
+            "anyOf": [{ "const": "" }, self.full_name()], "description": "Exactly this name. An empty string matches nothing.",
         });
         let prefix = self.prefix("All names with this prefix. An empty string matches everything.");
         let one = |key: &str, schema: Value| json!({ "type": "object", "properties": { key: schema }, "required": [key], "additionalProperties": false });
-        nullable(json!({ "oneOf": [one("exact", exact), one("prefix", prefix)], "description": about }))
+        nullable(json!({ "oneOf": [one("exact", exact), one("prefix", prefix)], "description": description }))
     }
 }
 
@@ -243,8 +245,8 @@ pub fn location() -> Value {
 
 /// Returns the schema of a fencing token.
 #[must_use]
-pub fn fencing_token(about: &str) -> Value {
-    json!({ "type": "string", "maxLength": FENCING_TOKEN_BYTES_MAX, "description": about })
+pub fn fencing_token(description: &str) -> Value {
+    json!({ "type": "string", "maxLength": FENCING_TOKEN_BYTES_MAX, "description": description })
 }
 
 /// Returns the schema of an operation name in a token scope.
@@ -276,28 +278,34 @@ pub(crate) fn location_field(_: &mut SchemaGenerator) -> Schema {
 }
 
 pub(crate) fn storage_class_field(_: &mut SchemaGenerator) -> Schema {
-    let about = "Any text of up to 64 bytes, stored and returned unchanged. Null or absent leaves the storage class unset.";
-    schema(nullable(json!({ "type": "string", "maxLength": STORAGE_CLASS_BYTES_MAX, "description": about })))
+    let description =
+        "Any text of up to 64 bytes, stored and returned unchanged. Null or absent leaves the storage class unset.";
+    schema(nullable(json!({ "type": "string", "maxLength": STORAGE_CLASS_BYTES_MAX, "description": description })))
 }
 
 pub(crate) fn expires_at_field(_: &mut SchemaGenerator) -> Schema {
-    let mut time = time("The expiry time, which must be in the future. If null or absent, the token expires with the issuing token, \
-     or never if that has no expiry.");
+    let mut time = time(
+        "The expiry time, which must be in the future. If null or absent, the token expires with the issuing token, \
+     or never if that has no expiry.",
+    );
     // The `date-time` format allows times before 1970, which the server rejects.
     time["pattern"] = "^(19[7-9][0-9]|[2-9][0-9]{3})-".into();
     schema(nullable(time))
 }
 
 pub(crate) fn basin_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Basins.set("The basins that the token may use. Null or absent means none."))
+    schema(NameKind::Basins.resource_set("The basins that the token may use. Null or absent means none."))
 }
 
 pub(crate) fn stream_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Streams.set("The streams that the token may use, matched by full name. Null or absent means none."))
+    schema(
+        NameKind::Streams
+            .resource_set("The streams that the token may use, matched by full name. Null or absent means none."),
+    )
 }
 
 pub(crate) fn token_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Tokens.set("The access tokens that the token may manage. Null or absent means none."))
+    schema(NameKind::Tokens.resource_set("The access tokens that the token may manage. Null or absent means none."))
 }
 
 pub(crate) fn operations_field(_: &mut SchemaGenerator) -> Schema {

@@ -3,10 +3,10 @@
 use model::stored::StoredRecords;
 use model::{Failure, Position};
 
-use crate::json::{damaged, put_read_batch, read_batch_bytes};
+use crate::json::{corrupt_records, put_read_batch, read_batch_bytes};
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::{ApiError, Code};
-use crate::text::{Format, Json};
+use crate::text::{Format, JsonWriter};
 
 /// The `id` of a batch event: the progress of the read, accumulated across resumptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -50,7 +50,7 @@ impl EventId {
     /// Counts the records of `runs` as delivered.
     fn advance(&mut self, runs: &[&[u8]]) -> Result<(), Failure> {
         for record in runs.iter().flat_map(|run| StoredRecords::new(run)) {
-            let record = record.map_err(damaged)?;
+            let record = record.map_err(corrupt_records)?;
             self.seq_num = record.position.seq_num;
             self.count = self.count.saturating_add(1);
             self.bytes = self.bytes.saturating_add(record.metered_bytes);
@@ -72,7 +72,7 @@ pub fn batch(
     delivered: &mut EventId,
 ) -> Result<Vec<u8>, Failure> {
     delivered.advance(runs)?;
-    let mut event = Json::with_capacity(read_batch_bytes(runs));
+    let mut event = JsonWriter::with_capacity(read_batch_bytes(runs));
     event.raw("event: batch\nid: ").number(delivered.seq_num).raw(",").number(delivered.count);
     event.raw(",").number(delivered.bytes).raw("\ndata: ");
     put_read_batch(&mut event, runs, tail, format)?;
@@ -83,7 +83,7 @@ pub fn batch(
 /// Encodes a ping event, the SSE equivalent of a session heartbeat.
 #[must_use]
 pub fn ping(now_ms: u64, tail: Position) -> String {
-    let mut event = Json::new();
+    let mut event = JsonWriter::new();
     event.raw("event: ping\ndata: {\"timestamp\":").number(now_ms).raw(",\"tail\":").position(tail).raw("}\n\n");
     event.into_string()
 }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_what_clients_expect() {
+    fn events_are_encoded_as_clients_expect() {
         let mut delivered = EventId::default();
         let event = batch(&[RUN], None, Format::Raw, &mut delivered).expect("valid");
         let expected =
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_go_on_over_a_resumption() {
+    fn counters_continue_after_a_resumption() {
         let mut delivered = EventId::parse("0,5,100").expect("valid");
         batch(&[RUN], None, Format::Raw, &mut delivered).expect("valid");
         assert_eq!(delivered, id(1, 6, 110));
@@ -135,12 +135,12 @@ mod tests {
     }
 
     #[test]
-    fn a_resumed_read_starts_behind_and_wants_less() {
+    fn resumed_read_starts_after_the_last_record_with_reduced_limits() {
         let query = ReadQuery::parse("timestamp=3&count=10&bytes=50&clamp=true&wait=4").expect("valid");
         let rest = id(7, 4, 60).resume(query);
         let expected = ReadQuery::parse("seq_num=8&count=6&bytes=0&clamp=true&wait=4").expect("valid");
         assert_eq!(rest, expected);
-        assert!(rest.wants_nothing());
+        assert!(rest.has_zero_limit());
         let unlimited = ReadQuery::parse("").expect("valid");
         assert_eq!(id(u64::MAX, 1, 1).resume(unlimited).start, ReadStart::SeqNum(u64::MAX));
     }

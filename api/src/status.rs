@@ -7,7 +7,7 @@ use model::{Failure, FencingToken, Position, Rejected, Unavailable};
 use serde_json::{Value, json};
 
 use crate::schema::{self, object};
-use crate::text::Json;
+use crate::text::JsonWriter;
 
 /// Generates `Code` and its metadata from one table. Each doc comment must be a single line, and is also the OpenAPI
 /// description.
@@ -107,7 +107,7 @@ impl Code {
 
     /// Returns a description of when the code is sent.
     #[must_use]
-    pub fn about(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         self.row().2.trim()
     }
 }
@@ -174,7 +174,7 @@ impl ApiError {
     /// Encodes the body. Errors are always `application/json`, regardless of the `accept` header.
     #[must_use]
     pub fn body_json(&self) -> String {
-        let mut json = Json::new();
+        let mut json = JsonWriter::new();
         match &self.body {
             ErrorBody::Coded(code, message) => {
                 json.raw(r#"{"code":""#).raw(code.as_str()).raw(r#"","message":"#).string(message);
@@ -195,10 +195,13 @@ impl ApiError {
 }
 
 /// Returns the schema of a 412 response. A 416 response is a `TailResponse`.
-pub(crate) fn answer_schemas() -> [(&'static str, Value); 1] {
+pub(crate) fn response_schemas() -> [(&'static str, Value); 1] {
     let token = object(
         "The fencing token does not match the stream's current token.",
-        [("fencing_token_mismatch", schema::fencing_token("The stream's current token, or an empty string if it has none."))],
+        [(
+            "fencing_token_mismatch",
+            schema::fencing_token("The stream's current token, or an empty string if it has none."),
+        )],
     );
     let seq_num = object(
         "`match_seq_num` does not match the stream's tail.",
@@ -234,7 +237,7 @@ impl From<Failure> for ApiError {
             Failure::Rejected(rejected) => rejected.into(),
             Failure::Unavailable(unavailable) => unavailable.into(),
             Failure::Corrupt(_) => Self::new(Code::Storage, message),
-            Failure::Elsewhere(_) => Self::new(Code::HotServer, message),
+            Failure::Redirect(_) => Self::new(Code::HotServer, message),
         }
     }
 }
@@ -250,7 +253,7 @@ impl From<Rejected> for ApiError {
             }
             Rejected::TokenNotFound(_) => Code::AccessTokenNotFound,
             Rejected::TooManyTokens | Rejected::TooManyBasins { .. } | Rejected::TooManyStreams => Code::QuotaExhausted,
-            Rejected::TokenEnded => Code::Authn,
+            Rejected::TokenNoLongerValid => Code::Authn,
             Rejected::BasinDeleting(_) => Code::BasinDeletionPending,
             Rejected::StreamDeleting(..) => Code::StreamDeletionPending,
             Rejected::FencingTokenMismatch(token) => return ErrorBody::FencingTokenMismatch(token).into(),
@@ -268,23 +271,23 @@ impl From<Unavailable> for ApiError {
         let (code, retry_after_ms) = match unavailable {
             Unavailable::Busy { retry_after_ms } => (Code::RateLimited, Some(retry_after_ms)),
             Unavailable::LogFull => (Code::HotServer, None),
-            Unavailable::TierBehind | Unavailable::TierAway => (Code::HotServer, Some(TIER_MS)),
+            Unavailable::TierBehind | Unavailable::TierUnreachable => (Code::HotServer, Some(TIER_RETRY_MS)),
             Unavailable::Draining => (Code::ServerDraining, None),
             // A poisoned session has already sent the original failure to its client, so this error is never sent. If
             // it were, the code that leaves the outcome unknown is the safe choice.
             Unavailable::Storage | Unavailable::SessionPoisoned => (Code::Storage, None),
             Unavailable::Conflict => (Code::TransactionConflict, None),
-            Unavailable::NotLeading | Unavailable::Behind => (Code::HotServer, Some(ELECTION_MS)),
-            Unavailable::TierLate | Unavailable::Unheard => (Code::Unavailable, None),
+            Unavailable::NotLeader | Unavailable::TokensStale => (Code::HotServer, Some(ELECTION_RETRY_MS)),
+            Unavailable::TierTimeout | Unavailable::LeaderUnreachable => (Code::Unavailable, None),
         };
         Self { retry_after_ms, ..Self::new(code, message) }
     }
 }
 
 /// Retry delay without a leader: roughly the duration of an election.
-const ELECTION_MS: u32 = 100;
+const ELECTION_RETRY_MS: u32 = 100;
 /// Retry delay while the tier is behind: roughly the time to upload a chunk.
-const TIER_MS: u32 = 250;
+const TIER_RETRY_MS: u32 = 250;
 
 #[cfg(test)]
 mod tests {
@@ -341,13 +344,13 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_server_says_when_to_come_back() {
+    fn busy_error_includes_a_retry_delay() {
         let error = ApiError::from(Unavailable::Busy { retry_after_ms: 20 });
         assert_eq!((error.status(), error.retry_after_ms), (429, Some(20)));
     }
 
     #[test]
-    fn what_may_have_happened_gets_a_code_that_promises_nothing() {
+    fn only_failures_with_unknown_outcome_map_to_the_storage_code() {
         let all = [Unavailable::LogFull, Unavailable::Draining, Unavailable::Storage, Unavailable::Conflict];
         for unavailable in all {
             let unknown = unavailable.outcome() == Outcome::Unknown;

@@ -16,12 +16,12 @@ pub enum Format {
 
 /// A buffer of JSON output.
 #[derive(Debug, Default)]
-pub(crate) struct Json {
+pub(crate) struct JsonWriter {
     /// Invariant: UTF-8.
     out: Vec<u8>,
 }
 
-impl Json {
+impl JsonWriter {
     pub(crate) fn new() -> Self {
         Self::with_capacity(SMALL_BYTES)
     }
@@ -100,7 +100,8 @@ impl Json {
                 let start = self.out.len();
                 let encoded = bytes.len().div_ceil(3) * 4;
                 self.out.resize(start + encoded, 0);
-                let taken = STANDARD.encode_slice(bytes, &mut self.out[start..]).expect("the buffer was resized to fit");
+                let taken =
+                    STANDARD.encode_slice(bytes, &mut self.out[start..]).expect("the buffer was resized to fit");
                 assert_eq!(taken, encoded, "padded base64 takes 4 bytes for every 3");
             }
         }
@@ -165,22 +166,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strings_are_what_serde_json_writes(text in any::<String>(), number in any::<u64>()) {
-            let mut json = Json::new();
+        fn strings_and_numbers_match_serde_json(text in any::<String>(), number in any::<u64>()) {
+            let mut json = JsonWriter::new();
             json.string(&text);
             prop_assert_eq!(json.into_string(), serde_json::to_string(&text).expect("a string"));
-            let mut json = Json::new();
+            let mut json = JsonWriter::new();
             json.number(number);
             prop_assert_eq!(json.into_string(), number.to_string());
         }
 
         #[test]
-        fn bytes_are_shown_lossily_or_in_base64(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
-            let mut json = Json::new();
+        fn bytes_are_written_as_lossy_text_or_base64(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+            let mut json = JsonWriter::new();
             json.bytes(&bytes, Format::Raw);
             let back: String = serde_json::from_str(&json.into_string()).expect("valid");
             prop_assert_eq!(back, String::from_utf8_lossy(&bytes));
-            let mut json = Json::new();
+            let mut json = JsonWriter::new();
             json.bytes(&bytes, Format::Base64);
             let back: String = serde_json::from_str(&json.into_string()).expect("valid");
             prop_assert_eq!(STANDARD.decode(back).expect("valid"), bytes);

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-use crate::query::{bad_query, invalid, pairs, set};
+use crate::query::{bad_query, invalid, pairs, set_once};
 use crate::schema::{self, Parameter, list_of, object, one_of, text};
 use crate::status::ApiError;
 
@@ -122,7 +122,7 @@ impl Interval {
         }
     }
 
-    fn named(name: &str) -> Result<Self, ApiError> {
+    fn from_name(name: &str) -> Result<Self, ApiError> {
         Self::ALL.into_iter().find(|interval| interval.name() == name).ok_or_else(|| {
             bad_query(&format!("interval: unknown variant `{name}`, expected one of `minute`, `hour`, `day`"))
         })
@@ -133,15 +133,21 @@ impl<S: MetricSet> UsageQuery<S> {
     /// Describes the query parameters for OpenAPI.
     #[must_use]
     pub fn parameters() -> Vec<Parameter> {
-        let mut about = String::from("The metric set. Each set supports the following intervals, of which the first is the default:\n");
+        let mut description = String::from(
+            "The metric set. Each set supports the following intervals, of which the first is the default:\n",
+        );
         for (name, _, intervals) in S::SETS {
             let intervals: Vec<&str> = intervals.iter().map(|interval| interval.name()).collect();
-            let _ = write!(about, "\n- `{name}`: {}", intervals.join(", "));
+            let _ = write!(description, "\n- `{name}`: {}", intervals.join(", "));
         }
         let (sets, intervals) = (S::SETS.iter().map(|(name, _, _)| *name), Interval::ALL.iter().map(|i| i.name()));
         vec![
-            Parameter::required("set", about, one_of("A metric set.", sets)),
-            Parameter::required("start", "Start of the range in seconds since the Unix epoch, inclusive.", schema::u32("Seconds.")),
+            Parameter::required("set", description, one_of("A metric set.", sets)),
+            Parameter::required(
+                "start",
+                "Start of the range in seconds since the Unix epoch, inclusive.",
+                schema::u32("Seconds."),
+            ),
             Parameter::required(
                 "end",
                 "End of the range in seconds since the Unix epoch, exclusive. At most 90 days after `start`, \
@@ -166,10 +172,10 @@ impl<S: MetricSet> UsageQuery<S> {
         for pair in pairs(query) {
             let (key, value) = pair?;
             match &*key {
-                "set" => set(&mut name, "set", &value)?,
-                "start" => set(&mut start, "start", &value)?,
-                "end" => set(&mut end, "end", &value)?,
-                "interval" => set(&mut interval, "interval", &value)?,
+                "set" => set_once(&mut name, "set", &value)?,
+                "start" => set_once(&mut start, "start", &value)?,
+                "end" => set_once(&mut end, "end", &value)?,
+                "interval" => set_once(&mut interval, "interval", &value)?,
                 _ => {}
             }
         }
@@ -178,7 +184,7 @@ impl<S: MetricSet> UsageQuery<S> {
             let known: Vec<String> = S::SETS.iter().map(|(known, _, _)| format!("`{known}`")).collect();
             return Err(bad_query(&format!("set: unknown variant `{name}`, expected one of {}", known.join(", "))));
         };
-        let interval = interval.map(|name| Interval::named(&name)).transpose()?;
+        let interval = interval.map(|name| Interval::from_name(&name)).transpose()?;
         let (Some(start_s), Some(end_s)) = (start, end) else {
             return Err(invalid(&format!("start and end params required for the metric set `{name}`")));
         };
@@ -254,12 +260,12 @@ pub fn response(metrics: &[Metric]) -> String {
                 let (unit, interval) = (unit_name(*unit), interval.name());
                 let head = "{\"accumulation\":{\"name\":";
                 let _ = write!(out, "{head}\"{name}\",\"unit\":\"{unit}\",\"interval\":\"{interval}\",\"values\":");
-                points(&mut out, values);
+                write_points(&mut out, values);
                 out.push_str("}}");
             }
             Metric::Gauge { name, unit, values } => {
                 let _ = write!(out, "{{\"gauge\":{{\"name\":\"{name}\",\"unit\":\"{}\",\"values\":", unit_name(*unit));
-                points(&mut out, values);
+                write_points(&mut out, values);
                 out.push_str("}}");
             }
             Metric::Label { name, values } => {
@@ -274,15 +280,16 @@ pub fn response(metrics: &[Metric]) -> String {
 
 /// Returns the schema of [`response`].
 pub(crate) fn response_schema() -> Value {
-    let points = |about: &str| {
+    let points = |description: &str| {
         let second = schema::u32("Seconds since the Unix epoch.");
         list_of(
-            about,
+            description,
             json!({ "type": "array", "minItems": 2, "maxItems": 2, "prefixItems": [second, { "type": "number" }] }),
         )
     };
     let name = || ("name", text("The metric's name."));
-    let unit = || ("unit", one_of("The unit of the values.", [Unit::Bytes, Unit::Operations, Unit::Usd].map(unit_name)));
+    let unit =
+        || ("unit", one_of("The unit of the values.", [Unit::Bytes, Unit::Operations, Unit::Usd].map(unit_name)));
     let interval = ("interval", one_of("The time span of one data point.", Interval::ALL.iter().map(|i| i.name())));
     let accumulation = object(
         "A total for each interval.",
@@ -293,7 +300,10 @@ pub(crate) fn response_schema() -> Value {
             ("values", points("Pairs of interval start (Unix seconds) and the total for that interval.")),
         ],
     );
-    let gauge = object("Instantaneous values.", [name(), unit(), ("values", points("Pairs of time (Unix seconds) and the value at that time."))]);
+    let gauge = object(
+        "Instantaneous values.",
+        [name(), unit(), ("values", points("Pairs of time (Unix seconds) and the value at that time."))],
+    );
     let label = object("A list of names.", [name(), ("values", list_of("The names, in order.", text("A name.")))]);
     let metric = json!({ "oneOf": [
         object("An accumulation.", [("accumulation", accumulation)]),
@@ -303,7 +313,7 @@ pub(crate) fn response_schema() -> Value {
     object("The metrics of a set.", [("values", list_of("The metrics. Empty if there was no activity.", metric))])
 }
 
-fn points(out: &mut String, values: &[(u32, f64)]) {
+fn write_points(out: &mut String, values: &[(u32, f64)]) {
     out.push('[');
     for (i, (at_s, value)) in values.iter().enumerate() {
         // `{:?}` keeps the decimal point of a whole number, which statically typed clients expect.
@@ -362,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_what_clients_decode() {
+    fn responses_are_encoded_as_clients_expect() {
         let metrics = [
             Metric::Label { name: "active_basins", values: vec!["a\"b".to_owned()] },
             Metric::Accumulation {

@@ -44,8 +44,8 @@ fn append_input(criterion: &mut Criterion, records: usize, record_bytes: usize) 
             |mut frames| {
                 for chunk in chunks() {
                     frames.push(chunk);
-                    if let Some(cut) = frames.next_frame().expect("our own frame") {
-                        return cut;
+                    if let Some(decoded) = frames.next_frame().expect("our own frame") {
+                        return decoded;
                     }
                 }
                 unreachable!("the frame is complete after its last chunk")

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_has_the_name_the_command_line_gives_it() {
+    fn scenario_names_match_the_command_line() {
         for scenario in Scenario::ALL {
             let value = scenario.to_possible_value().expect("no scenario is hidden");
             assert_eq!(value.get_name(), scenario.name());

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::progress::Progress;
-use crate::recorder::Stop;
+use crate::progress::RunProgress;
+use crate::recorder::StopSignal;
 use crate::settings::{Endpoint, Settings};
 
 /// The settings and shared state of one repetition.
@@ -15,6 +15,6 @@ pub(crate) struct Context<'a> {
     pub(crate) basin: String,
     /// Index of the repetition, starting at 0.
     pub(crate) repetition: u32,
-    pub(crate) stop: Stop,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) stop: StopSignal,
+    pub(crate) progress: Arc<RunProgress>,
 }

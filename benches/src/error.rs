@@ -20,7 +20,7 @@ pub enum ClientError {
         body: String,
     },
     /// A response that violates the protocol or its guarantees.
-    Wrong(&'static str),
+    InvalidResponse(&'static str),
     /// A response that cannot be decoded.
     Undecodable(ApiError),
     /// The response ended early.
@@ -33,8 +33,8 @@ pub(crate) type Result<T> = std::result::Result<T, ClientError>;
 impl ClientError {
     /// Creates the error for a response with an error status.
     pub(crate) fn status(status: u16, body: &[u8]) -> Self {
-        let shown = &body[..body.len().min(BODY_BYTES_SHOWN_MAX)];
-        Self::Status { status, body: String::from_utf8_lossy(shown).into_owned() }
+        let truncated = &body[..body.len().min(BODY_BYTES_SHOWN_MAX)];
+        Self::Status { status, body: String::from_utf8_lossy(truncated).into_owned() }
     }
 
     /// Returns true if the connection was refused, which means that no server is listening.
@@ -52,7 +52,7 @@ impl fmt::Display for ClientError {
                 None => write!(f, "http/2: {error}"),
             },
             Self::Status { status, body } => write!(f, "status {status}: {body}"),
-            Self::Wrong(what) => write!(f, "invalid response: {what}"),
+            Self::InvalidResponse(reason) => write!(f, "invalid response: {reason}"),
             Self::Undecodable(error) => write!(f, "cannot decode response: {error}"),
             Self::Closed => f.write_str("the server ended the response early"),
         }

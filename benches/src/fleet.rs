@@ -9,17 +9,17 @@ use tokio::task::LocalSet;
 
 use crate::context::Context;
 use crate::pace::Pace;
-use crate::recorder::{Load, Recorder, Stop, Window};
+use crate::recorder::{LoadStats, MeasurementWindow, Recorder, StopSignal};
 
 /// The index and recorder of one worker thread.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct WorkerContext {
     pub(crate) index: usize,
     pub(crate) count: usize,
     pub(crate) recorder: Rc<Recorder>,
 }
 
-impl Seat {
+impl WorkerContext {
     /// Returns this worker's part of `0..total`. The parts of all workers are disjoint and cover the range.
     pub(crate) const fn share(&self, total: usize) -> std::ops::Range<usize> {
         total * self.index / self.count..total * (self.index + 1) / self.count
@@ -33,18 +33,18 @@ impl Seat {
 
 /// The merged results of all workers.
 #[derive(Debug)]
-pub(crate) struct Outcome<T> {
-    pub(crate) load: Load,
+pub(crate) struct LoadOutcome<T> {
+    pub(crate) load: LoadStats,
     /// The result of each worker that was not cancelled.
     pub(crate) results: Vec<T>,
     /// Length in seconds of the measurement window, or of the work if the window is unbounded.
     pub(crate) seconds: f64,
     /// Total CPU time of the workers. This and `elapsed` include setup.
     pub(crate) cpu: Duration,
-    pub(crate) ran: Duration,
+    pub(crate) elapsed: Duration,
 }
 
-impl<T> Outcome<T> {
+impl<T> LoadOutcome<T> {
     pub(crate) fn per_second(&self, count: u64) -> f64 {
         if self.seconds > 0.0 { count as f64 / self.seconds } else { 0.0 }
     }
@@ -55,23 +55,28 @@ impl<T> Outcome<T> {
 }
 
 /// Runs `work` on `threads` worker threads during `window`, and merges their measurements.
-pub(crate) fn run<T, F, Fut>(context: &Context<'_>, window: Window, threads: usize, work: F) -> Outcome<T>
+pub(crate) fn run<T, F, Fut>(
+    context: &Context<'_>,
+    window: MeasurementWindow,
+    threads: usize,
+    work: F,
+) -> LoadOutcome<T>
 where
     T: Send,
-    F: Fn(Seat) -> Fut + Sync,
+    F: Fn(WorkerContext) -> Fut + Sync,
     Fut: Future<Output = T>,
 {
     let threads = threads.max(1);
     let begin = Instant::now();
-    let outcomes: Vec<(Load, Option<T>, Duration)> = thread::scope(|scope| {
+    let outcomes: Vec<(LoadStats, Option<T>, Duration)> = thread::scope(|scope| {
         let handles: Vec<_> = (0..threads)
             .map(|index| {
                 let (work, stop) = (&work, context.stop.clone());
                 let progress = context.progress.clone();
                 scope.spawn(move || {
                     let recorder = Rc::new(Recorder::new(window, stop.clone(), progress));
-                    let seat = Seat { index, count: threads, recorder: Rc::clone(&recorder) };
-                    let result = sit(&recorder, &stop, window, work(seat));
+                    let worker = WorkerContext { index, count: threads, recorder: Rc::clone(&recorder) };
+                    let result = run_worker(&recorder, &stop, window, work(worker));
                     (recorder.take(), result, cpu_time_of_this_thread())
                 })
             })
@@ -80,8 +85,13 @@ where
     });
     let end = window.to.map_or_else(Instant::now, |to| to.min(Instant::now()));
     let seconds = end.saturating_duration_since(window.from).as_secs_f64();
-    let mut outcome =
-        Outcome { load: Load::new(), results: Vec::new(), seconds, cpu: Duration::ZERO, ran: begin.elapsed() };
+    let mut outcome = LoadOutcome {
+        load: LoadStats::new(),
+        results: Vec::new(),
+        seconds,
+        cpu: Duration::ZERO,
+        elapsed: begin.elapsed(),
+    };
     for (load, result, cpu) in outcomes {
         outcome.cpu += cpu;
         outcome.load.merge(&load);
@@ -96,11 +106,16 @@ fn cpu_time_of_this_thread() -> Duration {
 }
 
 /// Runs `work` on a new runtime until it completes or is cancelled.
-fn sit<T>(recorder: &Recorder, stop: &Stop, window: Window, work: impl Future<Output = T>) -> Option<T> {
+fn run_worker<T>(
+    recorder: &Recorder,
+    stop: &StopSignal,
+    window: MeasurementWindow,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            recorder.went_wrong(&error);
+            recorder.record_error(&error);
             return None;
         }
     };
@@ -108,9 +123,9 @@ fn sit<T>(recorder: &Recorder, stop: &Stop, window: Window, work: impl Future<Ou
         tokio::select! {
             biased;
             result = work => Some(result),
-            why = patience(stop, window) => {
-                if let Some(why) = why {
-                    recorder.went_wrong(&why);
+            reason = wait_for_cancellation(stop, window) => {
+                if let Some(reason) = reason {
+                    recorder.record_error(&reason);
                 }
                 None
             }
@@ -119,7 +134,7 @@ fn sit<T>(recorder: &Recorder, stop: &Stop, window: Window, work: impl Future<Ou
 }
 
 /// Completes when the work should be cancelled. Returns a message if the cancellation counts as a failure.
-async fn patience(stop: &Stop, window: Window) -> Option<&'static str> {
+async fn wait_for_cancellation(stop: &StopSignal, window: MeasurementWindow) -> Option<&'static str> {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if stop.is_set() {
@@ -143,12 +158,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shares_of_all_seats_cover_the_whole_once() {
+    fn worker_shares_partition_the_range() {
         for (total, count) in [(10, 3), (1, 4), (64, 2), (0, 1)] {
             let mut next = 0;
             for index in 0..count {
-                let recorder = Rc::new(Recorder::for_test(Window::unbounded()));
-                let share = Seat { index, count, recorder }.share(total);
+                let recorder = Rc::new(Recorder::for_test(MeasurementWindow::unbounded()));
+                let share = WorkerContext { index, count, recorder }.share(total);
                 assert_eq!(share.start, next);
                 next = share.end;
             }

@@ -33,7 +33,7 @@ struct Disk {
 }
 
 impl Machine {
-    pub(crate) fn describe(floor_dir: Option<&Path>) -> Self {
+    pub(crate) fn describe(baseline_dir: Option<&Path>) -> Self {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let memory_kib = value_of(&meminfo, "MemTotal").and_then(|v| v.split(' ').next()?.parse::<u64>().ok());
@@ -43,7 +43,7 @@ impl Machine {
             cpus: std::thread::available_parallelism().map_or(0, usize::from),
             cpu_model: value_of(&cpuinfo, "model name").unwrap_or_default().to_owned(),
             memory_bytes: memory_kib.unwrap_or(0) << 10,
-            disk: floor_dir.and_then(Disk::under),
+            disk: baseline_dir.and_then(Disk::of_directory),
         }
     }
 
@@ -60,7 +60,7 @@ impl Machine {
 
 impl Disk {
     /// Describes the device that holds `dir`. Returns `None` if the file system has no block device.
-    fn under(dir: &Path) -> Option<Self> {
+    fn of_directory(dir: &Path) -> Option<Self> {
         let dev = fs::metadata(dir).ok()?.dev();
         let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(dev), rustix::fs::minor(dev));
         let mut sys = fs::canonicalize(link).ok()?;

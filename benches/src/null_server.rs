@@ -74,32 +74,32 @@ async fn accept(listener: &TcpListener) {
                 .initial_stream_window_size(16 << 20)
                 .initial_connection_window_size(16 << 20);
             // Client disconnects are expected.
-            let _ = server.serve_connection(TokioIo::new(socket), service_fn(answer)).await;
+            let _ = server.serve_connection(TokioIo::new(socket), service_fn(handle_request)).await;
         });
     }
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Answer>, Infallible> {
+async fn handle_request(request: Request<Incoming>) -> Result<Response<NullResponseBody>, Infallible> {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     if content_type.is_some_and(|value| value == "s2s/proto") {
         let acks = SessionAcks { request: request.into_body(), frames: FrameDecoder::new(), next: 0 };
-        return Ok(Response::new(Answer::Session(acks)));
+        return Ok(Response::new(NullResponseBody::Session(acks)));
     }
     if request.method() == Method::PUT {
-        let mut created = Response::new(Answer::Whole(None));
+        let mut created = Response::new(NullResponseBody::Whole(None));
         *created.status_mut() = StatusCode::CREATED;
         return Ok(created);
     }
     // The request body must be consumed before the connection can carry the next request.
     if request.into_body().collect().await.is_err() {
-        return Ok(Response::new(Answer::Whole(None)));
+        return Ok(Response::new(NullResponseBody::Whole(None)));
     }
-    let mut response = Response::new(Answer::Whole(Some(ack(0).into())));
+    let mut response = Response::new(NullResponseBody::Whole(Some(ack(0).into())));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
     Ok(response)
 }
 
-enum Answer {
+enum NullResponseBody {
     Whole(Option<Bytes>),
     Session(SessionAcks),
 }
@@ -129,7 +129,7 @@ impl SessionAcks {
     }
 }
 
-impl Body for Answer {
+impl Body for NullResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 

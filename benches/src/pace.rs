@@ -34,7 +34,9 @@ impl Schedule {
     /// Returns the number of ticks that are due at `now`.
     fn due_count(&self, now: Instant) -> u64 {
         match now.checked_duration_since(self.start) {
-            Some(since) => u64::try_from(since.as_nanos() / self.interval.as_nanos()).expect("the tick count fits in u64") + 1,
+            Some(since) => {
+                u64::try_from(since.as_nanos() / self.interval.as_nanos()).expect("the tick count fits in u64") + 1
+            }
             None => 0,
         }
     }
@@ -52,10 +54,10 @@ pub(crate) enum Pace {
 impl Pace {
     /// Starts the pacer of one of `workers_count` threads that together reach `rate`. Without a rate, the loop is
     /// closed. Must run inside a `LocalSet`.
-    pub(crate) fn start(rate: Option<f64>, seat: usize, seats: usize) -> io::Result<Self> {
+    pub(crate) fn start(rate: Option<f64>, worker_index: usize, workers_count: usize) -> io::Result<Self> {
         match rate {
             None => Ok(Self::Closed),
-            Some(rate) => Ok(Self::Open(OpenLoop::start(rate, seat, seats)?)),
+            Some(rate) => Ok(Self::Open(OpenLoop::start(rate, worker_index, workers_count)?)),
         }
     }
 
@@ -72,11 +74,11 @@ impl Pace {
 
     /// Records the appends that were due within the window but never sent. Call this once, after all tasks have
     /// finished.
-    pub(crate) fn settle(&self, recorder: &Recorder) {
+    pub(crate) fn record_unsent(&self, recorder: &Recorder) {
         let Self::Open(open) = self else { return };
         let end = recorder.end().unwrap_or_else(Instant::now).min(Instant::now());
         for index in open.claimed.get()..open.schedule.due_count(end) {
-            recorder.unsent(open.schedule.due_at(index), end);
+            recorder.record_unsent(open.schedule.due_at(index), end);
         }
     }
 }
@@ -93,10 +95,10 @@ pub(crate) struct OpenLoop {
 }
 
 impl OpenLoop {
-    fn start(rate: f64, seat: usize, seats: usize) -> io::Result<Rc<Self>> {
-        let interval = Duration::from_secs_f64(seats as f64 / rate).max(Duration::from_nanos(1));
+    fn start(rate: f64, worker_index: usize, workers_count: usize) -> io::Result<Rc<Self>> {
+        let interval = Duration::from_secs_f64(workers_count as f64 / rate).max(Duration::from_nanos(1));
         // Stagger the workers so that their ticks interleave.
-        let start = Instant::now() + interval.mul_f64(seat as f64 / seats as f64);
+        let start = Instant::now() + interval.mul_f64(worker_index as f64 / workers_count as f64);
         let open = Rc::new(Self {
             schedule: Schedule { start, interval },
             claimed: Cell::new(0),
@@ -164,7 +166,7 @@ const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(20);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recorder::Window;
+    use crate::recorder::MeasurementWindow;
 
     #[test]
     fn ticks_are_due_at_the_rate_from_the_start() {
@@ -185,9 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn an_append_behind_a_stall_is_measured_from_its_due_time() {
+    fn append_after_a_stall_is_measured_from_its_scheduled_time() {
         on_a_local_set(async {
-            let recorder = Recorder::for_test(Window::lasting(Duration::ZERO, Duration::from_millis(200)));
+            let recorder = Recorder::for_test(MeasurementWindow::lasting(Duration::ZERO, Duration::from_millis(200)));
             let pace = Pace::start(Some(1000.0), 0, 1).expect("timer");
             let first = pace.next(&recorder).await.expect("the window is open");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -198,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_due_and_never_sent_is_charged() {
+    fn unsent_appends_are_recorded() {
         on_a_local_set(async {
-            let recorder = Recorder::for_test(Window::lasting(Duration::ZERO, Duration::from_millis(100)));
+            let recorder = Recorder::for_test(MeasurementWindow::lasting(Duration::ZERO, Duration::from_millis(100)));
             let pace = Pace::start(Some(1000.0), 0, 1).expect("timer");
             assert!(pace.next(&recorder).await.is_some());
             tokio::time::sleep(Duration::from_millis(120)).await;
             assert_eq!(pace.next(&recorder).await, None, "the window is over");
-            pace.settle(&recorder);
+            pace.record_unsent(&recorder);
             let load = recorder.take();
             assert!((95..=101).contains(&load.unsent), "{} of about 99", load.unsent);
             let summary = load.latencies.summary().expect("charged");
@@ -216,7 +218,7 @@ mod tests {
     #[test]
     fn the_timer_releases_about_as_many_ticks_as_are_due() {
         on_a_local_set(async {
-            let recorder = Recorder::for_test(Window::lasting(Duration::ZERO, Duration::from_millis(200)));
+            let recorder = Recorder::for_test(MeasurementWindow::lasting(Duration::ZERO, Duration::from_millis(200)));
             let pace = Pace::start(Some(5000.0), 0, 1).expect("timer");
             let mut sent = 0;
             while pace.next(&recorder).await.is_some() {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use model::varint;
 
-use crate::recorder::Size;
+use crate::recorder::OperationSize;
 use crate::settings::RECORD_OVERHEAD_BYTES;
 
 /// One batch, encoded for unary appends and for sessions.
@@ -19,7 +19,7 @@ pub(crate) struct Payload {
     pub(crate) grpc_records: Bytes,
     /// The batch as a session frame. This is an s2s frame unless a transport has re-encoded it.
     pub(crate) frame: Bytes,
-    pub(crate) size: Size,
+    pub(crate) size: OperationSize,
     /// CRC-32C of each record's body, in order.
     pub(crate) body_crcs: Vec<u32>,
     /// Metered size of the batch in bytes.
@@ -47,7 +47,7 @@ impl Payload {
             grpc_records: grpc_records.into(),
             frame: frame(&input),
             input: input.into(),
-            size: Size { records: records as u64, bytes: (records * record_bytes) as u64 },
+            size: OperationSize { records: records as u64, bytes: (records * record_bytes) as u64 },
             body_crcs: batch.iter().map(|record| crc32c::crc32c(record.body)).collect(),
             metered_bytes: records * metered_bytes(record_bytes),
         }
@@ -64,7 +64,7 @@ impl Payload {
     }
 
     /// Creates a batch with as many records as fit in `batch_bytes`, and at least one.
-    pub(crate) fn about(batch_bytes: usize, record_bytes: usize) -> Self {
+    pub(crate) fn with_target_size(batch_bytes: usize, record_bytes: usize) -> Self {
         let records = (batch_bytes / record_bytes.max(1)).clamp(1, records_max(record_bytes));
         Self::new(records, record_bytes)
     }
@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn windows_and_batches_are_never_empty() {
-        assert_eq!(Payload::about(10, 1024).size.records, 1);
-        assert_eq!(Payload::about(64 << 10, 1024).size.records, 64);
+        assert_eq!(Payload::with_target_size(10, 1024).size.records, 1);
+        assert_eq!(Payload::with_target_size(64 << 10, 1024).size.records, 64);
         assert_eq!(Payload::full(1024).window(1), 1);
         assert_eq!(Payload::full(1024).window(5 << 20), 5);
     }

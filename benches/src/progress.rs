@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// The counters that workers update, and the label of the current phase.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct RunProgress {
     operations: AtomicU64,
     bytes: AtomicU64,
     failures: AtomicU64,
@@ -16,7 +16,7 @@ pub(crate) struct Progress {
     done: AtomicBool,
 }
 
-impl Progress {
+impl RunProgress {
     pub(crate) fn add(&self, operations: u64, bytes: u64) {
         self.operations.fetch_add(operations, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -27,27 +27,27 @@ impl Progress {
     }
 
     /// Sets the label of the current phase.
-    pub(crate) fn label(&self, label: impl Into<String>) {
-        *self.label.lock().unwrap_or_else(PoisonError::into_inner) = label.into();
+    pub(crate) fn set_label(&self, set_label: impl Into<String>) {
+        *self.label.lock().unwrap_or_else(PoisonError::into_inner) = set_label.into();
     }
 }
 
 /// Prints the progress until dropped.
 #[derive(Debug)]
-pub(crate) struct Printer {
-    progress: Arc<Progress>,
+pub(crate) struct ProgressPrinter {
+    progress: Arc<RunProgress>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Printer {
-    pub(crate) fn start(progress: Arc<Progress>) -> Self {
-        let shown = Arc::clone(&progress);
-        let thread = thread::spawn(move || print_until_done(&shown));
+impl ProgressPrinter {
+    pub(crate) fn start(progress: Arc<RunProgress>) -> Self {
+        let shared = Arc::clone(&progress);
+        let thread = thread::spawn(move || print_until_done(&shared));
         Self { progress, thread: Some(thread) }
     }
 }
 
-impl Drop for Printer {
+impl Drop for ProgressPrinter {
     fn drop(&mut self) {
         self.progress.done.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -58,7 +58,7 @@ impl Drop for Printer {
     }
 }
 
-fn print_until_done(progress: &Progress) {
+fn print_until_done(progress: &RunProgress) {
     let rewrites = std::io::stderr().is_terminal();
     let interval = if rewrites { Duration::from_secs(1) } else { Duration::from_secs(5) };
     let mut last = (Instant::now(), 0, 0);

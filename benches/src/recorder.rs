@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crate::error::ClientError;
-use crate::progress::Progress;
+use crate::progress::RunProgress;
 use crate::stats::Latencies;
 
 /// The reason why a run stops early.
@@ -21,9 +21,9 @@ pub(crate) enum StopReason {
 
 /// A shared stop signal. The first reason wins, and all workers stop at their next opportunity.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Stop(Arc<OnceLock<StopReason>>);
+pub(crate) struct StopSignal(Arc<OnceLock<StopReason>>);
 
-impl Stop {
+impl StopSignal {
     pub(crate) fn set(&self, reason: StopReason) {
         // Keep the first reason.
         let _ = self.0.set(reason);
@@ -40,13 +40,13 @@ impl Stop {
 
 /// The measurement window. Invariant: `from <= to`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Window {
+pub(crate) struct MeasurementWindow {
     pub(crate) from: Instant,
     /// The end of the window, or `None` if it lasts until the work completes.
     pub(crate) to: Option<Instant>,
 }
 
-impl Window {
+impl MeasurementWindow {
     /// Creates a window that opens after `warmup` and lasts for `duration`.
     pub(crate) fn lasting(warmup: Duration, duration: Duration) -> Self {
         let from = Instant::now() + warmup;
@@ -58,7 +58,7 @@ impl Window {
         Self { from: Instant::now(), to: None }
     }
 
-    fn holds(&self, at: Instant) -> bool {
+    fn contains(&self, at: Instant) -> bool {
         at >= self.from && self.to.is_none_or(|to| at < to)
     }
 }
@@ -71,8 +71,8 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    pub(crate) fn add(&mut self, what: &impl fmt::Display) {
-        self.add_many(what.to_string(), 1);
+    pub(crate) fn add(&mut self, error: &impl fmt::Display) {
+        self.add_many(error.to_string(), 1);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
@@ -95,7 +95,7 @@ impl Failures {
 
 /// The totals of a measurement window.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct LoadStats {
     /// Latencies of the operations that started within the window, regardless of when they ended.
     pub(crate) latencies: Latencies,
     /// Number of operations that completed within the window.
@@ -110,7 +110,7 @@ pub(crate) struct Load {
     pub(crate) failures: Failures,
 }
 
-impl Load {
+impl LoadStats {
     pub(crate) fn new() -> Self {
         Self {
             latencies: Latencies::new(),
@@ -134,7 +134,7 @@ impl Load {
 
 /// Size of one operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Size {
+pub(crate) struct OperationSize {
     pub(crate) records: u64,
     pub(crate) bytes: u64,
 }
@@ -142,20 +142,20 @@ pub(crate) struct Size {
 /// Records the measurements of one worker thread.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    window: Window,
-    stop: Stop,
-    progress: Arc<Progress>,
-    load: RefCell<Load>,
+    window: MeasurementWindow,
+    stop: StopSignal,
+    progress: Arc<RunProgress>,
+    load: RefCell<LoadStats>,
 }
 
 impl Recorder {
-    pub(crate) fn new(window: Window, stop: Stop, progress: Arc<Progress>) -> Self {
-        Self { window, stop, progress, load: RefCell::new(Load::new()) }
+    pub(crate) fn new(window: MeasurementWindow, stop: StopSignal, progress: Arc<RunProgress>) -> Self {
+        Self { window, stop, progress, load: RefCell::new(LoadStats::new()) }
     }
 
     #[cfg(test)]
-    pub(crate) fn for_test(window: Window) -> Self {
-        Self::new(window, Stop::default(), Arc::default())
+    pub(crate) fn for_test(window: MeasurementWindow) -> Self {
+        Self::new(window, StopSignal::default(), Arc::default())
     }
 
     /// Returns true if no further operations should start.
@@ -169,14 +169,14 @@ impl Recorder {
     }
 
     /// Records the success of an operation that was scheduled at `since`.
-    pub(crate) fn succeeded(&self, since: Instant, size: Size) {
+    pub(crate) fn succeeded(&self, since: Instant, size: OperationSize) {
         let now = Instant::now();
         self.progress.add(1, size.bytes);
         let mut load = self.load.borrow_mut();
-        if self.window.holds(since) {
+        if self.window.contains(since) {
             load.latencies.record(now - since);
         }
-        if self.window.holds(now) {
+        if self.window.contains(now) {
             load.operations += 1;
             load.records += size.records;
             load.bytes += size.bytes;
@@ -189,18 +189,18 @@ impl Recorder {
         if error.is_refused_connection() {
             self.stop.set(StopReason::Unreachable);
         }
-        self.went_wrong(error);
+        self.record_error(error);
     }
 
     /// Records any failure, including an error in the generator itself.
-    pub(crate) fn went_wrong(&self, what: &impl fmt::Display) {
+    pub(crate) fn record_error(&self, error: &impl fmt::Display) {
         self.progress.add_failure();
-        self.load.borrow_mut().failures.add(what);
+        self.load.borrow_mut().failures.add(error);
     }
 
     /// Records an operation that was scheduled at `due_at` but not started before `end`.
-    pub(crate) fn unsent(&self, due_at: Instant, end: Instant) {
-        if self.window.holds(due_at) {
+    pub(crate) fn record_unsent(&self, due_at: Instant, end: Instant) {
+        if self.window.contains(due_at) {
             let mut load = self.load.borrow_mut();
             load.unsent += 1;
             load.latencies.record(end.saturating_duration_since(due_at));
@@ -208,8 +208,8 @@ impl Recorder {
     }
 
     /// Returns the measurements so far and resets the recorder.
-    pub(crate) fn take(&self) -> Load {
-        self.load.replace(Load::new())
+    pub(crate) fn take(&self) -> LoadStats {
+        self.load.replace(LoadStats::new())
     }
 }
 
@@ -222,12 +222,12 @@ mod tests {
 
     use super::*;
 
-    const SIZE: Size = Size { records: 2, bytes: 10 };
+    const SIZE: OperationSize = OperationSize { records: 2, bytes: 10 };
 
     #[test]
-    fn latency_counts_by_its_beginning_and_throughput_by_its_end() {
+    fn latency_is_attributed_by_start_time_and_throughput_by_end_time() {
         let now = Instant::now();
-        let window = Window { from: now - Duration::from_secs(2), to: Some(now - Duration::from_secs(1)) };
+        let window = MeasurementWindow { from: now - Duration::from_secs(2), to: Some(now - Duration::from_secs(1)) };
         let recorder = Recorder::for_test(window);
         recorder.succeeded(now - Duration::from_secs(3), SIZE);
         recorder.succeeded(now - Duration::from_millis(1500), SIZE);
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_refused_connection_ends_the_run_and_another_failure_does_not() {
-        let recorder = Recorder::for_test(Window::unbounded());
+        let recorder = Recorder::for_test(MeasurementWindow::unbounded());
         let error = |kind: io::ErrorKind| ClientError::from(io::Error::from(kind));
         recorder.failed(&error(io::ErrorKind::ConnectionReset));
         recorder.failed(&ClientError::Closed);
@@ -252,12 +252,12 @@ mod tests {
 
     #[test]
     fn failures_are_all_counted_but_not_all_kept() {
-        let recorder = Recorder::for_test(Window::unbounded());
+        let recorder = Recorder::for_test(MeasurementWindow::unbounded());
         for i in 0..100 {
-            recorder.went_wrong(&format!("failure {i}"));
-            recorder.went_wrong(&"failure 0");
+            recorder.record_error(&format!("failure {i}"));
+            recorder.record_error(&"failure 0");
         }
-        let mut merged = Load::new();
+        let mut merged = LoadStats::new();
         merged.merge(&recorder.take());
         assert_eq!(merged.failures.count, 200);
         assert_eq!(merged.failures.kinds.len(), FAILURE_KINDS_MAX);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::machine::Machine;
 use crate::recorder::StopReason;
-use crate::scenario::Measure;
+use crate::scenario::Measurement;
 use crate::settings::{Protocol, Settings};
 use crate::stats::{LatencySummary, Spread, ratio};
 use crate::unit::{Better, Unit};
@@ -25,7 +25,7 @@ pub struct Program {
 
 /// All repetitions of one measurement. Invariant: there is at least one, and all have the same name.
 #[derive(Debug, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct ReportRow {
     name: String,
     unit: Unit,
     /// The direction in which the value and the ratio improve.
@@ -40,11 +40,11 @@ pub(crate) struct Row {
     failures: u64,
     /// The direction in which each extra value improves, for those that have one.
     extra_better: BTreeMap<String, Better>,
-    repetitions: Vec<Measure>,
+    repetitions: Vec<Measurement>,
 }
 
-impl Row {
-    fn of(repetitions: Vec<Measure>) -> Self {
+impl ReportRow {
+    fn from_repetitions(repetitions: Vec<Measurement>) -> Self {
         let first = repetitions.first().expect("a row has a repetition");
         let quantile = |which: fn(&LatencySummary) -> f64| {
             Spread::of(repetitions.iter().filter_map(|m| m.latency.as_ref().map(which)))
@@ -54,7 +54,7 @@ impl Row {
             unit: first.unit,
             better: first.unit.better,
             value: Spread::of(repetitions.iter().map(|m| m.value)).expect("a row has a repetition"),
-            floor: Spread::of(repetitions.iter().filter_map(|m| m.floor.as_ref().map(|floor| floor.value))),
+            floor: Spread::of(repetitions.iter().filter_map(|m| m.floor.as_ref().map(|baseline| baseline.value))),
             ratio: Spread::of(repetitions.iter().filter_map(|m| ratio(m.value, m.floor.as_ref()?.value))),
             p50_us: quantile(|latency| latency.p50_us),
             p99_us: quantile(|latency| latency.p99_us),
@@ -76,7 +76,7 @@ impl Row {
             self.name.clone(),
             number(self.value.median),
             self.unit.name.to_owned(),
-            self.better.word().to_owned(),
+            self.better.label().to_owned(),
             median(&self.floor),
             self.ratio.map_or_else(|| "-".to_owned(), |s| format!("{:.2}", s.median)),
             median(&self.p50_us),
@@ -91,8 +91,8 @@ impl Row {
     fn notes(&self) -> String {
         let last = self.repetitions.last().expect("a row has a repetition");
         let mut notes = String::new();
-        if let Some(floor) = &last.floor {
-            let _ = writeln!(notes, "baseline: {}", floor.what);
+        if let Some(baseline) = &last.floor {
+            let _ = writeln!(notes, "baseline: {}", baseline.what);
         }
         for (better, heading) in EXTRA_HEADINGS {
             let extra: Vec<String> = last
@@ -118,12 +118,12 @@ impl Row {
 /// The rows of the run so far.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    rows: Vec<Row>,
+    rows: Vec<ReportRow>,
 }
 
 impl Report {
     /// Adds the repetitions of one scenario, in execution order, and returns the new rows as text.
-    pub(crate) fn add(&mut self, measures: Vec<Measure>) -> String {
+    pub(crate) fn add(&mut self, measures: Vec<Measurement>) -> String {
         let mut names: Vec<String> = Vec::new();
         for measure in &measures {
             if !names.contains(&measure.name) {
@@ -132,7 +132,7 @@ impl Report {
         }
         let first_new = self.rows.len();
         for name in names {
-            self.rows.push(Row::of(measures.iter().filter(|m| m.name == name).cloned().collect()));
+            self.rows.push(ReportRow::from_repetitions(measures.iter().filter(|m| m.name == name).cloned().collect()));
         }
         let mut text = table(&self.rows[first_new..]);
         for row in &self.rows[first_new..] {
@@ -197,9 +197,9 @@ impl Report {
 }
 
 /// Formats rows as a table. Text is left-aligned, and numbers are right-aligned.
-fn table(rows: &[Row]) -> String {
+fn table(rows: &[ReportRow]) -> String {
     let mut lines = vec![HEADINGS.map(str::to_owned)];
-    lines.extend(rows.iter().map(Row::cells));
+    lines.extend(rows.iter().map(ReportRow::cells));
     let widths: [usize; COLUMNS] =
         std::array::from_fn(|column| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0));
     let mut text = String::new();
@@ -227,26 +227,36 @@ fn number(value: f64) -> String {
 }
 
 const COLUMNS: usize = 11;
-const HEADINGS: [&str; COLUMNS] =
-    ["scenario", "value", "unit", "better", "baseline", "ratio", "p50 us", "p99 us", "p99.9 us", "repetitions", "failed"];
+const HEADINGS: [&str; COLUMNS] = [
+    "scenario",
+    "value",
+    "unit",
+    "better",
+    "baseline",
+    "ratio",
+    "p50 us",
+    "p99 us",
+    "p99.9 us",
+    "repetitions",
+    "failed",
+];
 const EXTRA_HEADINGS: [(Better, &str); 3] =
     [(Better::Higher, "higher is better: "), (Better::Lower, "lower is better: "), (Better::Neither, "")];
 /// Printed after the final table.
-pub(crate) const LEGEND: &str =
-    "ratio = value / baseline. The `better` column applies to the value and the ratio; for latencies, lower is \
+pub(crate) const LEGEND: &str = "ratio = value / baseline. The `better` column applies to the value and the ratio; for latencies, lower is \
      better.";
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::floor::Floor;
+    use crate::floor::Baseline;
 
-    fn measure(name: &str, value: f64, floor: f64) -> Measure {
-        Measure {
+    fn measure(name: &str, value: f64, baseline: f64) -> Measurement {
+        Measurement {
             name: name.to_owned(),
             value,
             unit: Unit::MICROSECONDS,
-            floor: Some(Floor { what: "sync".into(), value: floor, unit: "us" }),
+            floor: Some(Baseline { what: "sync".into(), value: baseline, unit: "us" }),
             latency: None,
             failures: 1,
             failure_kinds: BTreeMap::new(),
@@ -255,15 +265,19 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_taken_within_a_repetition_and_then_the_median() {
-        let row = Row::of(vec![measure("a", 10.0, 10.0), measure("a", 40.0, 20.0), measure("a", 30.0, 10.0)]);
+    fn ratio_is_the_median_of_per_repetition_ratios() {
+        let row = ReportRow::from_repetitions(vec![
+            measure("a", 10.0, 10.0),
+            measure("a", 40.0, 20.0),
+            measure("a", 30.0, 10.0),
+        ]);
         assert_eq!(row.value, Spread { median: 30.0, min: 10.0, max: 40.0 });
         assert_eq!(row.ratio, Some(Spread { median: 2.0, min: 1.0, max: 3.0 }));
         assert_eq!(row.failures, 3);
     }
 
     #[test]
-    fn repetitions_of_several_figures_become_a_row_each_in_order() {
+    fn each_measurement_name_becomes_one_row_in_order() {
         let mut report = Report::default();
         let text = report.add(vec![measure("b", 1.0, 1.0), measure("a", 2.0, 1.0), measure("b", 3.0, 1.0)]);
         assert_eq!(report.rows.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["b", "a"]);
@@ -272,11 +286,11 @@ mod tests {
     }
 
     #[test]
-    fn every_figure_says_which_way_it_is_better() {
+    fn every_result_states_whether_higher_or_lower_is_better() {
         let mut report = Report::default();
-        let slow = measure("latency", 1.0, 1.0).with("server_cpu_cores", 0.5).with("streams", 3.0);
-        let fast = Measure { unit: Unit::MIB_PER_SECOND, ..measure("throughput", 1.0, 1.0) };
-        let text = report.add(vec![slow, fast.with("write_mib_per_second", 7.0)]);
+        let slow = measure("latency", 1.0, 1.0).with_extra("server_cpu_cores", 0.5).with_extra("streams", 3.0);
+        let fast = Measurement { unit: Unit::MIB_PER_SECOND, ..measure("throughput", 1.0, 1.0) };
+        let text = report.add(vec![slow, fast.with_extra("write_mib_per_second", 7.0)]);
         for line in ["us     lower ", "MiB/s  higher", "  lower is better: server_cpu_cores 0.50\n", "  streams 3.00\n"]
         {
             assert!(text.contains(line), "{line}: {text}");
@@ -291,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_as_precise_as_they_are_small() {
+    fn small_numbers_get_more_decimals() {
         for (value, text) in [(0.0, "0"), (1.234, "1.23"), (12.34, "12.3"), (1234.5, "1234"), (0.5, "0.50")] {
             assert_eq!(number(value), text);
         }

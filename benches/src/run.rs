@@ -10,65 +10,67 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::args::{BenchArgs, Scenario};
 use crate::client::{self, admin};
 use crate::context::Context;
-use crate::floor::{self, Floor, FloorKind, Floors};
+use crate::floor::{self, Baseline, BaselineKind, BaselineMeter};
 use crate::machine::Machine;
 use crate::process;
-use crate::progress::{self, Printer, Progress};
-use crate::recorder::{Stop, StopReason};
+use crate::progress::{self, ProgressPrinter, RunProgress};
+use crate::recorder::{StopReason, StopSignal};
 use crate::report::{LEGEND, Program, Report};
-use crate::scenario::Measure;
+use crate::scenario::Measurement;
 use crate::settings::{Endpoint, Settings};
 use crate::unit::Unit;
 
 /// Runs the selected scenarios and prints the report. The exit status is non-zero if any operation failed.
 #[must_use]
 pub fn run(program: Program, args: BenchArgs) -> ExitCode {
-    match Run::prepare(program, args) {
-        Ok(mut run) => run.go(),
-        Err(why) => {
-            eprintln!("millrace bench: {why}");
+    match BenchRun::prepare(program, args) {
+        Ok(mut run) => run.execute(),
+        Err(reason) => {
+            eprintln!("millrace bench: {reason}");
             ExitCode::from(EXIT_USAGE)
         }
     }
 }
 
-struct Run {
+struct BenchRun {
     program: Program,
     settings: Settings,
     machine: Machine,
     /// `None` if no baselines are measured.
-    floors: Option<Floors>,
-    stop: Stop,
-    progress: Arc<Progress>,
+    baselines: Option<BaselineMeter>,
+    stop: StopSignal,
+    progress: Arc<RunProgress>,
     report: Report,
     /// A prefix that makes the basin names unique to this run.
     basin_prefix: String,
 }
 
-impl Run {
+impl BenchRun {
     fn prepare(program: Program, args: BenchArgs) -> Result<Self, String> {
         let settings = Settings::resolve(args)?;
-        let machine = Machine::describe(settings.floor_dir.as_deref());
-        let needs_floors = settings.scenarios.iter().any(|s| s.floor_kind(&settings) != FloorKind::None);
-        let floors =
-            match &settings.floor_dir {
-                Some(dir) if needs_floors => {
-                    let floors = Floors::prepare(dir, settings.quick);
-                    Some(floors.map_err(|e| {
-                        format!("cannot create the scratch file in {}: {e}; choose another --floor-dir or pass \
-                         --no-floors", dir.display())
-                    })?)
-                }
-                Some(_) | None => None,
-            };
+        let machine = Machine::describe(settings.baseline_dir.as_deref());
+        let needs_baselines = settings.scenarios.iter().any(|s| s.baseline_kind(&settings) != BaselineKind::None);
+        let baselines = match &settings.baseline_dir {
+            Some(dir) if needs_baselines => {
+                let baselines = BaselineMeter::prepare(dir, settings.quick);
+                Some(baselines.map_err(|e| {
+                    format!(
+                        "cannot create the scratch file in {}: {e}; choose another --floor-dir or pass \
+                         --no-floors",
+                        dir.display()
+                    )
+                })?)
+            }
+            Some(_) | None => None,
+        };
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-        let stop = Stop::default();
+        let stop = StopSignal::default();
         stop_on_ctrl_c(stop.clone());
         Ok(Self {
             program,
             settings,
             machine,
-            floors,
+            baselines,
             stop,
             progress: Arc::default(),
             report: Report::default(),
@@ -76,23 +78,23 @@ impl Run {
         })
     }
 
-    fn go(&mut self) -> ExitCode {
+    fn execute(&mut self) -> ExitCode {
         let Program { version, commit } = self.program;
         println!("{}\nmeasured by millrace {version} ({commit})\n", self.machine.line());
-        let printer = Printer::start(Arc::clone(&self.progress));
+        let printer = ProgressPrinter::start(Arc::clone(&self.progress));
         for scenario in self.settings.scenarios.clone() {
             if self.stop.is_set() {
                 break;
             }
-            let measures = self.scenario(scenario);
+            let measures = self.run_scenario(scenario);
             if !measures.is_empty() {
                 let text = self.report.add(measures);
                 progress::clear_line();
                 println!("{text}");
             }
             // Write after each scenario, so that the results survive a later failure.
-            if let Err(why) = self.write_json() {
-                eprintln!("millrace bench: {why}");
+            if let Err(reason) = self.write_json() {
+                eprintln!("millrace bench: {reason}");
                 return ExitCode::FAILURE;
             }
         }
@@ -105,9 +107,10 @@ impl Run {
             (Some(StopReason::Interrupted), _) => ExitCode::from(EXIT_INTERRUPTED),
             (Some(StopReason::Unreachable), _) => {
                 let Endpoint { authority, address, .. } = &self.settings.endpoint;
-                let place = if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
+                let address_suffix =
+                    if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
                 eprintln!(
-                    "millrace bench: connection refused: no server is listening at {authority}{place}. Start \
+                    "millrace bench: connection refused: no server is listening at {authority}{address_suffix}. Start \
                      the server or correct --endpoint"
                 );
                 ExitCode::from(EXIT_UNREACHABLE)
@@ -121,76 +124,76 @@ impl Run {
     }
 
     /// Runs all repetitions of one scenario. An interrupted repetition is discarded.
-    fn scenario(&self, scenario: Scenario) -> Vec<Measure> {
+    fn run_scenario(&self, run_scenario: Scenario) -> Vec<Measurement> {
         let mut measures = Vec::new();
         let mut basin: Option<String> = None;
         for repetition in 0..self.settings.repeat {
             if basin.is_none() {
-                let name = format!("{}-{}-{repetition}", self.basin_prefix, scenario.name());
-                if let Err(error) = self.admin(scenario, async |e| admin::create_basin(e, &name).await) {
+                let name = format!("{}-{}-{repetition}", self.basin_prefix, run_scenario.name());
+                if let Err(error) = self.admin(run_scenario, async |e| admin::create_basin(e, &name).await) {
                     if self.stop.is_set() {
                         return measures;
                     }
-                    measures.push(failed(scenario, &format!("cannot create a basin: {error}")));
+                    measures.push(failed_measurement(run_scenario, &format!("cannot create a basin: {error}")));
                     return measures;
                 }
                 basin = Some(name);
             }
             let name = basin.clone().expect("created above");
-            let label = format!("{} {}/{}", scenario.name(), repetition + 1, self.settings.repeat);
-            let of_repetition = self.repetition(scenario, repetition, &name, &label);
+            let label = format!("{} {}/{}", run_scenario.name(), repetition + 1, self.settings.repeat);
+            let results = self.run_repetition(run_scenario, repetition, &name, &label);
             if self.stop.is_set() {
                 break;
             }
-            measures.extend(of_repetition);
-            if !scenario.shares_basin() {
-                measures.extend(self.delete(scenario, basin.take()));
+            measures.extend(results);
+            if !run_scenario.shares_basin() {
+                measures.extend(self.delete_basin(run_scenario, basin.take()));
             }
         }
-        measures.extend(self.delete(scenario, basin));
+        measures.extend(self.delete_basin(run_scenario, basin));
         measures
     }
 
     /// Runs one repetition, measuring the baseline before and after it.
-    fn repetition(&self, scenario: Scenario, repetition: u32, basin: &str, label: &str) -> Vec<Measure> {
+    fn run_repetition(&self, scenario: Scenario, run_repetition: u32, basin: &str, label: &str) -> Vec<Measurement> {
         let settings = &self.settings;
-        let kind = scenario.floor_kind(settings);
-        let before = self.floor(kind, label);
-        self.progress.label(label);
+        let kind = scenario.baseline_kind(settings);
+        let before = self.measure_baseline(kind, label);
+        self.progress.set_label(label);
         let context = Context {
             settings,
             endpoint: settings.endpoint.clone(),
             basin: basin.to_owned(),
-            repetition,
+            repetition: run_repetition,
             stop: self.stop.clone(),
             progress: Arc::clone(&self.progress),
         };
         let cpu = CpuMeter::start(settings.server_pid);
         let mut measures = scenario.run(&context);
         cpu.read_into(&mut measures);
-        let floor = floor::between(before, self.floor(kind, label));
+        let baseline = floor::average(before, self.measure_baseline(kind, label));
         for measure in measures.iter_mut().filter(|measure| measure.floor.is_none()) {
-            measure.floor.clone_from(&floor);
+            measure.floor.clone_from(&baseline);
         }
         measures
     }
 
-    fn floor(&self, kind: FloorKind, label: &str) -> Option<Floor> {
-        let floors = self.floors.as_ref()?;
+    fn measure_baseline(&self, kind: BaselineKind, label: &str) -> Option<Baseline> {
+        let baselines = self.baselines.as_ref()?;
         if self.stop.is_set() {
             return None;
         }
-        self.progress.label(format!("{label}: baseline"));
-        floors.measure(kind).unwrap_or_else(|error| {
+        self.progress.set_label(format!("{label}: baseline"));
+        baselines.measure(kind).unwrap_or_else(|error| {
             eprintln!("millrace bench: cannot measure the baseline: {error}");
             None
         })
     }
 
-    fn delete(&self, scenario: Scenario, basin: Option<String>) -> Option<Measure> {
+    fn delete_basin(&self, scenario: Scenario, basin: Option<String>) -> Option<Measurement> {
         let name = basin.filter(|_| self.stop.reason() != Some(StopReason::Unreachable))?;
         let deleted = self.admin(scenario, async |e| admin::delete_basin(e, &name).await);
-        deleted.err().map(|error| failed(scenario, &format!("cannot delete basin {name}: {error}")))
+        deleted.err().map(|error| failed_measurement(scenario, &format!("cannot delete basin {name}: {error}")))
     }
 
     /// Sends one setup or cleanup request, which is not measured.
@@ -204,7 +207,7 @@ impl Run {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let done = runtime.block_on(async {
-            match tokio::time::timeout(ADMIN_MAX, request(&self.settings.endpoint)).await {
+            match tokio::time::timeout(ADMIN_TIMEOUT, request(&self.settings.endpoint)).await {
                 Ok(done) => done,
                 Err(_elapsed) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()),
             }
@@ -237,7 +240,7 @@ impl CpuMeter {
     }
 
     /// Adds the average CPU use of the whole repetition, including setup, to every measurement.
-    fn read_into(&self, measures: &mut [Measure]) {
+    fn read_into(&self, measures: &mut [Measurement]) {
         let Some((pid, before)) = self.server else { return };
         let Some(after) = process::cpu_time(pid) else { return };
         let cores = after.saturating_sub(before).as_secs_f64() / self.begin.elapsed().as_secs_f64();
@@ -248,15 +251,15 @@ impl CpuMeter {
 }
 
 /// Returns the measurement for a scenario that could not run.
-fn failed(scenario: Scenario, why: &str) -> Measure {
-    let mut measure = Measure::new(scenario.name(), 0.0, Unit::NONE);
+fn failed_measurement(scenario: Scenario, reason: &str) -> Measurement {
+    let mut measure = Measurement::new(scenario.name(), 0.0, Unit::NONE);
     measure.failures = 1;
-    measure.failure_kinds.insert(why.to_owned(), 1);
+    measure.failure_kinds.insert(reason.to_owned(), 1);
     measure
 }
 
 /// Installs the Ctrl-C handler. The first signal stops the run gracefully, and the second exits immediately.
-fn stop_on_ctrl_c(stop: Stop) {
+fn stop_on_ctrl_c(stop: StopSignal) {
     thread::spawn(move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
         runtime.block_on(async {
@@ -276,4 +279,4 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 3;
 /// The shell's conventional status for a process ended by SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
-const ADMIN_MAX: Duration = Duration::from_secs(30);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,21 +13,21 @@ use crate::tls::Tls;
 /// The address and credentials of a server.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    /// The host and port as given by the user, for the `Host` header.
+    /// The host and port as given by the user, for the `ShardTask` header.
     pub authority: String,
     /// The first address that the host resolves to.
     pub address: SocketAddr,
     /// TLS, for `https://`.
     pub(crate) tls: Option<Tls>,
     /// The access token to send with each request.
-    token: Option<Token>,
+    token: Option<BearerToken>,
 }
 
 /// An `authorization` header value that is redacted in `Debug` output.
 #[derive(Clone)]
-struct Token(HeaderValue);
+struct BearerToken(HeaderValue);
 
-impl std::fmt::Debug for Token {
+impl std::fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Token(…)")
     }
@@ -51,7 +51,7 @@ impl Endpoint {
     /// # Errors
     ///
     /// Returns a message for the user if the URL or the file is invalid.
-    pub fn trusting(url: &str, ca: Option<&Path>) -> Result<Self, String> {
+    pub fn parse_with_ca(url: &str, ca: Option<&Path>) -> Result<Self, String> {
         let Some(rest) = url.strip_prefix("https://") else {
             if url.starts_with("http://") {
                 return Self::parse(url);
@@ -82,7 +82,7 @@ impl Endpoint {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
                 .map_err(|_| "the access token contains characters that are not valid in an HTTP header")?;
             value.set_sensitive(true);
-            self.token = Some(Token(value));
+            self.token = Some(BearerToken(value));
         }
         Ok(self)
     }
@@ -99,7 +99,7 @@ impl Endpoint {
 
     /// Returns the `authorization` header as an HTTP/1.1 line, or an empty string if there is no token.
     pub(crate) fn token_line(&self) -> String {
-        let line = |token: &Token| format!("authorization: {}\r\n", token.0.to_str().expect("the token is text"));
+        let line = |token: &BearerToken| format!("authorization: {}\r\n", token.0.to_str().expect("the token is text"));
         self.token.as_ref().map(line).unwrap_or_default()
     }
 
@@ -143,7 +143,7 @@ pub(crate) struct Settings {
     pub(crate) unary: Protocol,
     pub(crate) session: Protocol,
     /// The directory for the disk baseline, or `None` if baselines are disabled.
-    pub(crate) floor_dir: Option<PathBuf>,
+    pub(crate) baseline_dir: Option<PathBuf>,
     pub(crate) catch_up_bytes: u64,
     pub(crate) tails: usize,
     pub(crate) server_pid: Option<u32>,
@@ -165,13 +165,13 @@ impl Settings {
             }
             bytes => bytes.map(|b| usize::try_from(b).expect("at most 1 MiB")),
         };
-        let protocol = |two| match (args.grpc, two) {
+        let protocol = |is_http2| match (args.grpc, is_http2) {
             (true, _) => Protocol::Grpc,
             (false, true) => Protocol::Http2,
             (false, false) => Protocol::Http1,
         };
         Ok(Self {
-            endpoint: Endpoint::trusting(&args.endpoint, args.ca.as_deref())?.with_token(args.token.as_deref())?,
+            endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref())?.with_token(args.token.as_deref())?,
             scenarios,
             repeat: args.repeat.unwrap_or(if quick { 1 } else { 5 }),
             warmup: Duration::from_millis(if quick { 500 } else { 1000 }),
@@ -183,7 +183,7 @@ impl Settings {
             rate: args.rate,
             unary: protocol(args.http2),
             session: protocol(args.session_http == 2),
-            floor_dir: (!args.no_floors).then_some(args.floor_dir),
+            baseline_dir: (!args.no_floors).then_some(args.floor_dir),
             catch_up_bytes: args.catch_up_bytes.unwrap_or(if quick { 128 << 20 } else { 2 << 30 }),
             tails: args.tails.unwrap_or(if quick { 500 } else { 10_000 }),
             server_pid: args.server_pid,
@@ -212,12 +212,12 @@ mod tests {
         assert_eq!(Endpoint::parse("http://127.0.0.1").expect("good").address.port(), 80);
         for bad in ["https://127.0.0.1:1", "127.0.0.1:8080", "http://127.0.0.1:99999", "http://"] {
             assert!(Endpoint::parse(bad).is_err(), "{bad}");
-            assert!(Endpoint::trusting(bad, None).is_err(), "{bad}");
+            assert!(Endpoint::parse_with_ca(bad, None).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn a_token_is_sent_and_not_shown() {
+    fn token_is_sent_but_redacted_in_debug_output() {
         let endpoint = Endpoint::parse("http://127.0.0.1:8080").expect("good");
         assert_eq!(endpoint.token_line(), "");
         let endpoint = endpoint.with_token(Some("abc")).expect("good");

@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_to_nothing_is_no_ratio() {
+    fn ratio_with_a_zero_denominator_is_none() {
         assert_eq!(ratio(6.0, 3.0), Some(2.0));
         assert_eq!(ratio(6.0, 0.0), None);
         assert_eq!(ratio(0.0, 0.0), None);
     }
 
     #[test]
-    fn quantiles_come_out_within_a_thousandth() {
+    fn quantiles_have_three_significant_digits() {
         let mut latencies = Latencies::new();
         assert_eq!(latencies.summary(), None);
         for us in 1..=1000 {

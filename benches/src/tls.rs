@@ -22,14 +22,14 @@ impl Tls {
     /// Returns a message for the user if the host name or the file is invalid.
     pub(crate) fn new(host: &str, roots: &std::path::Path) -> Result<Self, String> {
         let name = ServerName::try_from(host.to_owned()).map_err(|e| format!("endpoint host `{host}`: {e}"))?;
-        let shown = roots.display();
+        let path = roots.display();
         let mut store = RootCertStore::empty();
-        for certificate in CertificateDer::pem_file_iter(roots).map_err(|e| format!("{shown}: {e}"))? {
-            let certificate = certificate.map_err(|e| format!("{shown}: {e}"))?;
-            store.add(certificate).map_err(|e| format!("{shown}: {e}"))?;
+        for certificate in CertificateDer::pem_file_iter(roots).map_err(|e| format!("{path}: {e}"))? {
+            let certificate = certificate.map_err(|e| format!("{path}: {e}"))?;
+            store.add(certificate).map_err(|e| format!("{path}: {e}"))?;
         }
         if store.is_empty() {
-            return Err(format!("{shown} contains no PEM certificate"));
+            return Err(format!("{path} contains no PEM certificate"));
         }
         let config = |protocol: &str| {
             let mut config = ClientConfig::builder().with_root_certificates(store.clone()).with_no_client_auth();

@@ -14,7 +14,7 @@ pub(crate) enum Better {
 
 impl Better {
     /// Returns the label for the report table.
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Higher => "higher",
             Self::Lower => "lower",

@@ -34,9 +34,9 @@ const SHAPES: [(usize, usize, usize); 4] = [(1, 1, 100), (10_000, 1, 100), (1, 1
 const BURST: usize = 64;
 
 /// A log without segments.
-struct Blank;
+struct EmptyLog;
 
-impl LogImage for Blank {
+impl LogImage for EmptyLog {
     fn segments(&self) -> Vec<SegmentNo> {
         Vec::new()
     }
@@ -51,19 +51,19 @@ impl LogImage for Blank {
 }
 
 /// A shard whose I/O completes immediately.
-struct Desk {
+struct BenchShard {
     shard: Shard,
     effects: Effects,
     now: Now,
     acknowledged: usize,
 }
 
-impl Desk {
+impl BenchShard {
     fn new() -> Self {
         let config = ShardConfig {
             shard: ShardId(0),
-            routes: Routes::of_one_node(Placement { groups_count: 8, shards_count: 1 }),
-            voters: replication::Voters::sole(),
+            routes: Routes::for_single_node(Placement { groups_count: 8, shards_count: 1 }),
+            voters: replication::ReplicaConfig::single_node(),
             directory_id: 7,
             segment_bytes: 128 << 20,
             segments_max: 1 << 30,
@@ -81,12 +81,12 @@ impl Desk {
             default_class: model::config::MeteredClass::Native,
             accept_data_loss: false,
         };
-        let (shard, _) = Shard::recover(config, &Blank).expect("an empty log recovers");
+        let (shard, _) = Shard::recover(config, &EmptyLog).expect("an empty log recovers");
         let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
-        let mut desk = Self { shard, effects: Effects::default(), now, acknowledged: 0 };
-        desk.shard.start(now, &mut desk.effects);
-        desk.carry();
-        desk
+        let mut bench = Self { shard, effects: Effects::default(), now, acknowledged: 0 };
+        bench.shard.start(now, &mut bench.effects);
+        bench.execute_effects();
+        bench
     }
 
     fn step(&mut self, event: Event) {
@@ -94,10 +94,10 @@ impl Desk {
     }
 
     /// Executes effects until the shard emits no more.
-    fn carry(&mut self) {
+    fn execute_effects(&mut self) {
         while !self.effects.is_empty() {
-            let asked: Vec<Effect> = self.effects.drain().collect();
-            for effect in asked {
+            let effects: Vec<Effect> = self.effects.drain().collect();
+            for effect in effects {
                 match effect {
                     Effect::Reply { reply, .. } => {
                         assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
@@ -108,7 +108,7 @@ impl Desk {
                     Effect::Checkpoint(CheckpointPart::Begin | CheckpointPart::Bytes(_) | CheckpointPart::Commit) => {
                         self.step(Event::CheckpointWritten);
                     }
-                    Effect::Publish(_)
+                    Effect::PublishBasin(_)
                     | Effect::PublishToken(_)
                     | Effect::PublishLeader { .. }
                     | Effect::SetTimer { .. } => {}
@@ -116,9 +116,9 @@ impl Desk {
                     Effect::Table(TableJob::Build(_) | TableJob::Merge(_)) => {
                         self.step(Event::TableDone(TableDone::Built(None)));
                     }
-                    Effect::Table(TableJob::Rows(_) | TableJob::Forget | TableJob::List(_) | TableJob::Remove(_)) => {
-                        self.step(Event::TableDone(TableDone::Done))
-                    }
+                    Effect::Table(
+                        TableJob::AddRows(_) | TableJob::DiscardRows | TableJob::ReplaceList(_) | TableJob::Remove(_),
+                    ) => self.step(Event::TableDone(TableDone::Done)),
                     Effect::Pause => self.step(Event::Resumed),
                     Effect::ReadLog { .. }
                     | Effect::ReadTable { .. }
@@ -145,17 +145,17 @@ impl Desk {
                 session: None,
                 origin: None,
             };
-            let reply_to = ReplyTo { front: 0, token };
+            let reply_to = ReplyTo { worker: 0, token };
             self.step(Event::Request(Request {
                 reply_to,
                 arrived_us: self.now.mono_us,
-                through: None,
+                forwarded_by: None,
                 op: Op::Append(append),
             }));
-            self.carry();
+            self.execute_effects();
         }
         self.step(Event::BurstEnd);
-        self.carry();
+        self.execute_effects();
         assert_eq!(self.acknowledged - before, targets.len(), "all are durable");
     }
 }
@@ -169,7 +169,7 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
     }
     let batch = builder.finish().expect("within the limits");
     let basin = BasinName::try_from("basin-of-benches").expect("valid");
-    let routes = Routes::of_one_node(Placement { groups_count: 8, shards_count: 1 });
+    let routes = Routes::for_single_node(Placement { groups_count: 8, shards_count: 1 });
     let targets: Vec<Target> = (0..streams.max(BURST))
         .map(|n| {
             let stream = StreamName::try_from(format!("stream-{}", n % streams).as_str()).expect("valid");
@@ -180,20 +180,20 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
                 basin: basin.clone(),
                 stream,
                 incarnation: None,
-                ticket: model::claim::Ticket::default(),
+                create_token: model::claim::CreateToken::default(),
             }
         })
         .collect();
-    let mut desk = Desk::new();
+    let mut bench = BenchShard::new();
     for burst in targets.chunks(BURST) {
-        desk.burst(burst, &batch);
+        bench.burst(burst, &batch);
     }
     let mut bursts = targets.chunks_exact(BURST).cycle();
     let mut group = criterion.benchmark_group("step");
     group.throughput(Throughput::Elements(BURST as u64));
     let shape = format!("{streams} streams, {records}x{record_bytes}");
     group.bench_function(BenchmarkId::new("64 appends, staged to acknowledged", shape), |b| {
-        b.iter(|| desk.burst(bursts.next().expect("endless"), &batch));
+        b.iter(|| bench.burst(bursts.next().expect("endless"), &batch));
     });
     group.finish();
 }

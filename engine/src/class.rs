@@ -5,5 +5,5 @@
 mod asked;
 mod search;
 
-pub use self::asked::{Asked, Told};
-pub use self::search::{Next, Search};
+pub use self::asked::{ClassResponse, InFlightRequests};
+pub use self::search::{ClassRouter, RoutingStep};

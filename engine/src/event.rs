@@ -11,15 +11,17 @@ pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply};
 pub use self::request::{
-    Append, ClassAsk, Follow, LastAdministrator, LeadOrder, LeaseRequest, Op, Origin, Read, ReadLimits, ReadStart,
-    ReplyTo, Request, SessionId, StorageOf, StreamSpec, Target,
+    Append, ClassRequest, Follow, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Read, ReadLimits,
+    ReadStart, ReplyTo, Request, SessionId, StreamSpec, Target, UsageScope,
 };
-pub use self::seam::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, ReadFailure};
+pub use self::seam::{
+    CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
+};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::peer::PeerMessage;
 pub use crate::log::space::PrepareFailure;
 pub use crate::log::tables::{MergeJob, TableDone, TableJob};
 pub use crate::log::tier::{
-    BucketAccess, CatalogPart, Cut, Listing, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob,
-    WriteThrough,
+    BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange, TierDone, TierJob,
+    UploadJob, UploadedChunk, VerifiedFrames, WriteThrough,
 };

@@ -110,7 +110,7 @@ use model::config::MeteredClass;
 use model::limits::BATCH_RECORDS_MAX;
 use model::mutation::planted;
 use model::{Routes, ShardId};
-pub use replication::Voters;
+pub use replication::ReplicaConfig;
 use table::TableId;
 
 use crate::event::{
@@ -119,32 +119,34 @@ use crate::event::{
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
-use crate::log::space::Space;
+use crate::log::space::SegmentManager;
 use crate::log::writer::{LogWriter, seal_bytes_max};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
-use crate::read::trimmed::Trimmed;
+use crate::read::trimmed::TrimGrace;
 use crate::read::waiters::{Waiter, Waiters};
-use crate::shard::append::Refusal;
-use crate::shard::checkpoint::Checkpoint;
-use crate::shard::class::Tickets;
+use crate::shard::append::PendingFailure;
+use crate::shard::checkpoint::Checkpointer;
+use crate::shard::class::CreateTokens;
 use crate::shard::cleaner::Cleaner;
-pub(crate) use crate::shard::fate::FATES_BYTES;
-use crate::shard::follow::Peers;
-use crate::shard::group::{Group, Ticket};
-pub use crate::shard::handover::GroupsShown;
+pub(crate) use crate::shard::fate::OUTCOME_CACHE_BYTES;
+use crate::shard::follow::ReplicationState;
+use crate::shard::group::{ApplyPoint, Group};
+pub use crate::shard::handover::GroupsStatus;
 pub use crate::shard::inspect::{
     BasinReport, ExtentReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
 };
-use crate::shard::read::Waiting;
+use crate::shard::read::ReadConsumer;
 pub use crate::shard::restore::{RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, noted_basins, restore};
-pub use crate::shard::shown::{GroupLed, Latencies, ReplicationShown, SnapshotProgress, Waits};
-use crate::shard::stage::{SealedExtent, Stage};
-use crate::shard::state::State;
+pub use crate::shard::shown::{
+    LatencyHistogram, LedGroupStatus, ReplicationLatencies, ReplicationStatus, SnapshotProgress,
+};
+use crate::shard::stage::{InFlightExtent, StagingArea};
+use crate::shard::state::ShardState;
 use crate::shard::tables::Tables;
 use crate::shard::tier::Tier;
-use crate::shard::timer::{Chore, Timer};
-use crate::shard::work::Work;
+use crate::shard::timer::{BackgroundTask, Timer};
+use crate::shard::work::StepBudget;
 pub use crate::shard::work::{LongestSteps, StepKind};
 
 /// The configuration and resource limits of a shard. All sizes are in bytes.
@@ -163,7 +165,7 @@ pub struct ShardConfig {
     /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
     /// The replicas of every group, and the identity of the local replica.
-    pub voters: Voters,
+    pub voters: ReplicaConfig,
     /// The maximum number of extent writes in flight.
     pub in_flight_max: usize,
     /// The capacity of the tail cache, which keeps recent extents in memory for readers.
@@ -195,7 +197,7 @@ pub struct ShardConfig {
 
 /// The result of recovering a shard, including the work that the driver must do before starting it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoverySummary {
     /// The number of log bytes replayed after the checkpoint.
     pub replayed_bytes: u64,
     /// The number of extents replayed.
@@ -207,31 +209,31 @@ pub struct Recovered {
     /// The LSN at which writing resumes.
     pub end: Lsn,
     /// A description of the corruption that was discarded, if the settings allowed data loss.
-    pub lost: Option<String>,
+    pub discarded_corruption: Option<String>,
     /// The segments from which extents were replayed, in order. Their data may have reached only a cache, so the driver
     /// must sync them before it starts the shard, which treats all of it as durable.
     pub replayed: Vec<SegmentNo>,
     /// The segments that the writer will use before it requests another. The driver must open them before it starts the
     /// shard, so that running out of file descriptors cannot prevent writing accepted requests.
-    pub to_write: Vec<SegmentNo>,
+    pub writable_segments: Vec<SegmentNo>,
     /// The checkpoint copy that was used, if the two copies differ. The driver must rewrite or remove the other copy
     /// before it starts the shard, because that copy may refer to parts of the log that are about to be reused.
-    pub mend: Option<CheckpointCopy>,
+    pub checkpoint_repair_source: Option<CheckpointCopy>,
     /// A one-line description of the defect in the other checkpoint copy, if that copy should have been used.
-    pub damaged_copy: Option<String>,
+    pub checkpoint_corruption: Option<String>,
     /// A replacement table list, if some tables referred to the discarded part of the log. The driver must install it
     /// before anything is written.
-    pub relist: Option<Vec<u8>>,
+    pub new_table_list: Option<Vec<u8>>,
     /// The active tables. Any other table files are left over from interrupted work.
     pub tables: Vec<TableId>,
 }
 
 impl ShardConfig {
     /// Returns the error for corruption that can be skipped by truncating the log before it.
-    pub(crate) fn refuse_to_cut(&self, what: impl Display) -> RecoveryError {
-        self.refusal(
+    pub(crate) fn truncatable_error(&self, problem: impl Display) -> RecoveryError {
+        self.recovery_error(
             true,
-            what,
+            problem,
             "Restore this data directory from a backup, or start once with --accept-data-loss to truncate the \
              log before the corruption. Truncation loses all later data, including that of other streams. Run \
              `millrace inspect DIR` to see what the directory contains",
@@ -239,26 +241,30 @@ impl ShardConfig {
     }
 
     /// Returns the error for corruption that truncating the log cannot fix.
-    pub(crate) fn refuse(&self, what: impl Display) -> RecoveryError {
-        self.refusal(false, what, "Restore this data directory from a backup. Run `millrace inspect DIR` to see what the directory contains")
+    pub(crate) fn fatal_error(&self, problem: impl Display) -> RecoveryError {
+        self.recovery_error(
+            false,
+            problem,
+            "Restore this data directory from a backup. Run `millrace inspect DIR` to see what the directory contains",
+        )
     }
 
     /// Returns the error for a shard that has records only in the tier, when no tier is configured.
-    pub(crate) fn refuse_without_tier(&self) -> RecoveryError {
+    pub(crate) fn missing_tier_error(&self) -> RecoveryError {
         let text = format!(
             "shard {}: some records exist only in the tier, but no tier is configured. Start with the same \
              --tier as before",
             self.shard.0
         );
-        RecoveryError { text, is_passable: false, lacks_tier: true }
+        RecoveryError { text, is_skippable: false, is_tier_missing: true }
     }
 
     /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
     /// lack votes and acknowledgements that the node has already sent.
-    fn refusal(&self, is_passable: bool, what: impl Display, way_out: &str) -> RecoveryError {
-        let way_out = if self.voters.is_sole() { way_out } else { WAY_OUT_OF_CLUSTER };
-        let text = format!("shard {}: {what}. Nothing was changed. {way_out}", self.shard.0);
-        RecoveryError { text, is_passable, lacks_tier: false }
+    fn recovery_error(&self, is_skippable: bool, problem: impl Display, advice: &str) -> RecoveryError {
+        let advice = if self.voters.is_single_node() { advice } else { CLUSTER_RECOVERY_ADVICE };
+        let text = format!("shard {}: {problem}. Nothing was changed. {advice}", self.shard.0);
+        RecoveryError { text, is_skippable, is_tier_missing: false }
     }
 }
 
@@ -268,10 +274,10 @@ pub struct RecoveryError {
     /// The message for the operator. It names the file, the extent, the affected streams and the remedy.
     pub text: String,
     /// True if the shard can start without the corrupt data, either with [`ShardConfig::accept_data_loss`] or, in a
-    /// cluster, with [`Voters::has_lost`].
-    pub is_passable: bool,
+    /// cluster, with [`ReplicaConfig::has_lost`].
+    pub is_skippable: bool,
     /// True if nothing is corrupt, but some records are in a tier that is not configured.
-    pub lacks_tier: bool,
+    pub is_tier_missing: bool,
 }
 
 impl Display for RecoveryError {
@@ -314,15 +320,15 @@ pub struct ShardStats {
     /// The number of tables.
     pub tables_count: u64,
     /// The number of corrupt tables. The segments that they cover cannot be freed.
-    pub tables_damaged_count: u64,
+    pub tables_corrupt_count: u64,
     /// Table merges completed.
     pub table_merges_total: u64,
     /// Bytes of frames that the log cleaner relocated to free their segments.
-    pub moved_bytes_total: u64,
+    pub cleaner_moved_bytes_total: u64,
     /// Index rows whose frames the log cleaner failed to relocate.
-    pub unmovable_rows_total: u64,
+    pub cleaner_failed_rows_total: u64,
     /// Frames of any stream that reads scanned, plus the searches for those frames.
-    pub read_looks_total: u64,
+    pub read_frames_scanned_total: u64,
     /// Bytes of recent extents in memory.
     pub cache_bytes: u64,
     /// Bytes of memory used by the index.
@@ -348,17 +354,17 @@ pub struct ShardStats {
     /// Requests rejected because a resource was exhausted.
     pub rejected_full_total: u64,
     /// Trims whose grace period for active readers ended early because space was low.
-    pub trims_hastened_total: u64,
+    pub trim_grace_aborts_total: u64,
     /// Peer messages rejected as invalid.
-    pub peers_refused_total: u64,
+    pub invalid_peer_messages_total: u64,
     /// Snapshots installed because no replica's log still had the entries that this replica lacked.
-    pub groups_copied_total: u64,
+    pub snapshots_installed_total: u64,
     /// Reads that encountered corrupt or unreadable records.
-    pub damaged_reads_total: u64,
+    pub corrupt_reads_total: u64,
     /// Reads of corrupt records that another replica served.
-    pub borrowed_reads_total: u64,
+    pub peer_served_reads_total: u64,
     /// Corrupt index rows whose records were rewritten from another replica.
-    pub mended_rows_total: u64,
+    pub repaired_rows_total: u64,
     /// Chunks that this node uploaded to the tier.
     pub tier_chunks_total: u64,
     /// Bytes of the chunks that this node uploaded to the tier.
@@ -366,30 +372,30 @@ pub struct ShardStats {
     /// Chunks merged by tier compaction.
     pub tier_merged_total: u64,
     /// Write-through objects uploaded before acknowledging appends to Standard and Express streams.
-    pub tier_through_total: u64,
+    pub tier_write_through_total: u64,
     /// Objects that this node deleted from the tier.
     pub tier_deleted_total: u64,
     /// Index rows missing from the tier because their records were corrupt on all replicas.
     pub tier_lost_rows_total: u64,
     /// Appends whose acknowledgement was delayed because tier uploads were falling behind.
-    pub tier_slowed_total: u64,
+    pub tier_throttled_appends_total: u64,
     /// Reads that needed records from the tier.
     pub tier_reads_total: u64,
     /// Bytes of written segments that are not yet completely in the tier.
-    pub tier_waiting_bytes: u64,
+    pub tier_pending_upload_bytes: u64,
     /// Bytes of segments that were evicted from the log and may still contain live records.
     pub tier_only_bytes: u64,
     /// The age in seconds of the oldest record that may be missing from the tier. This much data is lost if all disks
     /// are lost. The driver computes it on demand.
     pub tier_lag_seconds: u64,
     /// The time since which records may be missing from the tier, on the clock of [`Now::mono_us`].
-    pub tier_lacks_since_us: Option<u64>,
+    pub tier_pending_since_us: Option<u64>,
     /// True if a tier is configured.
     pub has_tier: bool,
     /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.
     pub is_class_unavailable: bool,
     /// The leadership of this shard's groups and the progress of their other replicas.
-    pub groups: GroupsShown,
+    pub groups: GroupsStatus,
     /// The health conditions that decide leadership. Always empty on a node without peers.
     pub health: Conditions,
     /// Leader changes, including changes to no leader.
@@ -407,12 +413,12 @@ pub struct ShardStats {
 pub struct Shard {
     config: ShardConfig,
     geometry: Geometry,
-    state: State,
+    state: ShardState,
     writer: LogWriter,
-    space: Space,
-    stage: Stage,
+    space: SegmentManager,
+    stage: StagingArea,
     /// Sealed extents that are being written.
-    sealed: VecDeque<SealedExtent>,
+    sealed: VecDeque<InFlightExtent>,
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,
@@ -422,24 +428,24 @@ pub struct Shard {
     waiters: Waiters,
     /// Readers whose records have arrived but that have not been served yet. They no longer count as waiting.
     woken: VecDeque<Waiter>,
-    trimmed: Trimmed,
-    reads: BTreeMap<LogReadId, Waiting>,
-    last_read: u64,
+    trim_grace: TrimGrace,
+    reads: BTreeMap<LogReadId, ReadConsumer>,
+    last_read_id: u64,
     /// The end of the last extent that is durable and applied.
     applied_end: Lsn,
     /// Bytes of memory used by the index entries of all streams.
     index_bytes: usize,
     tables: Tables,
     tier: Tier,
-    tickets: Tickets,
+    create_tokens: CreateTokens,
     cleaner: Cleaner,
-    checkpoint: Checkpoint,
-    peers: Peers,
-    chores: VecDeque<Chore>,
+    checkpoint: Checkpointer,
+    peers: ReplicationState,
+    background_tasks: VecDeque<BackgroundTask>,
     timer: Timer,
     is_draining: bool,
     stats: ShardStats,
-    work: Work,
+    work: StepBudget,
     /// Scratch space for the timestamps of one batch.
     timestamps: Box<[u64; BATCH_RECORDS_MAX]>,
 }
@@ -450,61 +456,65 @@ impl Shard {
         self.work.begin(StepKind::of(&event));
         self.peers.step_us = now.mono_us;
         // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
-        let is_one_of_many = matches!(event, Event::Request(_) | Event::Peer { .. });
+        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. });
         match event {
-            Event::Request(request) => self.request(now, request, effects),
+            Event::Request(request) => self.on_request(now, request, effects),
             Event::BurstEnd => {
-                self.catch_up(now, effects);
+                self.process_durable_extents(now, effects);
                 self.flush(now, effects);
             }
-            Event::ExtentDurable { lsn } => self.extent_durable(now, lsn, effects),
-            Event::LogRead { id, result } => self.log_read(now, id, result, effects),
-            Event::TableDone(done) => self.table_done(now, done, effects),
-            Event::TableFailed { is_shortage, .. } => self.table_failed(now, is_shortage, effects),
-            Event::Tier(done) => self.tier_done(now, done, effects),
-            Event::Resumed => self.resumed(now, effects),
+            Event::ExtentDurable { lsn } => self.on_extent_durable(now, lsn, effects),
+            Event::LogRead { id, result } => self.on_log_read(now, id, result, effects),
+            Event::TableDone(done) => self.on_table_done(now, done, effects),
+            Event::TableFailed { is_transient: is_shortage, .. } => self.on_table_failed(now, is_shortage, effects),
+            Event::Tier(done) => self.on_tier_done(now, done, effects),
+            Event::Resumed => self.on_resumed(now, effects),
             Event::SegmentReady { segment } => {
-                self.space.prepared(segment);
-                self.go_on(now, effects);
+                self.space.on_prepared(segment);
+                self.retry_deferred(now, effects);
             }
-            Event::SegmentFailed { segment, why, reason: _ } => self.space.prepare_failed(segment, why, now.mono_us),
+            Event::SegmentFailed { segment, failure: why, reason: _ } => {
+                self.space.on_prepare_failed(segment, why, now.mono_us)
+            }
             Event::CheckpointWritten => self.checkpoint_written(now, effects),
-            Event::CheckpointFailed { is_shortage, reason: _ } => self.checkpoint_failed(now, is_shortage),
-            Event::Timer => self.timer_fired(now, effects),
-            Event::Group { to, message } => self.group_message(now, to, message, effects),
+            Event::CheckpointFailed { is_transient: is_shortage, reason: _ } => {
+                self.checkpoint_failed(now, is_shortage)
+            }
+            Event::Timer => self.on_timer(now, effects),
+            Event::Group { to, message } => self.on_group_message(now, to, message, effects),
             Event::Peer { from, group, message, frames } => {
-                self.peer_said(now, from, group, (message, frames), effects);
+                self.on_peer_message(now, from, group, (message, frames), effects);
             }
             Event::Drain => {
                 self.drain(now);
-                self.hand_over_all(effects);
+                self.transfer_all_leadership(effects);
             }
         }
-        if is_one_of_many {
+        if is_part_of_burst {
             self.collect_snapshot_reads(effects);
-            self.ask_whether_leading(effects);
+            self.poll_read_index(effects);
         } else {
-            self.change_places(now, effects);
-            self.look_after(now, effects);
+            self.rebalance_leaders(now, effects);
+            self.poll_background(now, effects);
         }
         self.work.end();
     }
 
     /// Advances background work: checkpoints, segment preparation, tables, the tier, peer messages and the timer.
-    fn look_after(&mut self, now: Now, effects: &mut Effects) {
-        if self.trimmed.holds_log() && self.needs_trimmed() {
+    fn poll_background(&mut self, now: Now, effects: &mut Effects) {
+        if self.trim_grace.pins_log() && self.needs_trimmed_space() {
             // Reclaiming this space takes a checkpoint, so start before appends have to be rejected.
-            self.hasten_trims();
+            self.end_trim_grace();
         }
         self.poll_log_retention();
         self.consider_checkpoint(now, effects);
-        self.say_farewell(now, effects);
+        self.begin_final_checkpoint(now, effects);
         self.prepare_segment(now, effects);
-        self.mind_tables(now, effects);
-        self.mind_tier(now, effects);
+        self.poll_tables(now, effects);
+        self.poll_tier(now, effects);
         self.poll_snapshot_responses(now, effects);
-        self.ask_whether_leading(effects);
-        self.send_peers(now, effects);
+        self.poll_read_index(effects);
+        self.flush_peer_messages(now, effects);
         self.arm_timer(now, effects);
     }
 
@@ -519,47 +529,47 @@ impl Shard {
     /// Must be called once, before any event and after the segments in [`RecoverySummary::replayed`] have been synced.
     pub fn start(&mut self, now: Now, effects: &mut Effects) {
         for group in &mut self.state.groups {
-            for basin in group.agreed.metadata.iter() {
-                effects.push(Effect::Publish(crate::event::BasinChange::Put(basin.info.clone())));
+            for basin in group.applied.metadata.iter() {
+                effects.push(Effect::PublishBasin(crate::event::BasinChange::Put(basin.info.clone())));
             }
-            for token in group.agreed.tokens.iter() {
+            for token in group.applied.tokens.iter() {
                 effects.push(Effect::PublishToken(crate::event::TokenChange::Put(token.clone())));
             }
-            if self.config.voters.is_sole() {
-                group.stand(now.mono_us);
+            if self.config.voters.is_single_node() {
+                group.campaign(now.mono_us);
             }
         }
-        self.show_tier(effects);
-        self.wake_replicas(now, effects);
+        self.publish_all_chunks(effects);
+        self.tick_replicas(now, effects);
         self.stage.must_seal = true;
         self.flush(now, effects);
         self.prepare_segment(now, effects);
         self.arm_timer(now, effects);
     }
 
-    fn request(&mut self, now: Now, request: Request, effects: &mut Effects) {
-        let room_bytes = log_bytes_max(&request.op);
+    fn on_request(&mut self, now: Now, on_request: Request, effects: &mut Effects) {
+        let needed_bytes = log_bytes_max(&on_request.op);
         // The end of a session must not overtake the session's appends.
-        let ends = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
-        let keeps_order = room_bytes > 0 || ends;
-        let must_wait = !self.deferred.is_empty() || self.peers.handover.is_under_way();
+        let ends_session = planted!(matches!(on_request.op, Op::EndSession(_)), SessionEndOvertakes => false);
+        let keeps_order = needed_bytes > 0 || ends_session;
+        let must_wait = !self.deferred.is_empty() || self.peers.leader_transfer.is_in_progress();
         let waits = planted!(keeps_order && must_wait, DeferredOvertaken => false);
-        if waits || (room_bytes > 0 && !self.make_room(now, room_bytes, effects)) {
-            self.deferred.push_back(request);
+        if waits || (needed_bytes > 0 && !self.ensure_extent_space(now, needed_bytes, effects)) {
+            self.deferred.push_back(on_request);
             return;
         }
-        self.serve(now, request, effects);
+        self.serve(now, on_request, effects);
     }
 
     fn serve(&mut self, now: Now, request: Request, effects: &mut Effects) {
         // A probe checks leadership itself, and needs no ReadIndex round.
-        if matches!(request.op, Op::Probe { .. }) || !self.turns_away(&request, effects) {
-            self.serve_here(now, request, effects);
+        if matches!(request.op, Op::Probe { .. }) || !self.reject_if_not_leader(&request, effects) {
+            self.dispatch_request(now, request, effects);
         }
     }
 
-    fn serve_here(&mut self, now: Now, request: Request, effects: &mut Effects) {
-        let Request { reply_to: to, arrived_us, through: _, op } = request;
+    fn dispatch_request(&mut self, now: Now, request: Request, effects: &mut Effects) {
+        let Request { reply_to: to, arrived_us, forwarded_by: _, op } = request;
         match op {
             Op::Append(append) => self.append(now, to, arrived_us, append, effects),
             Op::OpenSession { target, create } => self.open_session(now, to, &target, create, effects),
@@ -571,9 +581,9 @@ impl Shard {
             Op::Read(read) => self.read(now, to, read, effects),
             Op::Follow(follow) => self.follow(now, to, follow, effects),
             Op::CancelFollow(token) => {
-                self.peers.barrier.forget(ReplyTo { front: to.front, token });
-                self.forget_told(ReplyTo { front: to.front, token });
-                self.cancel_follow(ReplyTo { front: to.front, token });
+                self.peers.read_index.forget(ReplyTo { worker: to.worker, token });
+                self.cancel_early_ack_waiter(ReplyTo { worker: to.worker, token });
+                self.cancel_follow(ReplyTo { worker: to.worker, token });
             }
             Op::CreateStream { target, spec, request_key } => {
                 self.create_stream(now, to, &target, spec, request_key, effects)
@@ -584,14 +594,14 @@ impl Shard {
             }
             Op::GetStreamConfig { target } => self.get_stream_config(to, &target, effects),
             Op::DeleteStream { target } => self.delete_stream(now, to, &target, effects),
-            Op::Lease { target, request } => self.lease(now, to, &target, request, effects),
+            Op::Lease { target, request } => self.handle_lease(now, to, &target, request, effects),
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
-                let lists = self.state.groups.iter().map(|g| g.agreed.catalog.list(basin_id, &prefix, &start_after));
+                let lists = self.state.groups.iter().map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = control::merge_lists(lists, limit);
-                self.work.add((1 + page.len() as u64) * work::LISTED);
+                self.work.add((1 + page.len() as u64) * work::LIST_COST);
                 effects.reply(to, Reply::Streams(page, has_more));
             }
-            Op::MeterStorage(of) => self.meter_storage(to, of, effects),
+            Op::MeterStorage(scope) => self.meter_storage(to, scope, effects),
             Op::CreateBasin { basin, config, request_key } => {
                 self.create_basin(now, to, basin, config, request_key, effects)
             }
@@ -600,24 +610,26 @@ impl Shard {
             Op::DeleteBasin { basin } => self.delete_basin(now, to, &basin, effects),
             Op::IssueToken { token, issuer } => self.issue_token(now, to, token, issuer.as_deref(), effects),
             Op::RevokeToken { id, last_administrator } => self.revoke_token(now, to, &id, last_administrator, effects),
-            Op::AppliedIndex { group } => self.applied_index(to, group, effects),
+            Op::AppliedIndex { group } => self.reply_applied_index(to, group, effects),
             Op::Probe { group, needs_all } => effects.reply(to, self.probe(now, group, needs_all)),
             Op::AwaitApplied { group, index } => self.await_applied(now, to, (group, index), effects),
-            Op::Lead(order) => self.take_order(now, to, order, effects),
-            Op::Recall { origin, asked_us } => self.recall(now, to, (origin, asked_us), effects),
-            Op::OfClass { ask, .. } => self.ask_class(to, ask, effects),
+            Op::Leadership(order) => self.handle_leadership_command(now, to, order, effects),
+            Op::ResolveForwarded { origin, sent_us: requested_us } => {
+                self.resolve_forwarded_append(now, to, (origin, requested_us), effects)
+            }
+            Op::Class { request: class_request, .. } => self.handle_class_request(to, class_request, effects),
         }
     }
 
     /// Retries work that was waiting for space in the open extent, as far as space allows.
-    fn go_on(&mut self, now: Now, effects: &mut Effects) {
-        self.write_followed(now, effects);
-        self.write_copied(now, effects);
-        self.do_chores(now, effects);
-        while !self.peers.handover.is_under_way()
+    fn retry_deferred(&mut self, now: Now, effects: &mut Effects) {
+        self.write_persist_queue(now, effects);
+        self.write_snapshot_frames(now, effects);
+        self.run_background_tasks(now, effects);
+        while !self.peers.leader_transfer.is_in_progress()
             && let Some(request) = self.deferred.pop_front()
         {
-            if !self.make_room(now, log_bytes_max(&request.op), effects) {
+            if !self.ensure_extent_space(now, log_bytes_max(&request.op), effects) {
                 self.deferred.push_front(request);
                 break;
             }
@@ -627,21 +639,27 @@ impl Shard {
     }
 
     /// Sends `reply` once the given apply point has been reached.
-    fn reply_after(&mut self, Ticket { group, index }: Ticket, to: ReplyTo, reply: Reply, effects: &mut Effects) {
+    fn reply_after(
+        &mut self,
+        ApplyPoint { group, index }: ApplyPoint,
+        to: ReplyTo,
+        reply: Reply,
+        effects: &mut Effects,
+    ) {
         match index {
             0 => effects.reply(to, reply),
             _ => self.state.groups[group].reply_after(index, to, reply, effects),
         }
     }
 
-    fn fail(&mut self, to: ReplyTo, (failure, ticket): Refusal, effects: &mut Effects) {
-        self.reply_after(ticket, to, Reply::Failed(failure), effects);
+    fn fail(&mut self, to: ReplyTo, (failure, apply_point): PendingFailure, effects: &mut Effects) {
+        self.reply_after(apply_point, to, Reply::Failed(failure), effects);
     }
 
     fn prepare_segment(&mut self, now: Now, effects: &mut Effects) {
         // Votes must always be persisted: a replica that cannot write them blocks the other replicas.
-        let is_stuck = self.is_stuck() || (self.space.is_awaited() && !self.config.voters.is_sole());
-        self.space.stuck(is_stuck);
+        let is_stuck = self.is_cleaner_stuck() || (self.space.is_awaited() && !self.config.voters.is_single_node());
+        self.space.set_stuck(is_stuck);
         let Some(prepare) = self.space.prepare(now.mono_us) else { return };
         let header = SegmentHeader { segment: prepare.segment, ..segment_header(&self.config) };
         effects.push(Effect::PrepareSegment {
@@ -655,27 +673,29 @@ impl Shard {
     /// abandoned its final checkpoint, and have no leadership left to transfer.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.is_quiet() && !self.checkpoint.is_owed() && !(self.is_draining && self.has_heirs())
+        self.has_no_pending_requests()
+            && !self.checkpoint.is_final_due()
+            && !(self.is_draining && self.has_transferable_groups())
     }
 
     /// Returns true if every accepted request is durable and has its reply.
-    fn is_quiet(&self) -> bool {
+    fn has_no_pending_requests(&self) -> bool {
         self.writer.is_idle()
             && self.woken.is_empty()
             && self.deferred.is_empty()
-            && self.tier.answers.is_quiet()
-            && self.tier.pace.is_quiet()
+            && self.tier.write_through.is_idle()
+            && self.tier.backpressure.is_idle()
             // Entries received from another leader are that leader's responsibility.
-            && self.state.groups.iter().all(|g| g.log.is_empty() || g.lead.is_none())
+            && self.state.groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
     }
 
     /// Checks the invariants that hold between steps. This scans all state, so it is meant for tests and the simulator.
     ///
     /// # Panics
     /// Panics if an invariant is violated.
-    pub fn check(&self) {
-        self.state.groups.iter().for_each(Group::check);
-        self.cleaner.check(|segment| self.space.has(segment));
+    pub fn check_invariants(&self) {
+        self.state.groups.iter().for_each(Group::check_invariants);
+        self.cleaner.check_invariants(|segment| self.space.contains(segment));
     }
 
     /// Returns the current counters and gauges.
@@ -683,12 +703,12 @@ impl Shard {
     pub fn stats(&self) -> ShardStats {
         let usage = self.space.usage(self.writer.end());
         // The cleaner's reserve is not available for data.
-        let moving_bytes = append::moving_bytes(self.geometry.segment_bytes);
-        let log_bytes_max = (usage.segments_max * self.geometry.segment_bytes).saturating_sub(moving_bytes);
+        let cleaner_reserve_bytes = append::cleaner_reserve_bytes(self.geometry.segment_bytes);
+        let log_bytes_max = (usage.segments_max * self.geometry.segment_bytes).saturating_sub(cleaner_reserve_bytes);
         ShardStats {
             streams_count: self.state.streams_count() as u64,
             readers_count: self.waiters.len() as u64,
-            groups: self.groups_shown(),
+            groups: self.groups_status(),
             health: self.peers.health.conditions(),
             cache_bytes: self.cache.bytes() as u64,
             index_bytes: (self.index_bytes + self.cleaner.memory_bytes()) as u64,
@@ -696,7 +716,7 @@ impl Shard {
             tables_bytes: self.tables.memory_bytes() as u64,
             table_cache_bytes: self.tables.cache.bytes() as u64,
             tables_count: self.tables.tables_count() as u64,
-            tables_damaged_count: self.tables.damaged_count() as u64,
+            tables_corrupt_count: self.tables.corrupt_count() as u64,
             table_merges_total: self.tables.merges_total(),
             index_bytes_max: self.config.index_bytes_max as u64,
             pending_bytes: self.writer.pending_bytes(),
@@ -705,11 +725,11 @@ impl Shard {
             segments_free_count: usage.segments_free_count,
             segments_max: usage.segments_max,
             log_bytes_max,
-            log_bytes_used: log_bytes_max.saturating_sub(usage.room_bytes.saturating_sub(moving_bytes)),
+            log_bytes_used: log_bytes_max.saturating_sub(usage.free_bytes.saturating_sub(cleaner_reserve_bytes)),
             log_full: u64::from(self.is_full()),
-            tier_waiting_bytes: self.tier_waiting_bytes(),
-            tier_only_bytes: self.space.elsewhere().len() as u64 * self.geometry.segment_bytes,
-            tier_lacks_since_us: self.tier.lacks_since_us(),
+            tier_pending_upload_bytes: self.tier_pending_upload_bytes(),
+            tier_only_bytes: self.space.evicted().len() as u64 * self.geometry.segment_bytes,
+            tier_pending_since_us: self.tier.pending_since_us(),
             has_tier: self.config.has_tier,
             steps_total: self.work.steps_total(),
             longest_steps: LongestSteps { work: self.work.longest(), ..LongestSteps::default() },
@@ -767,10 +787,10 @@ const fn log_bytes_max(op: &Op) -> usize {
         | Op::AppliedIndex { .. }
         | Op::Probe { .. }
         | Op::AwaitApplied { .. }
-        | Op::Lead(_)
-        | Op::Recall { .. }
+        | Op::Leadership(_)
+        | Op::ResolveForwarded { .. }
         | Op::MeterStorage(_)
-        | Op::OfClass { .. }
+        | Op::Class { .. }
         | Op::ListStreams { .. } => 0,
     }
 }
@@ -786,5 +806,5 @@ pub const EXTENT_BYTES_MIN: usize = 5 << 19;
 pub const GROUPS_MAX: u16 = 512;
 const _: () = assert!(seal_bytes_max(GROUPS_MAX as usize + 1) + (9 << 18) <= EXTENT_BYTES_MIN);
 /// The advice for a node that cannot start while other nodes still have its data.
-const WAY_OUT_OF_CLUSTER: &str = "The other nodes of the cluster have all acknowledged data. Start a new node with an empty data directory and \
+const CLUSTER_RECOVERY_ADVICE: &str = "The other nodes of the cluster have all acknowledged data. Start a new node with an empty data directory and \
  run `millrace cluster replace`. Do not reuse a backup or any part of this directory";

@@ -12,11 +12,11 @@ mod terse;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::claim::{Claim, Elsewhere, Ticket};
+use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{
     BasinConfig, BasinReconfiguration, Cipher, MeteredClass, Patch, ResolvedStreamConfig, StreamReconfiguration,
 };
-use model::forwarded::Part;
+use model::forwarded::RecordLocation;
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::limits::BATCH_RECORDS_MAX;
 use model::{
@@ -25,11 +25,11 @@ use model::{
 };
 use replication::ReplicaId;
 
-pub use self::terse::Terse;
+pub use self::terse::DeltaCodec;
 use crate::event::{
-    Append, AppendTimes, Appended, ClassAsk, Follow, GroupMessage, LastAdministrator, LeadOrder, LeaseRequest, Mail,
-    Op, Origin, PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, SessionId, StorageOf,
-    StreamSpec, Target,
+    Append, AppendTimes, Appended, ClassRequest, Follow, GroupEnvelope, GroupMessage, LastAdministrator,
+    LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply,
+    ReadStart, Reply, SessionId, StreamSpec, Target, UsageScope,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::stream::op::{get_basin, get_cipher, get_stream_config, put_basin, put_cipher, put_stream_config};
@@ -37,28 +37,28 @@ use crate::stream::token_codec::{get_token, put_token};
 
 /// One message on a peer connection.
 #[derive(Debug, Clone)]
-pub enum Line {
+pub enum PeerFrame {
     /// Messages for groups, which may be lost.
-    Mail(Mail),
+    Envelope(GroupEnvelope),
     /// A forwarded client request with its ID. The receiver responds with the same ID, and never forwards the request
     /// again.
-    Ask(u64, Op),
+    Request(u64, Op),
     /// The response to the request with this ID.
-    Answer(u64, Reply),
+    Response(u64, Reply),
     /// The sender no longer waits for the response to this request.
-    Forget(u64),
+    Cancel(u64),
 }
 
 /// An encoded [`PeerFrame`], to be written as `head` followed by `payload`.
 #[derive(Debug, Default)]
-pub struct Parcel {
+pub struct EncodedFrame {
     /// The length prefix and the encoded fields.
     pub head: Vec<u8>,
     /// Record data, shared with its source instead of copied.
     pub payload: Vec<Bytes>,
 }
 
-impl Parcel {
+impl EncodedFrame {
     /// Returns the total size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -66,17 +66,17 @@ impl Parcel {
     }
 }
 
-impl Line {
+impl PeerFrame {
     /// Encodes the frame.
     #[must_use]
-    pub fn pack(&self) -> Parcel {
-        let mut out = Out::default();
+    pub fn encode(&self) -> EncodedFrame {
+        let mut out = Encoder::default();
         out.head.u32(0);
         self.put(&mut out);
         let mut head = out.head.finish();
         let fields = u32::try_from(head.len() - 4).expect("a head holds only names and numbers");
         head[..4].copy_from_slice(&fields.to_le_bytes());
-        Parcel { head, payload: out.payload }
+        EncodedFrame { head, payload: out.payload }
     }
 
     /// Decodes a frame. Records remain slices of `bytes`.
@@ -84,24 +84,24 @@ impl Line {
     /// # Errors
     ///
     /// If the bytes are not a valid frame of this version.
-    pub fn unpack(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut all = Reader::new(bytes);
         let fields = all.u32()? as usize;
         let head = Reader::new(all.take(fields)?);
         let payload = bytes.slice_ref(all.rest());
-        let mut from = In { head, pinned_bytes: bytes.len(), payload };
-        let line = Self::get(&mut from)?;
-        if from.head.is_empty() && from.payload.is_empty() { Ok(line) } else { Err(Malformed) }
+        let mut from = Decoder { head, pinned_bytes: bytes.len(), payload };
+        let frame = Self::get(&mut from)?;
+        if from.head.is_empty() && from.payload.is_empty() { Ok(frame) } else { Err(Malformed) }
     }
 }
 
 #[derive(Default)]
-struct Out {
+struct Encoder {
     head: Writer,
     payload: Vec<Bytes>,
 }
 
-struct In<'a> {
+struct Decoder<'a> {
     head: Reader<'a>,
     payload: Bytes,
     /// Bytes of memory that any slice of the payload pins.
@@ -110,20 +110,20 @@ struct In<'a> {
 
 /// A type with a wire encoding.
 trait Wire: Sized {
-    fn put(&self, out: &mut Out);
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed>;
+    fn put(&self, out: &mut Encoder);
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed>;
 }
 
 /// Implements [`Wire`] for a struct by encoding the listed fields in order.
 macro_rules! fields {
     ($type:ident { $($field:ident),+ }) => {
         impl Wire for $type {
-            fn put(&self, out: &mut Out) {
+            fn put(&self, out: &mut Encoder) {
                 let Self { $($field),+ } = self;
                 $($field.put(out);)+
             }
 
-            fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 $(let $field = Wire::get(from)?;)+
                 Ok(Self { $($field),+ })
             }
@@ -135,7 +135,7 @@ macro_rules! fields {
 macro_rules! choices {
     ($type:ty { $($tag:literal $variant:ident $(($($item:ident),+))? $({$($field:ident),+})?;)+ }) => {
         impl Wire for $type {
-            fn put(&self, out: &mut Out) {
+            fn put(&self, out: &mut Encoder) {
                 match self {
                     $(Self::$variant $(($($item),+))? $({$($field),+})? => {
                         out.head.u8($tag);
@@ -145,7 +145,7 @@ macro_rules! choices {
                 }
             }
 
-            fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 Ok(match from.head.u8()? {
                     $($tag => {
                         $($(let $item = Wire::get(from)?;)+)?
@@ -163,11 +163,11 @@ macro_rules! choices {
 macro_rules! numbers {
     ($($type:ident($number:ident)),+) => {$(
         impl Wire for $type {
-            fn put(&self, out: &mut Out) {
+            fn put(&self, out: &mut Encoder) {
                 out.head.$number(self.0);
             }
 
-            fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 from.head.$number().map(Self)
             }
         }
@@ -178,18 +178,18 @@ macro_rules! numbers {
 macro_rules! names {
     ($($type:ident),+) => {$(
         impl Wire for $type {
-            fn put(&self, out: &mut Out) {
+            fn put(&self, out: &mut Encoder) {
                 out.head.bytes(self.as_str().as_bytes());
             }
 
-            fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 Self::try_from(from.head.str()?).map_err(|_| Malformed)
             }
         }
     )+};
 }
 
-choices!(Line { 1 Mail(envelope); 2 Ask(id, op); 3 Answer(id, reply); 4 Forget(id); });
+choices!(PeerFrame { 1 Envelope(envelope); 2 Request(id, op); 3 Response(id, reply); 4 Cancel(id); });
 choices!(GroupMessage { 1 DropBasin(basin); 2 BasinDropped(basin, group); });
 
 choices!(Op {
@@ -216,20 +216,20 @@ choices!(Op {
     21 RevokeToken { id, last_administrator };
     22 AppliedIndex { group };
     23 AwaitApplied { group, index };
-    24 Lead(order);
-    25 Recall { origin, asked_us };
-    26 OfClass { group, ask };
+    24 Leadership(order);
+    25 ResolveForwarded { origin, sent_us };
+    26 Class { group, request };
     27 Probe { group, needs_all };
 });
-choices!(ClassAsk { 1 Ticket; 2 Streams { basin_id, names }; 3 Storage(of); });
-choices!(LeadOrder { 1 Rest(is_drained); 2 Move(group, to); });
+choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
+choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); });
 fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
 fields!(Origin { node, number, group, term });
 fields!(StreamSpec { config, cipher });
-fields!(SessionId { front, number });
-fields!(Read { target, create, start, clamp, may_follow, goes_on, limits });
+fields!(SessionId { worker, number });
+fields!(Read { target, create, start, clamp, may_follow, is_continuation, limits });
 choices!(ReadStart { 1 SeqNum(seq_num); 2 Timestamp(timestamp); 3 TailOffset(offset); });
-fields!(ReadLimits { count, bytes, until, batches, by_age });
+fields!(ReadLimits { count, bytes, until, batches, split_by_age });
 fields!(Follow { target, from_seq_num, limits });
 choices!(LeaseRequest {
     1 Acquire { holder, duration, token };
@@ -237,19 +237,19 @@ choices!(LeaseRequest {
     3 Release { token };
     4 Inspect;
 });
-choices!(StorageOf { 1 BasinsAfter(basin); 2 Basin(basin); 3 Stream(target); });
-choices!(LastAdministrator { 1 Stays; 2 MayGo; });
+choices!(UsageScope { 1 BasinsAfter(basin); 2 Basin(basin); 3 Stream(target); });
+choices!(LastAdministrator { 1 Protected; 2 Revocable; });
 
 choices!(Reply {
     1 Appended(appended);
-    2 Opened(stream, cipher);
-    3 OtherCipher(stream, cipher);
+    2 SessionOpened(stream, cipher);
+    3 CipherMismatch(stream, cipher);
     4 Tail(tail);
     5 Read(read);
     6 Stream(info, provision);
     7 StreamConfig(config);
     8 Streams(streams, has_more);
-    9 Stored(stored);
+    9 StorageUsage(stored);
     10 Basin(info, provision);
     11 Lease(lease);
     12 LeaseHeld(lease);
@@ -257,7 +257,7 @@ choices!(Reply {
     14 Done;
     15 Applied(index);
     16 Failed(failure);
-    17 Ticket(ticket);
+    17 CreateToken(ticket);
 });
 fields!(Appended { start, end, tail, stream, class, times });
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
@@ -265,9 +265,9 @@ fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });
 choices!(Provision { 1 Created; 2 Updated; 3 Noop; });
 choices!(MeteredClass { 1 Native; 2 Express; 3 Standard; });
-choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Elsewhere(elsewhere); });
-choices!(Elsewhere { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });
-fields!(Claim { group, row, ticket });
+choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Redirect(elsewhere); });
+choices!(Redirect { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });
+fields!(Claim { group, row, create_token });
 choices!(Rejected {
     1 BasinNotFound(basin);
     2 StreamNotFound(basin, stream);
@@ -279,7 +279,7 @@ choices!(Rejected {
     8 TokenExists(id);
     9 TooManyTokens;
     10 TooManyBasins { basins_max };
-    11 TokenEnded;
+    11 TokenNoLongerValid;
     12 LastAdministrator(id);
     13 FencingTokenMismatch(token);
     14 SeqNumMismatch(seq_num);
@@ -294,12 +294,12 @@ choices!(Unavailable {
     4 Storage;
     5 SessionPoisoned;
     6 Conflict;
-    7 NotLeading;
-    8 Unheard;
+    7 NotLeader;
+    8 LeaderUnreachable;
     9 TierBehind;
-    10 TierAway;
-    11 Behind;
-    12 TierLate;
+    10 TierUnreachable;
+    11 TokensStale;
+    12 TierTimeout;
 });
 
 fields!(Position { seq_num, timestamp });
@@ -314,45 +314,45 @@ fields!(StreamReconfiguration {
 });
 choices!(RetentionPolicy { 1 AgeSecs(secs); 2 Infinite; });
 choices!(TimestampingMode { 1 ClientPrefer; 2 ClientRequire; 3 Arrival; });
-numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64), Ticket(u64));
+numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64), CreateToken(u64));
 names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
 
 impl Wire for Target {
-    fn put(&self, out: &mut Out) {
-        let Self { group, basin_id, basin, stream, incarnation, ticket } = self;
+    fn put(&self, out: &mut Encoder) {
+        let Self { group, basin_id, basin, stream, incarnation, create_token: ticket } = self;
         group.put(out);
         basin_id.put(out);
         basin.put(out);
         stream.put(out);
         incarnation.put(out);
-        if group.is_of_class() {
+        if group.is_class_group() {
             ticket.put(out);
         }
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (group, (basin_id, (basin, (stream, incarnation)))): (GroupId, _) = Wire::get(from)?;
-        let ticket = if group.is_of_class() { Wire::get(from)? } else { Ticket::default() };
-        Ok(Self { group, basin_id, basin, stream, incarnation, ticket })
+        let ticket = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
+        Ok(Self { group, basin_id, basin, stream, incarnation, create_token: ticket })
     }
 }
 
 /// `claimed_by` is not encoded. It is used only in listings, which each node serves locally.
 impl Wire for StreamInfo {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;
         name.put(out);
         (*created_at_ms, (*deleted_at_ms, *cipher)).put(out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (name, (created_at_ms, (deleted_at_ms, cipher))) = Wire::get(from)?;
         Ok(Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: None })
     }
 }
 
 impl<T: Wire> Wire for Patch<T> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         match self {
             Self::Keep => drop(out.head.u8(0)),
             Self::Clear => drop(out.head.u8(1)),
@@ -363,7 +363,7 @@ impl<T: Wire> Wire for Patch<T> {
         }
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Ok(match from.head.u8()? {
             0 => Self::Keep,
             1 => Self::Clear,
@@ -374,45 +374,45 @@ impl<T: Wire> Wire for Patch<T> {
 }
 
 impl<T: Wire> Wire for Option<T> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         out.head.u8(u8::from(self.is_some()));
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         if bool::get(from)? { T::get(from).map(Some) } else { Ok(None) }
     }
 }
 
 impl<T: Wire> Wire for Box<T> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         T::put(self, out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         T::get(from).map(Self::new)
     }
 }
 
 impl<T: Wire> Wire for Vec<T> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         out.head.u32(u32::try_from(self.len()).expect("a list holds at most one page"));
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         // Allocate as values are decoded, because the declared count is untrusted.
         (0..from.head.u32()?).map(|_| T::get(from)).collect()
     }
 }
 
 impl<A: Wire, B: Wire> Wire for (A, B) {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         self.0.put(out);
         self.1.put(out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Ok((A::get(from)?, B::get(from)?))
     }
 }
@@ -421,12 +421,12 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
 macro_rules! plain {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$from:ident| $get:expr;)+) => {$(
         impl Wire for $type {
-            fn put(&self, out: &mut Out) {
+            fn put(&self, out: &mut Encoder) {
                 let ($value, $out) = (self, &mut out.head);
                 $put;
             }
 
-            fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 let $from = &mut from.head;
                 $get
             }
@@ -464,12 +464,12 @@ plain! {
 }
 
 impl Wire for Bytes {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         out.head.u32(u32::try_from(self.len()).expect("records are a few MiB"));
         out.payload.push(self.clone());
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let len = from.head.u32()? as usize;
         if len > from.payload.len() {
             return Err(Malformed);
@@ -478,8 +478,8 @@ impl Wire for Bytes {
     }
 }
 
-impl Wire for Mail {
-    fn put(&self, out: &mut Out) {
+impl Wire for GroupEnvelope {
+    fn put(&self, out: &mut Encoder) {
         match self {
             Self::Replica(group, message, frames) => {
                 out.head.u8(1);
@@ -493,7 +493,7 @@ impl Wire for Mail {
                 group.put(out);
                 message.put(out);
             }
-            Self::Replicas(messages) => {
+            Self::Batch(messages) => {
                 if let Some(report) = shared_report(messages) {
                     out.head.u8(4);
                     report.put(out);
@@ -506,17 +506,17 @@ impl Wire for Mail {
         }
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Ok(match from.head.u8()? {
             1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
             2 => Self::Group(Wire::get(from)?, Wire::get(from)?),
-            3 => Self::Replicas(Wire::get(from)?),
+            3 => Self::Batch(Wire::get(from)?),
             4 => {
                 let (report, groups) = <(PeerMessage, Vec<GroupId>)>::get(from)?;
                 if !matches!(report, PeerMessage::Health(_)) || !(1..=REPORTED_GROUPS_MAX).contains(&groups.len()) {
                     return Err(Malformed);
                 }
-                Self::Replicas(groups.into_iter().map(|group| (group, report.clone())).collect())
+                Self::Batch(groups.into_iter().map(|group| (group, report.clone())).collect())
             }
             _ => return Err(Malformed),
         })
@@ -532,36 +532,36 @@ fn shared_report(messages: &[(GroupId, PeerMessage)]) -> Option<&PeerMessage> {
 /// Bounds the memory that decoding a shared report takes. A shard has fewer groups.
 const REPORTED_GROUPS_MAX: usize = 1024;
 
-impl Wire for Part {
-    fn put(&self, out: &mut Out) {
-        let Self { timestamp, headers, body, is_sealed } = self;
+impl Wire for RecordLocation {
+    fn put(&self, out: &mut Encoder) {
+        let Self { timestamp, headers, body, is_encrypted: is_sealed } = self;
         (*timestamp, (*headers, (*body, *is_sealed))).put(out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (timestamp, (headers, (body, is_sealed))) = Wire::get(from)?;
-        Ok(Self { timestamp, headers, body, is_sealed })
+        Ok(Self { timestamp, headers, body, is_encrypted: is_sealed })
     }
 }
 
 impl Wire for Batch {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         self.cipher().put(out);
-        self.parts().collect::<Vec<_>>().put(out);
+        self.record_locations().collect::<Vec<_>>().put(out);
         self.raw().put(out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (cipher, parts) = <(_, Vec<_>)>::get(from)?;
         if parts.len() > BATCH_RECORDS_MAX {
             return Err(Malformed);
         }
-        Self::of_parts(Bytes::get(from)?, cipher, &parts).map_err(|_| Malformed)
+        Self::from_locations(Bytes::get(from)?, cipher, &parts).map_err(|_| Malformed)
     }
 }
 
 impl Wire for ReadReply {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Encoder) {
         let Self { stream, cipher, batches, next_seq_num, tail, done, pinned_bytes: _ } = self;
         stream.put(out);
         cipher.put(out);
@@ -571,7 +571,7 @@ impl Wire for ReadReply {
         done.put(out);
     }
 
-    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let (stream, cipher, batches) = (Wire::get(from)?, Wire::get(from)?, Vec::<ReadBatch>::get(from)?);
         let pinned_bytes = if batches.is_empty() { 0 } else { from.pinned_bytes };
         let (next_seq_num, tail, done) = (Wire::get(from)?, Wire::get(from)?, Wire::get(from)?);

@@ -14,7 +14,7 @@ fn target() -> Target {
         basin,
         stream,
         incarnation: Some(StreamId(7 << 32)),
-        ticket: Ticket::default(),
+        create_token: CreateToken::default(),
     }
 }
 
@@ -44,7 +44,7 @@ fn batch() -> Batch {
 
 /// Returns at least one operation of each kind.
 fn ops() -> Vec<Op> {
-    let limits = ReadLimits { count: Some(1), bytes: None, until: Some(u64::MAX), batches: 4, by_age: true };
+    let limits = ReadLimits { count: Some(1), bytes: None, until: Some(u64::MAX), batches: 4, split_by_age: true };
     let fence = || FencingToken::try_from("token").expect("valid");
     let create = Some(spec());
     let basin = || target().basin;
@@ -65,11 +65,11 @@ fn ops() -> Vec<Op> {
             match_seq_num: Some(3),
             fencing_token: Some(fence()),
             create: create.clone(),
-            session: Some(SessionId { front: 2, number: 77 }),
+            session: Some(SessionId { worker: 2, number: 77 }),
             origin: Some(Box::new(origin)),
         }),
         Op::OpenSession { target: target(), create: create.clone() },
-        Op::EndSession(SessionId { front: 2, number: 77 }),
+        Op::EndSession(SessionId { worker: 2, number: 77 }),
         Op::CheckTail { target: target(), create: None },
         Op::Read(Read {
             target: target(),
@@ -77,7 +77,7 @@ fn ops() -> Vec<Op> {
             start: ReadStart::Timestamp(5),
             clamp: true,
             may_follow: false,
-            goes_on: true,
+            is_continuation: true,
             limits,
         }),
         Op::Follow(Follow { target: target(), from_seq_num: 8, limits }),
@@ -101,7 +101,7 @@ fn ops() -> Vec<Op> {
             },
         },
         Op::ListStreams { basin_id: BasinId(1), prefix: prefix("a"), start_after: prefix(""), limit: 5 },
-        Op::MeterStorage(StorageOf::Stream(target())),
+        Op::MeterStorage(UsageScope::Stream(target())),
         Op::CreateBasin { basin: basin(), config: config(), request_key: None },
         Op::EnsureBasin { basin: basin(), config: config() },
         Op::ReconfigureBasin {
@@ -115,19 +115,19 @@ fn ops() -> Vec<Op> {
         },
         Op::DeleteBasin { basin: basin() },
         Op::IssueToken { token: token(), issuer: Some(token()) },
-        Op::RevokeToken { id: token().id.clone(), last_administrator: LastAdministrator::Stays },
+        Op::RevokeToken { id: token().id.clone(), last_administrator: LastAdministrator::Protected },
         Op::AppliedIndex { group: GroupId(0) },
         Op::Probe { group: GroupId(3), needs_all: true },
         Op::AwaitApplied { group: GroupId(0), index: 6 },
-        Op::Lead(LeadOrder::Rest(true)),
-        Op::Lead(LeadOrder::Move(GroupId(3), ReplicaId(4))),
-        Op::Recall { origin, asked_us: 9 },
-        Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, ticket: Ticket(8), ..target() } },
-        Op::OfClass { group: GroupId::STANDARD, ask: ClassAsk::Ticket },
-        Op::OfClass { group: GroupId::STANDARD, ask: ClassAsk::Storage(StorageOf::Basin(BasinId(1))) },
-        Op::OfClass {
+        Op::Leadership(LeadershipCommand::Drain(true)),
+        Op::Leadership(LeadershipCommand::Transfer(GroupId(3), ReplicaId(4))),
+        Op::ResolveForwarded { origin, sent_us: 9 },
+        Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, create_token: CreateToken(8), ..target() } },
+        Op::Class { group: GroupId::STANDARD, request: ClassRequest::CreateToken },
+        Op::Class { group: GroupId::STANDARD, request: ClassRequest::Storage(UsageScope::Basin(BasinId(1))) },
+        Op::Class {
             group: GroupId::EXPRESS,
-            ask: ClassAsk::Streams { basin_id: BasinId(1), names: vec![target().stream] },
+            request: ClassRequest::Streams { basin_id: BasinId(1), names: vec![target().stream] },
         },
     ]
 }
@@ -162,65 +162,65 @@ fn replies() -> Vec<Reply> {
         Rejected::TooManyTokens,
         Rejected::TooManyBasins { basins_max: 5 },
         Rejected::TooManyStreams,
-        Rejected::TokenEnded,
+        Rejected::TokenNoLongerValid,
         Rejected::LastAdministrator(id),
         Rejected::FencingTokenMismatch(FencingToken::empty()),
         Rejected::SeqNumMismatch(3),
         Rejected::Unwritten(at(3)),
         Rejected::Invalid("why".to_owned()),
     ];
-    let unavailable = [Unavailable::Busy { retry_after_ms: 5 }, Unavailable::NotLeading, Unavailable::Unheard];
+    let unavailable = [Unavailable::Busy { retry_after_ms: 5 }, Unavailable::NotLeader, Unavailable::LeaderUnreachable];
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
     let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };
     let class = MeteredClass::Standard;
     let more = vec![
         Reply::Appended(Appended { start: at(1), end: at(2), tail: at(3), stream: StreamId(5), class, times }),
-        Reply::Opened(StreamId(5), Some(Cipher::Aegis256)),
-        Reply::OtherCipher(StreamId(5), None),
+        Reply::SessionOpened(StreamId(5), Some(Cipher::Aegis256)),
+        Reply::CipherMismatch(StreamId(5), None),
         Reply::Tail(at(9)),
         Reply::Stream(info.clone(), Provision::Created),
         Reply::StreamConfig(Arc::default()),
         Reply::Streams(vec![info], true),
-        Reply::Stored(vec![(BasinId(4), 5)]),
+        Reply::StorageUsage(vec![(BasinId(4), 5)]),
         Reply::Basin(basin_info, Provision::Noop),
         Reply::Lease(Some(lease.clone())),
         Reply::LeaseHeld(lease),
         Reply::LeaseLost,
         Reply::Done,
         Reply::Applied(6),
-        Reply::Ticket(Ticket(8)),
+        Reply::CreateToken(CreateToken(8)),
         Reply::Failed(
-            Elsewhere::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), ticket: Ticket(8) }).into(),
+            Redirect::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), create_token: CreateToken(8) }).into(),
         ),
-        Reply::Failed(Elsewhere::Unclaimed(GroupId::STANDARD).into()),
-        Reply::Failed(Elsewhere::Vacant.into()),
+        Reply::Failed(Redirect::Unclaimed(GroupId::STANDARD).into()),
+        Reply::Failed(Redirect::Vacant.into()),
         Reply::Failed(Failure::Corrupt("what".to_owned())),
     ];
     failures.map(Reply::Failed).chain(more).collect()
 }
 
-fn bytes_of(line: &Line) -> Bytes {
-    let Parcel { head, payload } = line.pack();
+fn bytes_of(frame: &PeerFrame) -> Bytes {
+    let EncodedFrame { head, payload } = frame.encode();
     Bytes::from([head, payload.concat()].concat())
 }
 
 #[test]
-fn all_that_nodes_say_comes_out_as_it_went_in() {
-    let mail = [
-        Mail::Group(GroupId(2), GroupMessage::DropBasin(BasinId(5))),
-        Mail::Group(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4))),
-        Mail::Replicas((0..3).map(a_question).collect()),
+fn every_frame_type_round_trips() {
+    let envelopes = [
+        GroupEnvelope::Group(GroupId(2), GroupMessage::DropBasin(BasinId(5))),
+        GroupEnvelope::Group(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4))),
+        GroupEnvelope::Batch((0..3).map(fetch_request).collect()),
     ];
-    let lines = (1..).zip(ops()).map(|(id, op)| Line::Ask(id, op));
-    let lines = lines.chain((1..).zip(replies()).map(|(id, reply)| Line::Answer(id, reply)));
-    for line in lines.chain(mail.map(Line::Mail)).chain([Line::Forget(3)]) {
-        let again = Line::unpack(&bytes_of(&line)).expect("the frame was just encoded");
-        assert_eq!(format!("{again:?}"), format!("{line:?}"));
+    let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
+    let frames = frames.chain((1..).zip(replies()).map(|(id, reply)| PeerFrame::Response(id, reply)));
+    for frame in frames.chain(envelopes.map(PeerFrame::Envelope)).chain([PeerFrame::Cancel(3)]) {
+        let decoded = PeerFrame::decode(&bytes_of(&frame)).expect("the frame was just encoded");
+        assert_eq!(format!("{decoded:?}"), format!("{frame:?}"));
     }
 }
 
 #[test]
-fn records_that_are_read_stay_in_the_message() {
+fn decoding_a_read_reply_does_not_copy_records() {
     let run = |text: &'static [u8]| Bytes::from_static(text);
     let batch = |runs, records_count| ReadBatch {
         runs,
@@ -238,48 +238,54 @@ fn records_that_are_read_stay_in_the_message() {
         done: false,
         pinned_bytes: 0,
     };
-    let bytes = bytes_of(&Line::Answer(5, Reply::Read(read.clone())));
-    let Ok(Line::Answer(5, Reply::Read(found))) = Line::unpack(&bytes) else { panic!("expected a read response") };
+    let bytes = bytes_of(&PeerFrame::Response(5, Reply::Read(read.clone())));
+    let Ok(PeerFrame::Response(5, Reply::Read(found))) = PeerFrame::decode(&bytes) else {
+        panic!("expected a read response")
+    };
     assert_eq!(found, ReadReply { pinned_bytes: bytes.len(), ..read });
     assert!(bytes.as_ptr_range().contains(&found.batches[1].runs[0].as_ptr()), "nothing was copied");
 }
 
-fn a_question(group: u32) -> (GroupId, PeerMessage) {
-    (GroupId(group), PeerMessage::Copy(crate::format::peer::Copy::WantsRecords(StreamId(4), 5)))
+fn fetch_request(group: u32) -> (GroupId, PeerMessage) {
+    (GroupId(group), PeerMessage::Snapshot(crate::format::peer::SnapshotMessage::FetchRecords(StreamId(4), 5)))
 }
 
 #[test]
 fn messages_for_several_groups_go_to_their_shards() {
-    let all = Mail::Replicas((0..5).map(a_question).collect());
+    let all = GroupEnvelope::Batch((0..5).map(fetch_request).collect());
     let shard_of = |group: GroupId| (group.0 < 5).then_some(ShardId(u16::from(group.0 == 3)));
-    let rest = Mail::Replicas([0, 1, 2, 4].map(a_question).into());
-    let (group, message) = a_question(3);
-    let expected = vec![(ShardId(0), rest), (ShardId(1), Mail::Replica(group, message, Vec::new()))];
-    assert_eq!(all.by_shard(shard_of), Some(expected));
-    assert_eq!(Mail::Replicas([4, 5].map(a_question).into()).by_shard(shard_of), None, "no shard has group 5");
+    let rest = GroupEnvelope::Batch([0, 1, 2, 4].map(fetch_request).into());
+    let (group, message) = fetch_request(3);
+    let expected = vec![(ShardId(0), rest), (ShardId(1), GroupEnvelope::Replica(group, message, Vec::new()))];
+    assert_eq!(all.split_by_shard(shard_of), Some(expected));
+    assert_eq!(
+        GroupEnvelope::Batch([4, 5].map(fetch_request).into()).split_by_shard(shard_of),
+        None,
+        "no shard has group 5"
+    );
 }
 
 #[test]
-fn frames_come_as_one_piece() {
-    let message = PeerMessage::Copy(crate::format::peer::Copy::WantsRecords(StreamId(4), 5));
+fn frames_are_decoded_into_one_buffer() {
+    let message = PeerMessage::Snapshot(crate::format::peer::SnapshotMessage::FetchRecords(StreamId(4), 5));
     let frames = vec![Bytes::from_static(b"a frame "), Bytes::from_static(b"and another")];
-    let line = Line::Mail(Mail::Replica(GroupId(3), message.clone(), frames));
-    let Ok(Line::Mail(found)) = Line::unpack(&bytes_of(&line)) else { panic!("expected an envelope") };
-    assert_eq!(found, Mail::Replica(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
+    let frame = PeerFrame::Envelope(GroupEnvelope::Replica(GroupId(3), message.clone(), frames));
+    let Ok(PeerFrame::Envelope(found)) = PeerFrame::decode(&bytes_of(&frame)) else { panic!("expected an envelope") };
+    assert_eq!(found, GroupEnvelope::Replica(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
 }
 
 proptest! {
     #[test]
-    fn damage_is_refused_or_means_something_else(at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
+    fn corrupt_input_never_panics_and_truncation_is_rejected(at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
         for op in ops() {
-            let mut bytes = bytes_of(&Line::Ask(1, op)).to_vec();
+            let mut bytes = bytes_of(&PeerFrame::Request(1, op)).to_vec();
             let at = at.index(bytes.len());
             if cut {
                 bytes.truncate(at);
-                prop_assert!(Line::unpack(&bytes.into()).is_err());
+                prop_assert!(PeerFrame::decode(&bytes.into()).is_err());
             } else {
                 bytes[at] = byte;
-                let _ = Line::unpack(&bytes.into());
+                let _ = PeerFrame::decode(&bytes.into());
             }
         }
     }
@@ -294,9 +300,9 @@ fn health_report_for_many_groups_is_encoded_once_and_withheld_from_old_peers() {
         probe_age_ms: Some(7),
         connected: vec![ReplicaId(2), ReplicaId(3)],
     });
-    let mail = Mail::Replicas((0..31).map(|group| (GroupId(group), report.clone())).collect());
-    let bytes = Line::Mail(mail.clone()).pack().head;
+    let envelope = GroupEnvelope::Batch((0..31).map(|group| (GroupId(group), report.clone())).collect());
+    let bytes = PeerFrame::Envelope(envelope.clone()).encode().head;
     assert!(bytes.len() < 200, "{} bytes", bytes.len());
-    assert!(matches!(Line::unpack(&bytes.into()), Ok(Line::Mail(decoded)) if decoded == mail));
-    assert_eq!(mail.without_health_reports(), None);
+    assert!(matches!(PeerFrame::decode(&bytes.into()), Ok(PeerFrame::Envelope(decoded)) if decoded == envelope));
+    assert_eq!(envelope.without_health_reports(), None);
 }

@@ -12,20 +12,20 @@ use crate::input::Input;
 pub fn s2s_frames(input: &[u8]) {
     let mut input = Input::new(input);
     let mode = input.u8();
-    let cuts: Vec<usize> = (0..mode & 7).map(|_| usize::from(input.u8())).collect();
+    let chunk_sizes: Vec<usize> = (0..mode & 7).map(|_| usize::from(input.u8())).collect();
     if mode & 0x80 != 0 {
-        compressed(&mut input, &cuts);
+        check_compressed(&mut input, &chunk_sizes);
     } else {
-        check_body(input.rest(), &cuts);
+        check_body(input.rest(), &chunk_sizes);
     }
 }
 
 /// The decoded frames of a body, and whether it ended without an error.
-type Decoded = (Vec<Frame>, bool);
+type DecodeOutcome = (Vec<Frame>, bool);
 
-fn check_body(body: &[u8], cuts: &[usize]) -> Decoded {
-    let whole = decoded([Bytes::copy_from_slice(body)]);
-    assert_eq!(decoded(chunks(body, cuts)), whole, "chunk boundaries do not affect decoding");
+fn check_body(body: &[u8], chunk_sizes: &[usize]) -> DecodeOutcome {
+    let whole = decode_all([Bytes::copy_from_slice(body)]);
+    assert_eq!(decode_all(chunks(body, chunk_sizes)), whole, "chunk boundaries do not affect decoding");
     let mut encoded = Vec::new();
     let mut regular = Vec::new();
     for frame in &whole.0 {
@@ -37,11 +37,11 @@ fn check_body(body: &[u8], cuts: &[usize]) -> Decoded {
         regular.push(frame.clone());
         let _ = append_input(payload.clone());
     }
-    assert_eq!(decoded([encoded.into()]), (regular, true), "frames round-trip");
+    assert_eq!(decode_all([encoded.into()]), (regular, true), "frames round-trip");
     whole
 }
 
-fn decoded(chunks: impl IntoIterator<Item = Bytes>) -> Decoded {
+fn decode_all(chunks: impl IntoIterator<Item = Bytes>) -> DecodeOutcome {
     let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
     for chunk in chunks {
@@ -61,16 +61,16 @@ fn decoded(chunks: impl IntoIterator<Item = Bytes>) -> Decoded {
 }
 
 /// Splits `body` into chunks of these sizes, plus the remainder.
-fn chunks(body: &[u8], cuts: &[usize]) -> Vec<Bytes> {
+fn chunks(body: &[u8], chunk_sizes: &[usize]) -> Vec<Bytes> {
     let mut rest = Input::new(body);
-    let mut chunks: Vec<Bytes> = cuts.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
+    let mut chunks: Vec<Bytes> = chunk_sizes.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
     chunks
 }
 
-fn compressed(input: &mut Input<'_>, cuts: &[usize]) {
+fn check_compressed(input: &mut Input<'_>, chunk_sizes: &[usize]) {
     let compression = if input.u8() & 1 == 0 { Compression::Zstd } else { Compression::Gzip };
-    let damage = (usize::from(input.u16()), input.u8());
+    let corruption = (usize::from(input.u16()), input.u8());
     let seed = input.rest();
     if seed.is_empty() {
         return;
@@ -80,10 +80,10 @@ fn compressed(input: &mut Input<'_>, cuts: &[usize]) {
     let mut body = frame_header(packed.len(), Flags { compression, reconnect_advised: false }).to_vec();
     body.extend_from_slice(&packed);
     let frame = Frame::Regular { payload: payload.into(), reconnect_advised: false };
-    assert_eq!(check_body(&body, cuts), (vec![frame], true), "compressed frames round-trip");
+    assert_eq!(check_body(&body, chunk_sizes), (vec![frame], true), "compressed frames round-trip");
     // Corrupt a byte after the length prefix. A corrupt length would only truncate the body.
-    let (place, bits) = damage;
-    let at = 3 + place % (body.len() - 3);
+    let (position, bits) = corruption;
+    let at = 3 + position % (body.len() - 3);
     body[at] ^= bits;
-    check_body(&body, cuts);
+    check_body(&body, chunk_sizes);
 }

@@ -2,7 +2,7 @@
 
 use api::compression::{Compression, Compressor};
 use api::grpc::append::append_request;
-use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, MessageDecoder, Outgoing, only_message};
+use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, only_message};
 use api::grpc::{CONTROL_BYTES_MAX, config, decode, metadata, read, token, v1alpha};
 use bytes::Bytes;
 use model::stored::StoredRecords;
@@ -19,9 +19,9 @@ pub fn grpc(input: &[u8]) {
         2 => Compression::Gzip,
         _ => Compression::None,
     };
-    let cuts: Vec<usize> = (0..mode >> 2 & 7).map(|_| usize::from(input.u8())).collect();
+    let chunk_sizes: Vec<usize> = (0..mode >> 2 & 7).map(|_| usize::from(input.u8())).collect();
     let body = input.rest();
-    check_body(body, encoding, &cuts);
+    check_body(body, encoding, &chunk_sizes);
     check_message(Bytes::copy_from_slice(body));
     check_stored(body);
     if let Ok(text) = std::str::from_utf8(body) {
@@ -30,28 +30,28 @@ pub fn grpc(input: &[u8]) {
 }
 
 /// The decoded messages of a body, and whether it ended without an error.
-type Decoded = (Vec<Bytes>, bool);
+type DecodeOutcome = (Vec<Bytes>, bool);
 
-fn check_body(body: &[u8], encoding: Compression, cuts: &[usize]) {
-    let whole = decoded([Bytes::copy_from_slice(body)], encoding);
+fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
+    let whole = decode_all([Bytes::copy_from_slice(body)], encoding);
     let mut rest = Input::new(body);
-    let mut chunks: Vec<Bytes> = cuts.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
+    let mut chunks: Vec<Bytes> = chunk_sizes.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
-    assert_eq!(decoded(chunks, encoding), whole, "chunk boundaries do not affect decoding");
-    let only = only_message(Bytes::copy_from_slice(body), encoding).ok();
+    assert_eq!(decode_all(chunks, encoding), whole, "chunk boundaries do not affect decoding");
+    let only = decode_single_message(Bytes::copy_from_slice(body), encoding).ok();
     assert_eq!(only.as_ref(), whole.0.first().filter(|_| whole.1 && whole.0.len() == 1));
     let mut encoded = Vec::new();
     for message in &whole.0 {
         assert!(message.len() <= MESSAGE_BYTES_MAX, "decoded messages are bounded");
-        let mut outgoing = Outgoing::with_capacity(message.len());
+        let mut outgoing = OutgoingMessage::with_capacity(message.len());
         outgoing.message().extend_from_slice(message);
-        encoded.extend(outgoing.framed(&mut Compressor::new(encoding)));
+        encoded.extend(outgoing.into_frame(&mut Compressor::new(encoding)));
         check_message(message.clone());
     }
-    assert_eq!(decoded([encoded.into()], encoding), (whole.0, true), "messages round-trip");
+    assert_eq!(decode_all([encoded.into()], encoding), (whole.0, true), "messages round-trip");
 }
 
-fn decoded(chunks: impl IntoIterator<Item = Bytes>, encoding: Compression) -> Decoded {
+fn decode_all(chunks: impl IntoIterator<Item = Bytes>, encoding: Compression) -> DecodeOutcome {
     let mut decoder = MessageDecoder::new(encoding);
     let mut messages = Vec::new();
     for chunk in chunks {
@@ -93,7 +93,7 @@ fn check_stored(run: &[u8]) {
     }
     let Ok(records) = StoredRecords::new(run).collect::<Result<Vec<_>, _>>() else { return };
     let Ok(response) = read::batch_response(&[Bytes::copy_from_slice(run)]) else { return };
-    let framed = response.framed(&mut Compressor::new(Compression::None));
+    let framed = response.into_frame(&mut Compressor::new(Compression::None));
     let response: v1alpha::ReadSessionResponse = decode(framed[HEAD_BYTES..].to_vec().into()).expect("well formed");
     let output = response.output.and_then(|output| output.output);
     let Some(v1alpha::read_output::Output::Batch(batch)) = output else { panic!("a batch") };

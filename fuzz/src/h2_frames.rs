@@ -8,40 +8,40 @@ use crate::input::Input;
 pub fn h2_frames(input: &[u8]) {
     let mut input = Input::new(input);
     let open = u32::from(input.u16());
-    let cuts = [(); 4].map(|()| usize::from(input.u8()) + 1);
+    let chunk_sizes = [(); 4].map(|()| usize::from(input.u8()) + 1);
     let bytes = input.rest();
 
-    let (mut whole, mut cut) = (FrameMeter::new(7), FrameMeter::new(7));
-    let expected = whole.came(bytes, 7, open);
+    let (mut whole, mut split) = (FrameMeter::new(7), FrameMeter::new(7));
+    let expected = whole.received(bytes, 7, open);
     let mut sum = Ok(Came::default());
-    for piece in pieces(bytes, cuts) {
-        sum = sum.and_then(|sum| Ok(added(sum, cut.came(piece, 7, open)?)));
+    for chunk in chunks(bytes, chunk_sizes) {
+        sum = sum.and_then(|sum| Ok(add_counts(sum, split.received(chunk, 7, open)?)));
     }
     assert_eq!(sum, expected);
-    if let Ok(came) = expected {
-        assert_eq!(came, by_heads(bytes));
-        assert_eq!(whole.in_block(), cut.in_block());
+    if let Ok(received) = expected {
+        assert_eq!(received, reference_counts(bytes));
+        assert_eq!(whole.in_header_block(), split.in_header_block());
         // Measure the remaining credit by counting accepted PINGs. This works only at a frame boundary.
-        let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.came(PING, 7, open).is_err());
+        let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.received(PING, 7, open).is_err());
         if ends_between_frames(bytes) {
             let count = pings(&mut whole);
-            assert!(count.is_some() && count == pings(&mut cut));
+            assert!(count.is_some() && count == pings(&mut split));
         }
     }
     whole.went(bytes);
-    pieces(bytes, cuts).for_each(|piece| cut.went(piece));
+    chunks(bytes, chunk_sizes).for_each_concurrently(|chunk| split.went(chunk));
 }
 
-fn pieces(mut bytes: &[u8], cuts: [usize; 4]) -> impl Iterator<Item = &[u8]> {
-    let mut sizes = cuts.into_iter().cycle();
+fn chunks(mut bytes: &[u8], chunk_sizes: [usize; 4]) -> impl Iterator<Item = &[u8]> {
+    let mut sizes = chunk_sizes.into_iter().cycle();
     std::iter::from_fn(move || {
-        let (piece, rest) = bytes.split_at(sizes.next()?.min(bytes.len()));
+        let (chunk, rest) = bytes.split_at(sizes.next()?.min(bytes.len()));
         bytes = rest;
-        (!piece.is_empty()).then_some(piece)
+        (!chunk.is_empty()).then_some(chunk)
     })
 }
 
-fn added(a: Came, b: Came) -> Came {
+fn add_counts(a: Came, b: Came) -> Came {
     Came {
         frames: a.frames + b.frames,
         data_frames: a.data_frames + b.data_frames,
@@ -61,13 +61,13 @@ fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (u8, usize, &[u8])> {
     })
 }
 
-fn by_heads(bytes: &[u8]) -> Came {
+fn reference_counts(bytes: &[u8]) -> Came {
     let count = |n: usize| u32::try_from(n).expect("a small input");
-    frames(bytes).fold(Came::default(), |came, (kind, len, payload)| Came {
-        frames: came.frames + 1,
-        data_frames: came.data_frames + u32::from(kind == 0 && len > 0),
-        data_bytes: came.data_bytes + if kind == 0 { count(payload.len()) } else { 0 },
-        head_bytes: came.head_bytes + if matches!(kind, 1 | 9) { count(payload.len()) } else { 0 },
+    frames(bytes).fold(Came::default(), |received, (kind, len, payload)| Came {
+        frames: received.frames + 1,
+        data_frames: received.data_frames + u32::from(kind == 0 && len > 0),
+        data_bytes: received.data_bytes + if kind == 0 { count(payload.len()) } else { 0 },
+        head_bytes: received.head_bytes + if matches!(kind, 1 | 9) { count(payload.len()) } else { 0 },
     })
 }
 

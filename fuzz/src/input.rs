@@ -1,8 +1,8 @@
 //! Reads structured values from the start of a fuzzer input. An exhausted input yields zeros, so every input is valid.
 
-pub(crate) struct Input<'a>(&'a [u8]);
+pub(crate) struct FuzzInput<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> FuzzInput<'a> {
     pub(crate) const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }

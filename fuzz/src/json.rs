@@ -19,52 +19,54 @@ pub fn json(input: &[u8]) {
         return check_long_body(parts);
     }
     for format in [Format::Raw, Format::Base64] {
-        if let Some((batch, conditions)) = checked(append_input(input, format)) {
+        if let Some((batch, conditions)) = ok_or_client_error(append_input(input, format)) {
             check_input(&batch, &conditions);
         }
     }
-    let first_form = checked(first_form_input(input));
-    if let Some((batch, conditions)) = &first_form {
+    let legacy = ok_or_client_error(legacy_append_input(input));
+    if let Some((batch, conditions)) = &legacy {
         check_input(batch, conditions);
     }
-    if let (Some((batch, conditions)), Ok((same, its))) = (&first_form, append_input(input, Format::Base64))
-        && conditions.match_seq_num == its.match_seq_num
+    if let (Some((batch, conditions)), Ok((same, other_conditions))) = (&legacy, append_input(input, Format::Base64))
+        && conditions.match_seq_num == other_conditions.match_seq_num
     {
         assert_eq!(*batch, same, "both append formats decode to the same batch");
     }
-    if let Some(request) = checked(parse_issue_access_token(input)) {
+    if let Some(request) = ok_or_client_error(parse_issue_access_token(input)) {
         // Every valid scope is contained in the full scope.
         assert_eq!(request.scope.check_within(&model::Scope::all()), Ok(()), "{request:?}");
     }
-    if let Some(request) = checked(parse_create_basin(input)) {
+    if let Some(request) = ok_or_client_error(parse_create_basin(input)) {
         check_basin_config(&request.config);
     }
-    if let Some(request) = checked(parse_ensure_basin(input)) {
+    if let Some(request) = ok_or_client_error(parse_ensure_basin(input)) {
         check_basin_config(&request.config);
     }
-    if let Some(request) = checked(parse_create_stream(input)) {
+    if let Some(request) = ok_or_client_error(parse_create_stream(input)) {
         check_stream_config(&request.config);
     }
-    if let Some(config) = checked(parse_ensure_stream(input)) {
+    if let Some(config) = ok_or_client_error(parse_ensure_stream(input)) {
         check_stream_config(&config);
     }
-    if let Some(change) = checked(parse_basin_reconfiguration(input)) {
+    if let Some(change) = ok_or_client_error(parse_basin_reconfiguration(input)) {
         let mut config = BasinConfig::default();
         change.apply(&mut config);
         check_basin_config(&config);
     }
-    if let Some(change) = checked(parse_stream_reconfiguration(input)) {
+    if let Some(change) = ok_or_client_error(parse_stream_reconfiguration(input)) {
         let mut config = StreamConfig::default();
         change.apply(&mut config);
         check_stream_config(&config);
     }
-    if let Some(config) = std::str::from_utf8(input).ok().and_then(|text| checked(stream_config_header(text))) {
+    if let Some(config) =
+        std::str::from_utf8(input).ok().and_then(|text| ok_or_client_error(stream_config_header(text)))
+    {
         check_stream_config(&config);
     }
     if let Ok(resources) = parse_resources(input) {
         for basin in &resources.basins {
             check_basin_config(&basin.config);
-            basin.streams.iter().for_each(|stream| check_stream_config(&stream.config));
+            basin.streams.iter().for_each_concurrently(|stream| check_stream_config(&stream.config));
         }
     }
 }
@@ -85,14 +87,14 @@ fn check_long_body(parts: &[u8]) {
     for format in [Format::Raw, Format::Base64] {
         assert_eq!(kind(append_input(&plain, format)), kind(append_input(&whole, format)));
     }
-    assert_eq!(kind(first_form_input(&plain)), kind(first_form_input(&whole)));
+    assert_eq!(kind(legacy_append_input(&plain)), kind(legacy_append_input(&whole)));
 }
 
 /// Large enough to trigger the early check during decompression.
 const LONG_BYTES: usize = 300 << 10;
 
 /// Returns the decoded value. On error, asserts that it is a well-formed client error.
-fn checked<T>(decoded: Result<T, ApiError>) -> Option<T> {
+fn ok_or_client_error<T>(decoded: Result<T, ApiError>) -> Option<T> {
     decoded
         .map_err(|error| {
             assert!(matches!(error.status(), 400 | 422), "invalid input is a client error: {error:?}");

@@ -6,14 +6,14 @@
 use bytes::Bytes;
 use engine::format::FORMAT;
 use engine::format::batch::BatchPayload;
-use engine::format::extent::{BadExtent, EXTENT_HEADER_BYTES, ExtentHeader, prove_frames};
+use engine::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, InvalidExtent, prove_frames};
 use engine::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
 use engine::format::segment::SegmentHeader;
 use engine::log::recovery::{LogImage, ScanEnd, scan};
 use engine::log::writer::LogEnd;
 use engine::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use engine::shard::fuzzing;
-use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, ShardConfig, Voters, inspect};
+use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, ReplicaConfig, ShardConfig, inspect};
 use engine::stream::op::ControlOp;
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId, StreamId};
@@ -37,14 +37,14 @@ const SHARD: ShardId = ShardId(0);
 const GEOMETRY: Geometry = Geometry { segment_bytes: 16 * BLOCK_BYTES as u64 };
 /// Maximum number of segments in a generated log.
 const SEGMENTS_MAX: u64 = 3;
-const BEGIN: LogEnd = LogEnd { end: GEOMETRY.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
+const LOG_START: LogEnd = LogEnd { end: GEOMETRY.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
 
-struct Disk {
+struct FakeDisk {
     segments: Vec<(SegmentNo, Vec<u8>)>,
     checkpoint: Option<Vec<u8>>,
 }
 
-impl LogImage for Disk {
+impl LogImage for FakeDisk {
     fn segments(&self) -> Vec<SegmentNo> {
         self.segments.iter().map(|(segment, _)| *segment).collect()
     }
@@ -58,9 +58,9 @@ impl LogImage for Disk {
     }
 }
 
-impl Disk {
+impl FakeDisk {
     /// Creates a disk with empty segments.
-    fn of(numbers: impl IntoIterator<Item = u64>) -> Self {
+    fn with_segments(numbers: impl IntoIterator<Item = u64>) -> Self {
         let segments = numbers.into_iter().map(|number| (SegmentNo(number), blank_segment(SegmentNo(number))));
         Self { segments: segments.collect(), checkpoint: None }
     }
@@ -90,12 +90,12 @@ fn blank_segment(segment: SegmentNo) -> Vec<u8> {
 }
 
 /// Scans the log. Returns the frames of each extent, and the end of the log if the scan succeeded.
-fn scanned(disk: &Disk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
+fn scan_log(disk: &FakeDisk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
     let mut extents = Vec::new();
-    let end = scan(disk, GEOMETRY, BEGIN, Lsn(0), |extent| {
+    let end = scan(disk, GEOMETRY, LOG_START, Lsn(0), |extent| {
         extents.push(extent.frames.iter().map(|(header, payload, _)| (*header, payload.to_vec())).collect());
     });
-    let end = end.map_err(|damage| assert!(!damage.to_string().is_empty())).ok();
+    let end = end.map_err(|corruption| assert!(!corruption.to_string().is_empty())).ok();
     if let Some(end) = &end {
         assert_eq!(end.extents_count, extents.len() as u64);
     }
@@ -104,7 +104,7 @@ fn scanned(disk: &Disk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
 
 /// Scans a segment file with an arbitrary number and arbitrary contents.
 fn arbitrary_segment(input: &mut Input<'_>) {
-    let mut disk = Disk::of([1]);
+    let mut disk = FakeDisk::with_segments([1]);
     let other = input.u64();
     if other != 1 {
         disk.segments.push((SegmentNo(other), blank_segment(SegmentNo(other))));
@@ -117,7 +117,7 @@ fn arbitrary_segment(input: &mut Input<'_>) {
         file[start..start + len].copy_from_slice(&bytes[..len]);
         let _ = (SegmentHeader::decode(file), FrameHeader::decode(bytes));
     }
-    scanned(&disk);
+    scan_log(&disk);
     let report = inspect(&config(), &disk);
     assert_eq!(report.segments.len(), disk.segments.len());
 }
@@ -125,8 +125,8 @@ fn arbitrary_segment(input: &mut Input<'_>) {
 fn config() -> ShardConfig {
     ShardConfig {
         shard: SHARD,
-        routes: Routes::of_one_node(Placement { groups_count: 1, shards_count: 1 }),
-        voters: Voters::sole(),
+        routes: Routes::for_single_node(Placement { groups_count: 1, shards_count: 1 }),
+        voters: ReplicaConfig::single_node(),
         directory_id: DIRECTORY_ID,
         segment_bytes: GEOMETRY.segment_bytes,
         segments_max: 8,
@@ -151,15 +151,15 @@ type Frame = (FrameHeader, Vec<u8>);
 /// Writes the log that the input describes and checks that it reads back. After corruption, only a prefix may read
 /// back.
 fn written_log(input: &mut Input<'_>) {
-    let mut disk = Disk::of(1..=SEGMENTS_MAX);
-    let mut at = BEGIN;
+    let mut disk = FakeDisk::with_segments(1..=SEGMENTS_MAX);
+    let mut at = LOG_START;
     let mut written = Vec::new();
-    let damages_count = usize::from(input.u8() & 3);
-    let damages: Vec<_> = (0..damages_count).map(|_| (input.u32(), input.u8())).collect();
+    let corruptions_count = usize::from(input.u8() & 3);
+    let corruptions: Vec<_> = (0..corruptions_count).map(|_| (input.u32(), input.u8())).collect();
     while !input.is_empty() {
         let kind = input.u8();
         let frames: Vec<Frame> = (0..kind & 3).map(|_| frame(input)).collect();
-        let is_stray = kind & 4 != 0;
+        let is_unchained = kind & 4 != 0;
         let mut header = ExtentHeader {
             epoch: if kind & 8 == 0 { at.epoch } else { input.u32().max(at.epoch) },
             lsn: at.end,
@@ -168,7 +168,7 @@ fn written_log(input: &mut Input<'_>) {
             frames_bytes: 0,
             frames_count: u32::from(kind & 3),
             frames_crc: 0,
-            prev_header_crc: if is_stray { !at.prev_header_crc } else { at.prev_header_crc },
+            prev_header_crc: if is_unchained { !at.prev_header_crc } else { at.prev_header_crc },
             written_ms: u64::from(kind),
         };
         let mut body = Vec::new();
@@ -194,38 +194,38 @@ fn written_log(input: &mut Input<'_>) {
         assert_eq!(ExtentHeader::decode(&encoded), Some((header, crc)));
         let mut extent = encoded.to_vec();
         extent.extend_from_slice(&body);
-        check_proof(&header, &extent, &frames);
+        check_frame_verification(&header, &extent, &frames);
         extent.resize(header.extent_bytes(), 0);
         disk.write(at.end, &extent);
-        if !is_stray {
+        if !is_unchained {
             at = LogEnd { end: header.end(), prev_lsn: header.lsn, prev_header_crc: crc, epoch: header.epoch };
             written.push(frames);
         }
     }
-    let (read, end) = scanned(&disk);
+    let (read, end) = scan_log(&disk);
     assert!(read == written, "an intact log reads back");
     if let Some(end) = end {
         assert_eq!(end.log.prev_lsn, at.prev_lsn, "the log resumes after its last extent");
     }
-    for (place, bits) in damages {
-        let place = u64::from(place) % (SEGMENTS_MAX * GEOMETRY.segment_bytes);
-        let (_, file) = &mut disk.segments[usize::try_from(place / GEOMETRY.segment_bytes).expect("few")];
-        file[usize::try_from(place % GEOMETRY.segment_bytes).expect("small")] ^= bits;
+    for (position, bits) in corruptions {
+        let position = u64::from(position) % (SEGMENTS_MAX * GEOMETRY.segment_bytes);
+        let (_, file) = &mut disk.segments[usize::try_from(position / GEOMETRY.segment_bytes).expect("few")];
+        file[usize::try_from(position % GEOMETRY.segment_bytes).expect("small")] ^= bits;
     }
-    let (read, _) = scanned(&disk);
+    let (read, _) = scan_log(&disk);
     assert!(written.starts_with(&read), "a corrupt log reads back as an unchanged prefix");
 }
 
-fn check_proof(header: &ExtentHeader, extent: &[u8], frames: &[Frame]) {
-    let proved = prove_frames(header, extent).expect("intact");
-    assert!(proved.iter().map(|(frame, payload, _)| (frame, *payload)).eq(frames.iter().map(|(f, p)| (f, &p[..]))));
-    assert_eq!(prove_frames(header, &extent[..extent.len() - 1]).err(), Some(BadExtent::CutOff));
-    if let Some((_, payload, offset)) = proved.first().filter(|(_, payload, _)| !payload.is_empty()) {
-        let mut damaged = extent.to_vec();
-        damaged[offset + engine::format::frame::FRAME_HEADER_BYTES + payload.len() / 2] ^= 1;
-        assert_eq!(prove_frames(header, &damaged).err(), Some(BadExtent::Frames));
+fn check_frame_verification(header: &ExtentHeader, extent: &[u8], frames: &[Frame]) {
+    let verified = verify_frames(header, extent).expect("intact");
+    assert!(verified.iter().map(|(frame, payload, _)| (frame, *payload)).eq(frames.iter().map(|(f, p)| (f, &p[..]))));
+    assert_eq!(verify_frames(header, &extent[..extent.len() - 1]).err(), Some(InvalidExtent::Truncated));
+    if let Some((_, payload, offset)) = verified.first().filter(|(_, payload, _)| !payload.is_empty()) {
+        let mut corrupted = extent.to_vec();
+        corrupted[offset + engine::format::frame::FRAME_HEADER_BYTES + payload.len() / 2] ^= 1;
+        assert_eq!(verify_frames(header, &corrupted).err(), Some(InvalidExtent::Frames));
     }
-    assert_eq!(proved.first().map_or(EXTENT_HEADER_BYTES, |(_, _, offset)| *offset), EXTENT_HEADER_BYTES);
+    assert_eq!(verified.first().map_or(EXTENT_HEADER_BYTES, |(_, _, offset)| *offset), EXTENT_HEADER_BYTES);
 }
 
 fn frame(input: &mut Input<'_>) -> Frame {
@@ -272,16 +272,16 @@ fn checkpoint(input: &mut Input<'_>) {
         }
         pieces.push((kind, payload));
     }
-    let Ok(rows) = loaded(&pieces) else { return };
+    let Ok(rows) = load_checkpoint(&pieces) else { return };
     let mut run = Vec::new();
     run.extend_from_slice(&0u32.to_le_bytes());
     run.extend_from_slice(&0u64.to_le_bytes());
     run.extend_from_slice(&u32::try_from(rows.len()).expect("a few").to_le_bytes());
-    rows.iter().for_each(|row| run.extend_from_slice(row));
-    assert_eq!(loaded(&[(9, run), (5, vec![0; 8])]), Ok(rows), "rows read back");
+    rows.iter().for_each_concurrently(|row| run.extend_from_slice(row));
+    assert_eq!(load_checkpoint(&[(9, run), (5, vec![0; 8])]), Ok(rows), "rows read back");
 }
 
-fn loaded(pieces: &[(u8, Vec<u8>)]) -> Result<Vec<Vec<u8>>, String> {
+fn load_checkpoint(pieces: &[(u8, Vec<u8>)]) -> Result<Vec<Vec<u8>>, String> {
     let mut file = b"MRCKPT01".to_vec();
     for (kind, payload) in pieces {
         file.push(*kind);
@@ -304,8 +304,8 @@ fn batch(input: &mut Input<'_>) {
     let (mut header, _) = frame(input);
     let payload = Bytes::copy_from_slice(input.rest());
     header.payload_bytes = u32::try_from(payload.len()).expect("small");
-    let known = BatchPayload::of(&header, &payload);
-    assert!(known.is_err() || known.is_ok_and(|batch| batch.records_offset <= payload.len()));
+    let parsed = BatchPayload::with_segments(&header, &payload);
+    assert!(parsed.is_err() || parsed.is_ok_and(|batch| batch.records_offset <= payload.len()));
     // Replay rejects other payload kinds and flags immediately.
     header.payload_kind = 1;
     header.flags &= FLAG_COMMANDS;

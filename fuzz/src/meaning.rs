@@ -18,19 +18,19 @@ pub(crate) fn check_input(batch: &Batch, conditions: &AppendConditions) {
         .map(|(record, headers)| AppendRecord { timestamp: record.timestamp, headers, body: record.body(bytes) })
         .collect();
     let encoded = encode_append_input(&records, conditions);
-    let (again, conditions_again) = proto::append_input(encoded.into()).expect("a re-encoded input is accepted");
-    assert_eq!(conditions_again, *conditions);
-    assert_eq!(again.records().len(), batch.records().len());
-    for (left, right) in batch.records().iter().zip(again.records()) {
+    let (decoded, decoded_conditions) = proto::append_input(encoded.into()).expect("a re-encoded input is accepted");
+    assert_eq!(decoded_conditions, *conditions);
+    assert_eq!(decoded.records().len(), batch.records().len());
+    for (left, right) in batch.records().iter().zip(decoded.records()) {
         assert_eq!(left.timestamp, right.timestamp);
-        assert!(left.headers(bytes).eq(right.headers(again.bytes())));
-        assert_eq!(left.body(bytes), right.body(again.bytes()));
-        assert_eq!(left.command(bytes), right.command(again.bytes()));
+        assert!(left.headers(bytes).eq(right.headers(decoded.bytes())));
+        assert_eq!(left.body(bytes), right.body(decoded.bytes()));
+        assert_eq!(left.command(bytes), right.command(decoded.bytes()));
         assert_eq!(left.is_command, left.command(bytes).is_some(), "an accepted command record is parseable");
     }
-    assert_eq!(batch.metered_bytes(), again.metered_bytes());
-    assert_eq!(batch.stored_bytes_max(), again.stored_bytes_max());
-    assert_eq!(batch.has_commands(), again.has_commands());
+    assert_eq!(batch.metered_bytes(), decoded.metered_bytes());
+    assert_eq!(batch.stored_bytes_max(), decoded.stored_bytes_max());
+    assert_eq!(batch.has_commands(), decoded.has_commands());
     check_stored(batch, conditions.match_seq_num.unwrap_or(0));
 }
 
@@ -67,6 +67,6 @@ fn check_stored(batch: &Batch, first_seq_num: u64) {
         assert_eq!((delivered.count, delivered.bytes), (batch.records().len() as u64, metered_bytes));
     }
     run.extend_from_slice(&tail_field(tail));
-    let answer = proto::decode_read_batch(&run).expect("intact");
-    assert_eq!((answer.records.count(), answer.tail), (batch.records().len(), Some(tail)));
+    let response = proto::decode_read_batch(&run).expect("intact");
+    assert_eq!((response.records.count(), response.tail), (batch.records().len(), Some(tail)));
 }

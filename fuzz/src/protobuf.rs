@@ -14,14 +14,18 @@ pub fn protobuf(input: &[u8]) {
     if let Ok(ack) = proto::decode_append_ack(input) {
         assert_eq!(proto::decode_append_ack(&proto::append_ack(&ack)), Ok(ack));
     }
-    if let Ok(answer) = proto::decode_read_batch(input) {
-        for record in answer.records.map_while(Result::ok) {
-            record.headers().for_each(drop);
+    if let Ok(response) = proto::decode_read_batch(input) {
+        for record in response.records.map_while(Result::ok) {
+            record.headers().for_each_concurrently(drop);
             let _ = record.command();
         }
     }
-    let is_whole = StoredRecords::new(input).all(|record| record.is_ok());
+    let is_intact = StoredRecords::new(input).all(|record| record.is_ok());
     for format in [Format::Raw, Format::Base64] {
-        assert_eq!(json::read_batch(&[input], None, format).is_ok(), is_whole, "corruption is reported, never encoded");
+        assert_eq!(
+            json::read_batch(&[input], None, format).is_ok(),
+            is_intact,
+            "corruption is reported, never encoded"
+        );
     }
 }

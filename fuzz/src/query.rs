@@ -10,10 +10,10 @@ pub fn query(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let read = ReadQuery::parse(text);
     if let Ok(read) = read {
-        assert_eq!(ReadQuery::parse(&written(&read)), Ok(read));
+        assert_eq!(ReadQuery::parse(&to_query_string(&read)), Ok(read));
         let unary = read.unary();
         assert_eq!(unary.unary(), unary);
-        let _ = (read.may_follow(), unary.may_follow(), read.wants_nothing());
+        let _ = (read.may_follow(), unary.may_follow(), read.has_zero_limit());
     }
     for list in [ListQuery::parse_basins(text), ListQuery::parse_streams(text)].into_iter().flatten() {
         assert!((1..=model::limits::LIST_ITEMS_MAX).contains(&list.limit));
@@ -33,7 +33,7 @@ pub fn query(input: &[u8]) {
     let _ = (negotiate::session_compression(Some(text)), negotiate::unary_compression(Some(text), 1 << 20));
 }
 
-fn written(query: &ReadQuery) -> String {
+fn to_query_string(query: &ReadQuery) -> String {
     let mut text = match query.start {
         ReadStart::SeqNum(seq_num) => format!("seq_num={seq_num}"),
         ReadStart::Timestamp(timestamp) => format!("timestamp={timestamp}"),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use model::{GroupId, StreamId};
-use table::{BLOCK_BYTES, Block, Builder, FileId, Key, Manifest, Place, Row, Table, TableId};
+use table::{BLOCK_BYTES, Block, FileId, Key, Manifest, Place, Row, Table, TableBuilder, TableId};
 
 use crate::input::Input;
 
@@ -13,10 +13,10 @@ use crate::input::Input;
 pub fn tables(input: &[u8]) {
     let mut input = Input::new(input);
     match input.u8() % 4 {
-        0 => end(&mut input),
+        0 => check_footer(&mut input),
         1 => block(&mut input),
         2 => manifest(&mut input),
-        _ => written(&mut input),
+        _ => check_built_table(&mut input),
     }
 }
 
@@ -24,7 +24,7 @@ const FOOTER_BYTES: usize = 128;
 const ID: TableId = TableId(5);
 
 /// Opens a table with an arbitrary footer, fences and tallies.
-fn end(input: &mut Input<'_>) {
+fn check_footer(input: &mut Input<'_>) {
     let mut footer = [0; FOOTER_BYTES];
     let given = input.take(FOOTER_BYTES);
     footer[..given.len()].copy_from_slice(given);
@@ -58,7 +58,7 @@ fn block(input: &mut Input<'_>) {
     let bytes = input.rest();
     let len = bytes.len().min(BLOCK_BYTES - 4);
     image[4..4 + len].copy_from_slice(&bytes[..len]);
-    prove(&mut image[..BLOCK_BYTES], 0);
+    write_checksum(&mut image[..BLOCK_BYTES], 0);
     if let Ok(block) = table.block(0, &image[..BLOCK_BYTES]) {
         check(&block);
     }
@@ -73,12 +73,12 @@ fn manifest(input: &mut Input<'_>) {
     if let Ok(manifest) = Manifest::decode(&bytes) {
         assert_eq!(manifest.encode(), bytes);
         let _ = manifest.next_merge(|_| false);
-        assert_eq!(manifest.without_files(|_| false).count(), manifest.tables().len());
+        assert_eq!(manifest.obsolete_tables(|_| false).count(), manifest.tables().len());
     }
 }
 
 /// Builds the table that the input describes and checks that it reads back. After a byte is changed, reading must fail.
-fn written(input: &mut Input<'_>) {
+fn check_built_table(input: &mut Input<'_>) {
     let (change_at, bits) = (input.u32() as usize, input.u8());
     let mut rows = BTreeMap::new();
     while !input.is_empty() {
@@ -91,7 +91,7 @@ fn written(input: &mut Input<'_>) {
     let (mut image, blocks_count) = build(&rows);
     let read = read(&image, blocks_count).expect("intact");
     assert!(read.iter().flat_map(Block::rows).eq(rows.values().copied()), "an intact table reads back");
-    read.iter().for_each(check);
+    read.iter().for_each_concurrently(check);
     if bits != 0 {
         let at = change_at % image.len();
         image[at] ^= bits;
@@ -100,8 +100,8 @@ fn written(input: &mut Input<'_>) {
 }
 
 fn build(rows: &BTreeMap<Key, Row>) -> (Vec<u8>, u32) {
-    let mut builder = Builder::new(ID, 0);
-    rows.values().for_each(|row| builder.push(row).expect("the rows are sorted and valid"));
+    let mut builder = TableBuilder::new(ID, 0);
+    rows.values().for_each_concurrently(|row| builder.push(row).expect("the rows are sorted and valid"));
     let built = builder.finish().expect("there are rows");
     (built.bytes, built.info.blocks_count)
 }
@@ -123,7 +123,7 @@ fn check(block: &Block) {
     }
 }
 
-fn prove(block: &mut [u8], number: u32) {
+fn write_checksum(block: &mut [u8], number: u32) {
     let place = crc32c::crc32c_append(crc32c::crc32c(&ID.0.to_le_bytes()), &number.to_le_bytes());
     let crc = crc32c::crc32c_append(place, &block[4..]);
     block[..4].copy_from_slice(&crc.to_le_bytes());

@@ -21,17 +21,17 @@ pub struct Claim {
     /// ID of the claim's row. A claim is deleted by ID, like a stream.
     pub row: StreamId,
     /// Token to present to the class shard.
-    pub ticket: Ticket,
+    pub create_token: CreateToken,
 }
 
 /// Authorizes a class shard to create one stream. Tokens are unique: the high bits hold the owner's term and the low
 /// bits a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Ticket(pub u64);
+pub struct CreateToken(pub u64);
 
 /// The reply of a group that does not hold the requested stream. The request had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Elsewhere {
+pub enum Redirect {
     /// A storage class has claimed the name.
     Claimed(Claim),
     /// The name is free, and the stream to create belongs to the class with this first group.
@@ -40,7 +40,7 @@ pub enum Elsewhere {
     Vacant,
 }
 
-impl Ticket {
+impl CreateToken {
     /// Returns the first token that the owner of `term` issues.
     #[must_use]
     pub const fn first(term: u64) -> Self {
@@ -63,7 +63,7 @@ impl GroupId {
 
     /// Returns the first group of `class`, or `None` for the native class, whose streams are placed by slot.
     #[must_use]
-    pub const fn of_class(class: MeteredClass) -> Option<Self> {
+    pub const fn for_class(class: MeteredClass) -> Option<Self> {
         match class {
             MeteredClass::Native => None,
             MeteredClass::Express => Some(Self::EXPRESS),
@@ -73,7 +73,7 @@ impl GroupId {
 
     /// Returns the group with this [name](GroupId::class_name).
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_class_name(name: &str) -> Option<Self> {
         let mut all = [Self::EXPRESS, Self::STANDARD].into_iter().flat_map(|first| first.shards(CLASS_SHARDS_MAX));
         all.find(|group| group.class_name() == Some(name))
     }
@@ -125,13 +125,13 @@ impl GroupId {
     /// persisted. Returns `None` if this is not a class group.
     #[must_use]
     pub fn class_name(self) -> Option<&'static str> {
-        let [express, standard] = NAMES[usize::from(self.class_shard()?)];
+        let [express, standard] = CLASS_SHARD_NAMES[usize::from(self.class_shard()?)];
         Some(if self.class() == MeteredClass::Express { express } else { standard })
     }
 
     /// Returns true if this is the group of a class shard.
     #[must_use]
-    pub const fn is_of_class(self) -> bool {
+    pub const fn is_class_group(self) -> bool {
         self.class_shard().is_some()
     }
 }
@@ -143,20 +143,21 @@ impl ResolvedStreamConfig {
     ///
     /// Panics if `group` is not a class group.
     #[must_use]
-    pub fn of_claim(group: GroupId) -> Self {
+    pub fn for_claim(group: GroupId) -> Self {
         let class = group.class_name().expect("only class groups claim names");
-        let config = StreamConfig { storage_class: Some(format!("{CLAIM}{class}").into()), ..StreamConfig::default() };
+        let config =
+            StreamConfig { storage_class: Some(format!("{CLAIM_PREFIX}{class}").into()), ..StreamConfig::default() };
         config.resolve(&StreamConfig::default())
     }
 
     /// Returns the claiming class group if this is the configuration of a claim row.
     #[must_use]
     pub fn claimed_by(&self) -> Option<GroupId> {
-        GroupId::named(self.storage_class.as_deref()?.strip_prefix(CLAIM)?)
+        GroupId::from_class_name(self.storage_class.as_deref()?.strip_prefix(CLAIM_PREFIX)?)
     }
 }
 
-const NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
+const CLASS_SHARD_NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
     ["express", "standard"],
     ["express-1", "standard-1"],
     ["express-2", "standard-2"],
@@ -169,8 +170,8 @@ const NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
 ];
 /// Prefix of the storage class of a claim row. It is persisted, and is longer than any storage class that a client may
 /// set.
-const CLAIM: &str = "none: this row has only the name of a stream that is kept by the class ";
-const _: () = assert!(CLAIM.len() > STORAGE_CLASS_BYTES_MAX);
+const CLAIM_PREFIX: &str = "none: this row has only the name of a stream that is kept by the class ";
+const _: () = assert!(CLAIM_PREFIX.len() > STORAGE_CLASS_BYTES_MAX);
 /// Width of the counter in a create token. It lasts an owner two years at 1,000 tokens per second. The remaining bits
 /// allow for 256 rebuilds, each of which skips a million terms.
 const COUNT_BITS: u32 = 36;
@@ -180,9 +181,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_row_of_a_claim_is_no_stream_of_its_class() {
+    fn claim_row_is_distinct_from_a_stream_of_the_class() {
         for group in GroupId::EXPRESS.shards(CLASS_SHARDS_MAX).chain(GroupId::STANDARD.shards(CLASS_SHARDS_MAX)) {
-            assert_eq!(ResolvedStreamConfig::of_claim(group).claimed_by(), Some(group));
+            assert_eq!(ResolvedStreamConfig::for_claim(group).claimed_by(), Some(group));
             let stream = StreamConfig { storage_class: group.class_name().map(Into::into), ..StreamConfig::default() };
             assert_eq!(stream.resolve(&StreamConfig::default()).claimed_by(), None);
         }

@@ -45,7 +45,7 @@ pub enum MeteredClass {
 impl MeteredClass {
     /// Returns the class with this name.
     #[must_use]
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         match name {
             "express" => Self::Express,
             "standard" => Self::Standard,
@@ -126,33 +126,33 @@ impl Default for ResolvedStreamConfig {
 impl StreamConfig {
     /// Returns `None` if no field is set, which for a basin means that it has no defaults.
     #[must_use]
-    pub fn if_any(self) -> Option<Self> {
+    pub fn non_empty(self) -> Option<Self> {
         (self != Self::default()).then_some(self)
     }
 
     /// Fills unset fields from `defaults`, and then from the system defaults.
     #[must_use]
     pub fn resolve(&self, defaults: &Self) -> ResolvedStreamConfig {
-        let both = self.over(defaults);
+        let merged = self.with_defaults(defaults);
         ResolvedStreamConfig {
-            storage_class: both.storage_class,
-            retention_age_secs: match both.retention.unwrap_or(RetentionPolicy::DEFAULT) {
+            storage_class: merged.storage_class,
+            retention_age_secs: match merged.retention.unwrap_or(RetentionPolicy::DEFAULT) {
                 RetentionPolicy::AgeSecs(secs) => Some(secs),
                 RetentionPolicy::Infinite => None,
             },
-            mode: match both.timestamping_mode.unwrap_or(TimestampingMode::ClientPrefer) {
+            mode: match merged.timestamping_mode.unwrap_or(TimestampingMode::ClientPrefer) {
                 TimestampingMode::ClientPrefer => 0,
                 TimestampingMode::ClientRequire => 1,
                 TimestampingMode::Arrival => 2,
             },
-            timestamping_uncapped: both.timestamping_uncapped.unwrap_or(false),
-            delete_on_empty_min_age_secs: both.delete_on_empty_min_age_secs.unwrap_or(0),
+            timestamping_uncapped: merged.timestamping_uncapped.unwrap_or(false),
+            delete_on_empty_min_age_secs: merged.delete_on_empty_min_age_secs.unwrap_or(0),
         }
     }
 
     /// Returns this configuration with unset fields taken from `defaults`.
     #[must_use]
-    pub fn over(&self, defaults: &Self) -> Self {
+    pub fn with_defaults(&self, defaults: &Self) -> Self {
         Self {
             storage_class: self.storage_class.clone().or_else(|| defaults.storage_class.clone()),
             retention: self.retention.or(defaults.retention),
@@ -205,7 +205,7 @@ impl StreamReconfiguration {
     /// Returns a stream's configuration after this patch. Cleared fields revert to `defaults`. Other fields keep their
     /// values even if the defaults have changed.
     #[must_use]
-    pub fn of_stream(self, config: &ResolvedStreamConfig, defaults: &StreamConfig) -> ResolvedStreamConfig {
+    pub fn apply_to_resolved(self, config: &ResolvedStreamConfig, defaults: &StreamConfig) -> ResolvedStreamConfig {
         let keeps_class = self.storage_class == Patch::Keep;
         let mut changed = config.to_config();
         self.apply(&mut changed);
@@ -262,7 +262,7 @@ impl BasinReconfiguration {
             Patch::Clear => config.default_stream_config = None,
             Patch::Set(change) => change.apply(config.default_stream_config.get_or_insert_default()),
         }
-        config.default_stream_config = config.default_stream_config.take().and_then(StreamConfig::if_any);
+        config.default_stream_config = config.default_stream_config.take().and_then(StreamConfig::non_empty);
         self.stream_cipher.apply(&mut config.stream_cipher);
         config.create_stream_on_append = self.create_stream_on_append.unwrap_or(config.create_stream_on_append);
         config.create_stream_on_read = self.create_stream_on_read.unwrap_or(config.create_stream_on_read);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::claim::Elsewhere;
+use crate::claim::Redirect;
 use crate::limits::TOKENS_MAX;
 use crate::name::{BasinName, FencingToken, StreamName};
 use crate::position::Position;
@@ -19,7 +19,7 @@ pub enum Failure {
     Corrupt(String),
     /// The request had no effect and must be sent to another group. Clients see this only if that group is not
     /// configured.
-    Elsewhere(Elsewhere),
+    Redirect(Redirect),
 }
 
 /// An invalid request or a failed precondition. Each variant maps to one error code and HTTP status; see
@@ -52,7 +52,7 @@ pub enum Rejected {
     /// 403 `quota_exhausted`: the memory reserved for streams is used up.
     TooManyStreams,
     /// 401 `authn`: the request's access token was revoked or expired after authentication.
-    TokenEnded,
+    TokenNoLongerValid,
     /// 422 `invalid`: this is the last access token that can administer the server.
     LastAdministrator(TokenId),
     /// 412, with the stream's current fencing token.
@@ -88,10 +88,10 @@ pub enum Unavailable {
     /// The log is full until more of it is uploaded to the tier: 502 `hot_server`, not applied, retryable.
     TierBehind,
     /// The records are in the tier, which is unreachable: 502 `hot_server`, retryable.
-    TierAway,
+    TierUnreachable,
     /// This node is cut off from its peers and may have missed token revocations: 502 `hot_server`, not applied,
     /// retryable.
-    Behind,
+    TokensStale,
     /// The server is stopping: 503 `server_draining`, not applied.
     Draining,
     /// The log failed while the request was in flight: 500 `storage`, outcome unknown.
@@ -101,11 +101,11 @@ pub enum Unavailable {
     /// Two requests raced to create the same name: 409 `transaction_conflict`, not applied.
     Conflict,
     /// The group has no leader, or leadership moved to another node: 502 `hot_server`, not applied, retryable.
-    NotLeading,
+    NotLeader,
     /// A write-through to the tier timed out: 503 `unavailable`, outcome unknown.
-    TierLate,
+    TierTimeout,
     /// The request was forwarded to a node that never responded: 503 `unavailable`, outcome unknown.
-    Unheard,
+    LeaderUnreachable,
 }
 
 impl Unavailable {
@@ -116,13 +116,13 @@ impl Unavailable {
             Self::Busy { .. }
             | Self::LogFull
             | Self::TierBehind
-            | Self::TierAway
-            | Self::Behind
+            | Self::TierUnreachable
+            | Self::TokensStale
             | Self::Draining
             | Self::SessionPoisoned
             | Self::Conflict
-            | Self::NotLeading => Outcome::NotApplied,
-            Self::Storage | Self::TierLate | Self::Unheard => Outcome::Unknown,
+            | Self::NotLeader => Outcome::NotApplied,
+            Self::Storage | Self::TierTimeout | Self::LeaderUnreachable => Outcome::Unknown,
         }
     }
 }
@@ -133,9 +133,9 @@ impl From<Rejected> for Failure {
     }
 }
 
-impl From<Elsewhere> for Failure {
-    fn from(elsewhere: Elsewhere) -> Self {
-        Self::Elsewhere(elsewhere)
+impl From<Redirect> for Failure {
+    fn from(redirect: Redirect) -> Self {
+        Self::Redirect(redirect)
     }
 }
 
@@ -151,7 +151,7 @@ impl fmt::Display for Failure {
             Self::Rejected(rejected) => rejected.fmt(f),
             Self::Unavailable(unavailable) => unavailable.fmt(f),
             Self::Corrupt(_) => f.write_str("stored data is corrupt; see the server log for details"),
-            Self::Elsewhere(_) => f.write_str(
+            Self::Redirect(_) => f.write_str(
                 "the stream's storage class or class shard is not configured on this server; start every node \
                  with its previous `tier`, `tier-express` and `class-shards` settings",
             ),
@@ -180,10 +180,10 @@ impl fmt::Display for Rejected {
                 "limit of {basins_max} basins reached (including basins that are being deleted); delete unused \
                  basins or raise the `basins-max` setting"
             ),
-            Self::TooManyStreams => f.write_str(
-                "stream limit reached; delete unused streams or raise the `streams-max` setting",
-            ),
-            Self::TokenEnded => f.write_str("the access token was revoked or has expired; use another token"),
+            Self::TooManyStreams => {
+                f.write_str("stream limit reached; delete unused streams or raise the `streams-max` setting")
+            }
+            Self::TokenNoLongerValid => f.write_str("the access token was revoked or has expired; use another token"),
             Self::LastAdministrator(id) => write!(
                 f,
                 "access token `{id}` is the last token with full permissions; issue another one first, or \
@@ -192,7 +192,7 @@ impl fmt::Display for Rejected {
             Self::FencingTokenMismatch(token) => write!(f, "fencing token mismatch: the stream's token is `{token}`"),
             Self::SeqNumMismatch(next) => write!(f, "sequence number mismatch: the next sequence number is {next}"),
             Self::Unwritten(tail) => write!(f, "cannot read at or beyond the tail (sequence number {})", tail.seq_num),
-            Self::Invalid(why) => f.write_str(why),
+            Self::Invalid(reason) => f.write_str(reason),
         }
     }
 }
@@ -209,26 +209,28 @@ impl fmt::Display for Unavailable {
                 "the log is full of records awaiting upload to the tier; retry shortly, and check the server \
                  log for upload errors if this persists"
             }
-            Self::TierAway => {
+            Self::TierUnreachable => {
                 "the records are in the tier, which is unreachable; retry shortly, and check the server log if \
                  this persists"
             }
-            Self::Behind => {
+            Self::TokensStale => {
                 "this node cannot reach its peers to check for revoked access tokens; retry, or use another node"
             }
             Self::Draining => "the server is draining, connect again",
-            Self::Storage => "the log failed while the request was in flight; the request may or may not have been applied",
+            Self::Storage => {
+                "the log failed while the request was in flight; the request may or may not have been applied"
+            }
             Self::SessionPoisoned => "an earlier input of the session failed",
             Self::Conflict => "transaction conflict occurred",
-            Self::NotLeading => {
+            Self::NotLeader => {
                 "the Raft group for this request has no leader; retry (an election takes less than a second if \
                  a majority of nodes is up)"
             }
-            Self::TierLate => {
+            Self::TierTimeout => {
                 "timed out uploading the records to the tier; the request may or may not have been applied (see \
                  the server log for upload errors)"
             }
-            Self::Unheard => {
+            Self::LeaderUnreachable => {
                 "lost contact with the leader node; the request may or may not have been applied"
             }
         })

@@ -50,6 +50,6 @@ pub fn parse_header(header: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Returns the metered plaintext size that precedes the envelope of an encrypted record, or `None` if `encrypted` is
 /// truncated.
 #[must_use]
-pub fn sealed_metered_bytes(sealed: &[u8]) -> Option<u32> {
-    sealed.first_chunk().map(|raw| u32::from_le_bytes(*raw))
+pub fn encrypted_metered_bytes(encrypted: &[u8]) -> Option<u32> {
+    encrypted.first_chunk().map(|raw| u32::from_le_bytes(*raw))
 }

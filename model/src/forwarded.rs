@@ -5,12 +5,12 @@
 use bytes::Bytes;
 
 use crate::config::Cipher;
-use crate::fields::sealed_metered_bytes;
+use crate::fields::encrypted_metered_bytes;
 use crate::record::{Batch, BatchBuilder, InvalidBatch, Span};
 
 /// Location of one record within its batch. Ranges are (start, length) in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
+pub struct RecordLocation {
     /// Timestamp supplied by the client, if any.
     pub timestamp: Option<u64>,
     /// Range of the headers, encoded as protobuf fields.
@@ -18,17 +18,17 @@ pub struct Part {
     /// Range of the body, or of the whole record if it is encrypted.
     pub body: (u32, u32),
     /// True if the record is encrypted.
-    pub is_sealed: bool,
+    pub is_encrypted: bool,
 }
 
 impl Batch {
     /// Returns the location of each record, in order.
-    pub fn parts(&self) -> impl ExactSizeIterator<Item = Part> + '_ {
-        self.records.iter().map(|record| Part {
+    pub fn record_locations(&self) -> impl ExactSizeIterator<Item = RecordLocation> + '_ {
+        self.records.iter().map(|record| RecordLocation {
             timestamp: record.timestamp,
             headers: record.headers.into(),
             body: record.body.into(),
-            is_sealed: record.is_sealed,
+            is_encrypted: record.is_encrypted,
         })
     }
 
@@ -43,27 +43,32 @@ impl Batch {
     /// # Errors
     ///
     /// Fails if neither a client nor [`crate::sealed::encrypt`] could have produced the batch.
-    pub fn of_parts(bytes: Bytes, cipher: Option<Cipher>, parts: &[Part]) -> Result<Self, InvalidBatch> {
-        let invalid = |why: &str| InvalidBatch(why.to_owned());
+    pub fn from_locations(
+        bytes: Bytes,
+        cipher: Option<Cipher>,
+        locations: &[RecordLocation],
+    ) -> Result<Self, InvalidBatch> {
+        let invalid = |reason: &str| InvalidBatch(reason.to_owned());
         let len = bytes.len();
-        let span = |(start, len_of): (u32, u32)| {
-            let end = (start as usize).checked_add(len_of as usize);
+        let span = |(start, span_len): (u32, u32)| {
+            let end = (start as usize).checked_add(span_len as usize);
             end.filter(|end| *end <= len).ok_or_else(|| invalid("record extends beyond the end of its batch"))?;
-            Span::new(start as usize, len_of as usize).ok_or_else(|| invalid("record offset does not fit in 32 bits"))
+            Span::new(start as usize, span_len as usize).ok_or_else(|| invalid("record offset does not fit in 32 bits"))
         };
         let mut builder = BatchBuilder::new(bytes.clone());
-        for part in parts {
-            let body = span(part.body)?;
-            if part.is_sealed {
-                let metered_bytes = sealed_metered_bytes(body.of(&bytes)).filter(|_| cipher.is_some());
-                let metered_bytes = metered_bytes.ok_or_else(|| invalid("encrypted record is truncated, or its batch has no cipher"))?;
-                builder.push_sealed(part.timestamp, body, metered_bytes)?;
+        for location in locations {
+            let body = span(location.body)?;
+            if location.is_encrypted {
+                let metered_bytes = encrypted_metered_bytes(body.of(&bytes)).filter(|_| cipher.is_some());
+                let metered_bytes = metered_bytes
+                    .ok_or_else(|| invalid("encrypted record is truncated, or its batch has no cipher"))?;
+                builder.push_encrypted(location.timestamp, body, metered_bytes)?;
             } else {
-                builder.push(part.timestamp, span(part.headers)?, body)?;
+                builder.push(location.timestamp, span(location.headers)?, body)?;
             }
         }
         let mut batch = builder.finish()?;
-        if cipher.is_some() && batch.records.iter().any(|record| !record.is_sealed && !record.is_command) {
+        if cipher.is_some() && batch.records.iter().any(|record| !record.is_encrypted && !record.is_command) {
             return Err(invalid("encrypted batch contains a plaintext record"));
         }
         batch.cipher = cipher;
@@ -74,7 +79,7 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sealed::seal;
+    use crate::sealed::encrypt;
 
     /// Returns a batch of one plaintext record with a header, and one command.
     fn batch() -> Batch {
@@ -86,38 +91,40 @@ mod tests {
         builder.finish().expect("valid")
     }
 
-    fn again(batch: &Batch, parts: &[Part]) -> Result<Batch, InvalidBatch> {
-        Batch::of_parts(batch.bytes.clone(), batch.cipher, parts)
+    fn rebuild(batch: &Batch, locations: &[RecordLocation]) -> Result<Batch, InvalidBatch> {
+        Batch::from_locations(batch.bytes.clone(), batch.cipher, locations)
     }
 
     #[test]
-    fn a_batch_comes_out_as_it_went_in_sealed_or_not() {
-        let clear = batch();
-        let envelope = |_, clear: &[u8], out: &mut Vec<u8>| {
-            out.extend(clear.iter().map(|byte| !byte));
+    fn plaintext_and_encrypted_batches_round_trip() {
+        let plaintext = batch();
+        let envelope = |_, plaintext: &[u8], out: &mut Vec<u8>| {
+            out.extend(plaintext.iter().map(|byte| !byte));
             Ok::<_, ()>(())
         };
-        let sealed = seal(&clear, Cipher::Aegis256, 0, envelope).expect("the test cipher never fails");
-        for batch in [clear, sealed] {
-            let parts: Vec<_> = batch.parts().collect();
-            assert_eq!(again(&batch, &parts), Ok(batch));
+        let encrypted = encrypt(&plaintext, Cipher::Aegis256, 0, envelope).expect("the test cipher never fails");
+        for batch in [plaintext, encrypted] {
+            let locations: Vec<_> = batch.record_locations().collect();
+            assert_eq!(rebuild(&batch, &locations), Ok(batch));
         }
     }
 
     #[test]
-    fn what_nobody_could_have_made_is_refused() {
-        let clear = batch();
-        let [record, command] = clear.parts().collect::<Vec<_>>()[..] else { panic!("expected two records") };
-        for parts in [
+    fn invalid_locations_are_rejected() {
+        let plaintext = batch();
+        let [record, command] = plaintext.record_locations().collect::<Vec<_>>()[..] else {
+            panic!("expected two records")
+        };
+        for locations in [
             vec![],
-            vec![Part { body: (8, 30), ..record }],
-            vec![Part { headers: (u32::MAX, 1), ..record }],
-            vec![Part { is_sealed: true, ..record }],
-            vec![Part { body: (20, 7), ..command }],
+            vec![RecordLocation { body: (8, 30), ..record }],
+            vec![RecordLocation { headers: (u32::MAX, 1), ..record }],
+            vec![RecordLocation { is_encrypted: true, ..record }],
+            vec![RecordLocation { body: (20, 7), ..command }],
         ] {
-            assert!(again(&clear, &parts).is_err(), "{parts:?}");
+            assert!(rebuild(&plaintext, &locations).is_err(), "{locations:?}");
         }
-        let other = Batch { cipher: Some(Cipher::Aegis256), ..clear };
-        assert!(again(&other, &[record]).is_err(), "a plaintext record in an encrypted batch");
+        let other = Batch { cipher: Some(Cipher::Aegis256), ..plaintext };
+        assert!(rebuild(&other, &[record]).is_err(), "a plaintext record in an encrypted batch");
     }
 }

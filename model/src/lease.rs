@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_hold() {
+    fn holder_and_duration_bounds_are_enforced() {
         let long = "x".repeat(65);
         for (holder, ok) in
             [("w", true), (&long[..64], true), ("é", true), ("", false), (&long, false), ("a\nb", false)]

@@ -42,25 +42,25 @@ macro_rules! mutations {
 
             /// Returns true if only a multi-node cluster reveals the bug.
             #[must_use]
-            pub const fn is_of_clusters(self) -> bool {
+            pub const fn needs_cluster(self) -> bool {
                 matches!(
                     self,
-                    Self::FollowerToldEarly
-                        | Self::PromiseUnwritten
+                    Self::FollowerAcksEarly
+                        | Self::VoteNotPersisted
                         | Self::TableBeforeApplied
-                        | Self::CopyNotInForce
-                        | Self::CopyAppliedAgain
+                        | Self::SnapshotNotCheckpointed
+                        | Self::SnapshotRowReapplied
                         | Self::DeposedLeaderReads
-                        | Self::NewcomerVotes
-                        | Self::DamageForgotten
+                        | Self::ReplacementVotesEarly
+                        | Self::CorruptReplicaVotes
                         | Self::SessionOutlivesLeader
                         | Self::LeaseEndsWithLeader
-                        | Self::TokenShownByLeaderAlone
+                        | Self::TokenPublishedOnLeaderOnly
                         | Self::ReadBeforeQuorum
-                        | Self::ToldAheadForgotten
-                        | Self::FateToldEarly
-                        | Self::OtherTermTaken
-                        | Self::LogFollowedToItsEnd
+                        | Self::EarlyAckIgnoredByReads
+                        | Self::ForwardedAppendFailedEarly
+                        | Self::OtherTermAccepted
+                        | Self::FollowerFillsLog
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                 )
@@ -68,27 +68,27 @@ macro_rules! mutations {
 
             /// Returns true if the bug requires a tier.
             #[must_use]
-            pub const fn is_of_tier(self) -> bool {
+            pub const fn needs_tier(self) -> bool {
                 matches!(
                     self,
                     Self::RecycledBeforeStored
-                        | Self::ChunkLacksFrame
-                        | Self::AnsweredBeforeThrough
+                        | Self::ChunkOmitsFrame
+                        | Self::AckBeforeWriteThrough
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::MergeDropsLast
                         | Self::ExpiredFromTier
-                        | Self::OwnCreateDisowned
+                        | Self::OwnCreateNotRecognized
                         | Self::ZoneCountedTwice
                 )
             }
 
             /// Returns true if the bug requires storage-class shards.
             #[must_use]
-            pub const fn is_of_classes(self) -> bool {
+            pub const fn needs_class_shards(self) -> bool {
                 matches!(
                     self,
-                    Self::FencedOwnerAnswers | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::TicketUsedAgain | Self::HintOutlivesStream
+                    Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
                 )
             }
 
@@ -108,7 +108,7 @@ macro_rules! mutations {
 
             /// Returns true if the restore scenario is the one that detects it.
             #[must_use]
-            pub const fn is_of_restore(self) -> bool {
+            pub const fn needs_restore(self) -> bool {
                 matches!(
                     self,
                     Self::UploadGapTakenForTrim
@@ -136,17 +136,17 @@ mutations! {
     DurableLsnAhead, "durable-lsn-ahead", "engine/src/log/writer.rs", "An extent header marks earlier extents as durable while they are still in flight";
     DurableLsnBehind, "durable-lsn-behind", "engine/src/log/writer.rs", "Extent headers never mark earlier extents as durable";
     IdleExtentMissing, "idle-extent-missing", "engine/src/shard/timer.rs", "No idle extent follows the last append, so corruption of that append looks like a torn write";
-    ToldAheadForgotten, "early-ack-ignored-by-reads", "engine/src/shard/told.rs", "A leader replies from its applied state although it has already acknowledged later appends";
-    AnswersOneExtentEarly, "replies-one-extent-early", "engine/src/shard/group.rs", "Held replies are released one extent too early";
+    EarlyAckIgnoredByReads, "early-ack-ignored-by-reads", "engine/src/shard/told.rs", "A leader replies from its applied state although it has already acknowledged later appends";
+    RepliesOneExtentEarly, "replies-one-extent-early", "engine/src/shard/group.rs", "Held replies are released one extent too early";
     SeqNumMismatchEarly, "seq-num-mismatch-early", "engine/src/shard/append.rs", "A `match_seq_num` mismatch is reported before the state that causes it is durable";
     TokenMismatchEarly, "token-mismatch-early", "engine/src/shard/append.rs", "A fencing token mismatch is reported before the fence that causes it is durable";
-    ConfigToldEarly, "config-returned-early", "engine/src/shard/control.rs", "A configuration is returned before it is durable";
+    ConfigReturnedEarly, "config-returned-early", "engine/src/shard/control.rs", "A configuration is returned before it is durable";
     CreateRepeatedEarly, "create-repeated-early", "engine/src/shard/control.rs", "A retried create is acknowledged before the original is durable";
     DeleteRepeatedEarly, "delete-repeated-early", "engine/src/shard/control.rs", "A retried delete is acknowledged before the original is durable";
     ReplyTwice, "reply-twice", "engine/src/shard/group.rs", "A held reply is sent twice";
     ReadUncommitted, "read-uncommitted", "engine/src/shard/read.rs", "A read returns records that are not yet durable";
     TailUncommitted, "tail-uncommitted", "engine/src/shard/read.rs", "Check-tail returns a tail that is not yet durable";
-    TrimTakesFromReaders, "trim-grace-skipped", "engine/src/shard/durable.rs", "A trim removes records that active readers have not yet received";
+    TrimGraceSkipped, "trim-grace-skipped", "engine/src/shard/durable.rs", "A trim removes records that active readers have not yet received";
     ReadCrcSkipped, "read-crc-skipped", "engine/src/read/walk.rs", "Records read from the device are served without a CRC check";
     FrameHeaderCrcSkipped, "frame-header-crc-skipped", "engine/src/format/frame.rs", "A frame header is used without a CRC check";
     ReadHoleServed, "read-hole-served", "engine/src/read/collect.rs", "A read silently skips records that are missing from the fetched log range (found by seed 1)";
@@ -156,24 +156,24 @@ mutations! {
     TimestampEntryLate, "timestamp-entry-late", "engine/src/stream/index.rs", "A read by timestamp starts one index entry too late";
     FollowerNotWoken, "follower-not-woken", "engine/src/shard/read/waiting.rs", "Only the first of the readers waiting on a stream is woken";
     FollowNotCancelled, "follow-not-cancelled", "engine/src/shard/read/waiting.rs", "A cancelled follow request stays registered";
-    CancelledFetchAnswered, "cancelled-fetch-replied", "engine/src/shard/read.rs", "A follow request that is cancelled during its fetch still gets a reply (found by seed 9)";
+    CancelledFetchReplied, "cancelled-fetch-replied", "engine/src/shard/read.rs", "A follow request that is cancelled during its fetch still gets a reply (found by seed 9)";
     ReadersNotClosed, "readers-not-closed", "engine/src/shard/durable.rs", "Readers of a deleted stream are left waiting";
     SeqNumAgainstCommitted, "seq-num-against-committed", "engine/src/stream/admit.rs", "`match_seq_num` is checked against the durable tail instead of the pending tail";
     FenceOnceDurable, "fence-once-durable", "engine/src/stream/admit.rs", "A fence takes effect only after it is durable";
     SeqNumReused, "seq-num-reused", "engine/src/shard/append.rs", "A rejected append releases the sequence numbers of in-flight appends for reuse";
-    TimestampsFall, "timestamps-decrease", "engine/src/stream/admit.rs", "Timestamps within a batch may decrease";
+    TimestampsDecrease, "timestamps-decrease", "engine/src/stream/admit.rs", "Timestamps within a batch may decrease";
     TimestampsUncapped, "timestamps-uncapped", "engine/src/stream/admit.rs", "Future timestamps are accepted on streams that should cap them";
     SessionNotPoisoned, "session-not-poisoned", "engine/src/shard/append.rs", "A session continues after one of its inputs has failed";
     DeferredOvertaken, "deferred-overtaken", "engine/src/shard.rs", "An append that fits overtakes appends that are waiting for space";
     SessionEndOvertakes, "session-end-overtakes", "engine/src/shard.rs", "The end of a session overtakes its appends that are waiting for space";
-    UnseenDeletionShown, "pending-stream-exposed-by-delete", "engine/src/stream/ahead.rs", "A stream that is deleted while its creation is pending becomes visible (found by seed 45)";
-    DeletedSeenAgain, "deleted-stream-reappears", "engine/src/stream/ahead.rs", "Dropping a basin makes a deleted stream visible again (found by seed 45)";
+    PendingStreamExposedByDelete, "pending-stream-exposed-by-delete", "engine/src/stream/ahead.rs", "A stream that is deleted while its creation is pending becomes visible (found by seed 45)";
+    DeletedStreamReappears, "deleted-stream-reappears", "engine/src/stream/ahead.rs", "Dropping a basin makes a deleted stream visible again (found by seed 45)";
     CreateInDroppingBasin, "create-in-dropping-basin", "engine/src/shard/state.rs", "A stream is created in a basin whose drop is pending";
     DropLeavesAStream, "drop-leaves-a-stream", "engine/src/stream/catalog.rs", "Dropping a basin leaves one of its streams behind";
     DropInOneStep, "drop-in-one-step", "engine/src/shard/control.rs", "All streams of a dropped basin are removed in a single, unbounded step";
     EmptyAgeFromCreation, "empty-age-from-creation", "engine/src/stream/state.rs", "Delete-on-empty measures age from the creation of a stream instead of its last write";
     EmptyThoughInFlight, "empty-though-in-flight", "engine/src/stream/ahead.rs", "Delete-on-empty ignores an in-flight append";
-    OldDeadlineKills, "stale-deadline-deletes", "engine/src/shard/timer.rs", "A stale deadline is not rechecked and deletes the stream that now occupies the catalog slot";
+    StaleDeadlineDeletes, "stale-deadline-deletes", "engine/src/shard/timer.rs", "A stale deadline is not rechecked and deletes the stream that now occupies the catalog slot";
     DeadlineNotCleared, "deadline-not-cleared", "engine/src/stream/catalog.rs", "The deadline of a deleted stream stays attached to its catalog slot";
     ExpiresEarly, "expires-early", "engine/src/stream/state.rs", "Records expire one second too early";
     ClockBackExpires, "clock-back-expires", "engine/src/stream/index.rs", "A backward jump of the wall clock makes records expire early (found by seed 8)";
@@ -183,19 +183,19 @@ mutations! {
     ReplayFromTooSoon, "replay-from-too-soon", "engine/src/shard/checkpoint.rs", "Segments are freed when a checkpoint starts instead of when it is durable";
     ReleasedTwice, "released-twice", "engine/src/shard/durable.rs", "A removed index entry is released twice";
     IndexEntryLost, "index-entry-lost", "engine/src/stream/index.rs", "The first frame of a stream in a new segment gets no index entry";
-    TableLacksLastRow, "table-omits-last-row", "engine/src/shard/tables.rs", "The table of a segment omits its last row";
-    SweepFreesOneTooMany, "liveness-scan-misses-row", "engine/src/shard/tables/sweep.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
+    TableOmitsLastRow, "table-omits-last-row", "engine/src/shard/tables.rs", "The table of a segment omits its last row";
+    LivenessScanMissesRow, "liveness-scan-misses-row", "engine/src/shard/tables/sweep.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
     TableTooSoon, "table-too-soon", "engine/src/shard/tables.rs", "A table is built for a segment that the log may still append to after a crash";
-    MovedForgotten, "relocated-frames-not-searched", "engine/src/shard/tables/sweep.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
-    AnsweredBeforeThrough, "ack-before-write-through", "engine/src/shard/tier/through.rs", "Appends to Standard streams are acknowledged before they reach the tier";
+    RelocatedFramesNotSearched, "relocated-frames-not-searched", "engine/src/shard/tables/sweep.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
+    AckBeforeWriteThrough, "ack-before-write-through", "engine/src/shard/tier/through.rs", "Appends to Standard streams are acknowledged before they reach the tier";
     ZombieChunkCounted, "zombie-chunk-counted", "engine/src/shard/tier.rs", "A leader that was deposed during a chunk upload still counts the chunk as stored";
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/collect.rs", "Orphans are identified from a chunk list that omits the newest chunk";
     MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk omits the last of the chunks that it replaces";
     ExpiredFromTier, "expired-from-tier", "engine/src/shard/expired.rs", "Expired records are served from the tier";
-    OwnCreateDisowned, "own-create-not-recognized", "tiering/src/create.rs", "A retried conditional PUT mistakes its own object for another writer's";
+    OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/create.rs", "A retried conditional PUT mistakes its own object for another writer's";
     ZoneCountedTwice, "zone-counted-twice", "tiering/src/create.rs", "A bucket that holds both objects of an append counts as two of the three zones";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log releases records that have not been uploaded to the tier";
-    ChunkLacksFrame, "chunk-omits-frame", "engine/src/read/cut.rs", "A chunk omits the first frame of a row";
+    ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/cut.rs", "A chunk omits the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "engine/src/log/space.rs", "A segment that could not be created is written to";
     FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/space.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";
     SegmentsUnbounded, "segments-unbounded", "engine/src/log/space.rs", "The number of segments exceeds its limit";
@@ -219,54 +219,54 @@ mutations! {
     CheckpointDurableAhead, "checkpoint-durable-ahead", "engine/src/shard/checkpoint.rs", "A checkpoint marks in-flight extents as durable";
     PayloadCrcSkipped, "payload-crc-skipped", "engine/src/format/extent.rs", "Recovery accepts frames without checking their payload CRC";
     ChainNotChecked, "chain-not-checked", "engine/src/log/recovery.rs", "Recovery accepts an extent that does not chain to its predecessor";
-    EpochStays, "epoch-not-incremented", "engine/src/log/recovery.rs", "A restart does not increment the epoch, so stale extents look like new ones";
-    CorruptionCut, "corruption-truncated", "engine/src/log/recovery.rs", "Recovery truncates the log at a corrupt extent instead of failing";
+    EpochNotIncremented, "epoch-not-incremented", "engine/src/log/recovery.rs", "A restart does not increment the epoch, so stale extents look like new ones";
+    CorruptionTruncated, "corruption-truncated", "engine/src/log/recovery.rs", "Recovery truncates the log at a corrupt extent instead of failing";
     CheckpointDurableIgnored, "checkpoint-durable-ignored", "engine/src/log/recovery.rs", "Recovery ignores the durable position recorded in the checkpoint";
     LookAheadShort, "look-ahead-short", "engine/src/log/recovery.rs", "Recovery looks for evidence of corruption only directly after the end of the log";
-    ForeignGroupsTaken, "foreign-groups-accepted", "engine/src/shard/replay.rs", "Recovery accepts a log written with a different shard count (found by seed 1)";
+    ForeignGroupsAccepted, "foreign-groups-accepted", "engine/src/shard/replay.rs", "Recovery accepts a log written with a different shard count (found by seed 1)";
     DropBeforeDurable, "drop-before-durable", "engine/src/shard/control.rs", "The streams of a basin are removed before its deletion is durable (found by code review)";
     OldOperationsReplayed, "old-operations-replayed", "engine/src/shard/replay.rs", "An operation is replayed on a row that already includes it";
-    GoneStreamRefused, "deleted-stream-fails-replay", "engine/src/shard/replay.rs", "Recovery fails on an operation for a stream that was deleted before its row was checkpointed";
+    DeletedStreamFailsReplay, "deleted-stream-fails-replay", "engine/src/shard/replay.rs", "Recovery fails on an operation for a stream that was deleted before its row was checkpointed";
     OpenedEarly, "opened-early", "engine/src/shard/append.rs", "A session is opened on a stream before the stream's creation is durable";
-    LeaseToldEarly, "lease-acked-early", "engine/src/shard/lease.rs", "A lease grant or renewal is acknowledged before it is durable";
+    LeaseAckedEarly, "lease-acked-early", "engine/src/shard/lease.rs", "A lease grant or renewal is acknowledged before it is durable";
     LeaseHeldEarly, "lease-held-early", "engine/src/shard/lease.rs", "A lease request is rejected because of another lease that is not yet durable";
     LeaseWithoutItsFence, "lease-without-its-fence", "engine/src/shard/lease.rs", "A lease is granted without a fence, so the previous holder's token stays valid";
-    LeaseGivenTwice, "lease-granted-twice", "engine/src/shard/lease.rs", "A lease is granted while another client holds it";
-    LeaseNeverRunsOut, "lease-never-expires", "engine/src/stream/lease.rs", "Lease expiry is not checked";
-    LeaseTimeStands, "lease-not-extended", "engine/src/stream/lease.rs", "A renewal does not extend the expiry time of the lease";
-    LeaseNotAnew, "lease-expires-on-restart", "engine/src/stream/lease.rs", "Leases are treated as expired after a restart";
+    LeaseGrantedTwice, "lease-granted-twice", "engine/src/shard/lease.rs", "A lease is granted while another client holds it";
+    LeaseNeverExpires, "lease-never-expires", "engine/src/stream/lease.rs", "Lease expiry is not checked";
+    LeaseNotExtended, "lease-not-extended", "engine/src/stream/lease.rs", "A renewal does not extend the expiry time of the lease";
+    LeaseExpiresOnRestart, "lease-expires-on-restart", "engine/src/stream/lease.rs", "Leases are treated as expired after a restart";
     LeaseWithoutGrace, "lease-without-grace", "engine/src/stream/lease.rs", "A lease whose timer is restarted gets no grace period";
-    LeaseRenewedByAnybody, "lease-token-not-checked", "engine/src/shard/lease.rs", "A lease can be renewed or released with any token";
+    LeaseTokenNotChecked, "lease-token-not-checked", "engine/src/shard/lease.rs", "A lease can be renewed or released with any token";
     LeaseRenewalUnwritten, "lease-renewal-unwritten", "engine/src/shard/lease.rs", "A renewal with a new duration is logged with the old duration";
     LeaseOutlivesFenceOnDisk, "lease-outlives-fence-on-disk", "engine/src/stream/state.rs", "A fence by another client ends a lease only until the next restart";
     LeaseEndedBySameFence, "lease-ended-by-same-fence", "engine/src/stream/ahead.rs", "Setting the same fencing token again ends a lease";
     LeaseNotInCheckpoint, "lease-not-in-checkpoint", "engine/src/stream/row.rs", "A checkpoint omits leases";
     LeaseGenerationReused, "lease-generation-reused", "engine/src/shard/lease.rs", "A new lease reuses the generation of the previous lease";
-    TokenToldEarly, "token-acked-early", "engine/src/shard/tokens.rs", "Issuing or revoking an access token is acknowledged before it is durable";
-    TokenShownEarly, "token-published-early", "engine/src/shard/tokens.rs", "Workers see an access token before it is durable";
-    TokenTakenEarly, "token-conflict-early", "engine/src/shard/tokens.rs", "An access token ID is reported as taken before the token is durable";
+    TokenAckedEarly, "token-acked-early", "engine/src/shard/tokens.rs", "Issuing or revoking an access token is acknowledged before it is durable";
+    TokenPublishedEarly, "token-published-early", "engine/src/shard/tokens.rs", "Workers see an access token before it is durable";
+    TokenConflictEarly, "token-conflict-early", "engine/src/shard/tokens.rs", "An access token ID is reported as taken before the token is durable";
     TokenReplaced, "token-replaced", "engine/src/shard/tokens.rs", "Issuing a token with an existing ID replaces the existing token";
     TokenOutlivesExpiry, "token-outlives-expiry", "engine/src/shard/tokens.rs", "The ID of an expired access token cannot be reused";
     TokenNotInCheckpoint, "token-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits access tokens";
     SuffixCommittedByRecovery, "suffix-committed-by-recovery", "engine/src/shard/replay.rs", "Recovery applies entries that are not known to be committed";
     DeadFrameServed, "dead-frame-served", "engine/src/shard/state.rs", "An index entry covers frames whose Raft entry was overwritten by a later leader";
-    FollowerToldEarly, "follower-acks-early", "engine/src/shard/follow.rs", "A follower acknowledges entries before they are durable";
-    PromiseUnwritten, "vote-not-persisted", "engine/src/shard/follow.rs", "A replica grants a vote without persisting it";
+    FollowerAcksEarly, "follower-acks-early", "engine/src/shard/follow.rs", "A follower acknowledges entries before they are durable";
+    VoteNotPersisted, "vote-not-persisted", "engine/src/shard/follow.rs", "A replica grants a vote without persisting it";
     TableBeforeApplied, "table-before-applied", "engine/src/shard/follow.rs", "The table of a segment is built while the segment has unapplied entries (found by seed 3)";
-    CopyNotInForce, "snapshot-not-checkpointed", "engine/src/shard/copy.rs", "A replica resumes replication from a snapshot that is not yet in a checkpoint";
-    CopyAppliedAgain, "snapshot-row-reapplied", "engine/src/shard/copy.rs", "Entries are applied to a snapshot row that already includes them";
-    NewcomerVotes, "replacement-votes-early", "engine/src/shard/recover.rs", "A replacement node votes before it has caught up with the node that it replaces";
-    DamageForgotten, "corrupt-replica-votes", "engine/src/shard/replay.rs", "A node with a corrupt log votes and counts toward quorums as if its log were complete";
+    SnapshotNotCheckpointed, "snapshot-not-checkpointed", "engine/src/shard/copy.rs", "A replica resumes replication from a snapshot that is not yet in a checkpoint";
+    SnapshotRowReapplied, "snapshot-row-reapplied", "engine/src/shard/copy.rs", "Entries are applied to a snapshot row that already includes them";
+    ReplacementVotesEarly, "replacement-votes-early", "engine/src/shard/recover.rs", "A replacement node votes before it has caught up with the node that it replaces";
+    CorruptReplicaVotes, "corrupt-replica-votes", "engine/src/shard/replay.rs", "A node with a corrupt log votes and counts toward quorums as if its log were complete";
     RemovedNodeNotFenced, "removed-node-not-fenced", "replication/src/configuration.rs", "A node accepts every member of its active configuration, as in version 0.2.0";
     ConfigurationsNotCompared, "configurations-not-compared", "replication/src/configuration.rs", "A removed node is fenced, but votes are counted across conflicting configurations";
     HeartbeatCommitClamped, "heartbeat-commit-clamped", "replication/src/replica/heartbeat.rs", "A follower clamps a heartbeat's commit index to its log, as in version 0.2.0";
     DeposedLeaderReads, "deposed-leader-reads", "engine/src/shard/barrier.rs", "A leader serves reads without confirming its leadership (ReadIndex)";
     SessionOutlivesLeader, "session-outlives-leader", "engine/src/shard/follow.rs", "A session continues on a node that lost and then regained leadership";
     LeaseEndsWithLeader, "lease-ends-with-leader", "engine/src/shard/group.rs", "Leases are treated as expired after a leader change";
-    TokenShownByLeaderAlone, "token-published-on-leader-only", "engine/src/shard/durable.rs", "Workers on follower nodes do not see changes to access tokens";
-    FateToldEarly, "forwarded-append-failed-early", "engine/src/shard/fate.rs", "An append forwarded to a lost leader is reported as failed before a new leader has decided its outcome";
-    OtherTermTaken, "other-term-accepted", "engine/src/shard/follow.rs", "A leader accepts a request that was addressed to the leader of another term";
-    LogFollowedToItsEnd, "follower-fills-log", "engine/src/shard/shortage.rs", "A follower accepts frames until its log has no space for any write";
+    TokenPublishedOnLeaderOnly, "token-published-on-leader-only", "engine/src/shard/durable.rs", "Workers on follower nodes do not see changes to access tokens";
+    ForwardedAppendFailedEarly, "forwarded-append-failed-early", "engine/src/shard/fate.rs", "An append forwarded to a lost leader is reported as failed before a new leader has decided its outcome";
+    OtherTermAccepted, "other-term-accepted", "engine/src/shard/follow.rs", "A leader accepts a request that was addressed to the leader of another term";
+    FollowerFillsLog, "follower-fills-log", "engine/src/shard/shortage.rs", "A follower accepts frames until its log has no space for any write";
     BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/health.rs", "A node that cannot reach its bucket keeps its groups";
     LinkHealthIgnored, "link-health-ignored", "engine/src/shard/health.rs", "Both ends of a broken link keep their groups";
     RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
@@ -283,22 +283,22 @@ mutations! {
     UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/collect.rs", "A restored server deletes chunks that it did not adopt (version 0.2.0)";
     CipherIgnored, "cipher-ignored", "engine/src/shard/append.rs", "A batch is accepted although it is not encrypted with the stream's cipher";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/row.rs", "A checkpoint omits the ciphers of streams";
-    FencedOwnerAnswers, "fenced-owner-replies", "engine/src/class/asked.rs", "The owner of a class shard replies without confirming its ownership with the journal";
+    FencedOwnerReplies, "fenced-owner-replies", "engine/src/class/asked.rs", "The owner of a class shard replies without confirming its ownership with the journal";
     SessionOutlivesOwner, "session-outlives-owner", "engine/src/class/asked.rs", "A session continues on a node that lost a class shard, with some of the session's inputs, and regained it";
     ClaimReleasedEarly, "claim-released-early", "engine/src/class/search.rs", "A claim is deleted while its stream can still be created";
     HintOutlivesStream, "hint-outlives-stream", "engine/src/class/search.rs", "A worker reports a stream that a class is deleting although a new stream has the same name (found by seed 1)";
-    TicketUsedAgain, "create-token-reused", "engine/src/shard/class.rs", "A create token can be used to create a second stream";
+    CreateTokenReused, "create-token-reused", "engine/src/shard/class.rs", "A create token can be used to create a second stream";
 }
 
 #[cfg(feature = "mutations")]
 std::thread_local! {
-    static CHOSEN: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
+    static ENABLED: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
 }
 
 /// Enables one bug for all shards on this thread, or disables all bugs. Call this between runs.
 #[cfg(feature = "mutations")]
 pub fn choose(mutation: Option<Mutation>) {
-    CHOSEN.set(mutation);
+    ENABLED.set(mutation);
 }
 
 impl Mutation {
@@ -307,7 +307,7 @@ impl Mutation {
     #[inline]
     #[must_use]
     pub fn is_on(self) -> bool {
-        CHOSEN.get() == Some(self)
+        ENABLED.get() == Some(self)
     }
 
     /// Returns false, because bugs cannot be enabled without the `mutations` feature.

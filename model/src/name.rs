@@ -65,12 +65,12 @@ impl TryFrom<&str> for BasinName {
         if !BASIN_NAME_BYTES.contains(&name.len()) {
             return Err(InvalidName("basin name must be between 8 and 48 bytes in length"));
         }
-        let ends_well = |b: Option<&u8>| b.is_some_and(|b| is_alphanumeric(*b));
+        let is_valid_edge = |b: Option<&u8>| b.is_some_and(|b| is_alphanumeric(*b));
         let bytes = name.as_bytes();
         if !bytes.iter().all(|b| is_alphanumeric(*b) || *b == b'-') {
             return Err(InvalidName("basin name must comprise lowercase letters, numbers, and hyphens"));
         }
-        if !ends_well(bytes.first()) || !ends_well(bytes.last()) {
+        if !is_valid_edge(bytes.first()) || !is_valid_edge(bytes.last()) {
             return Err(InvalidName("basin name must begin and end with a lowercase letter or number"));
         }
         Ok(Self(name.into()))
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn basin_names_keep_their_alphabet_and_length() {
+    fn basin_names_are_checked_for_alphabet_and_length() {
         for good in ["abcdefgh", "a-b-c-d-1", &"a".repeat(48)] {
             assert!(BasinName::try_from(good).is_ok(), "{good}");
         }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_names_are_almost_anything() {
+    fn stream_names_allow_almost_any_text() {
         for good in ["a", "a/b c", "\u{1}", "日本", "...", &"x".repeat(512)] {
             assert!(StreamName::try_from(good).is_ok(), "{good:?}");
         }

@@ -78,7 +78,7 @@ impl Routes {
     /// Returns the routes of a node that hosts all groups. Slots are assigned to data groups, and data groups to
     /// shards, round-robin. The metadata group is on the first shard.
     #[must_use]
-    pub fn of_one_node(placement: Placement) -> Self {
+    pub fn for_single_node(placement: Placement) -> Self {
         let Placement { groups_count, shards_count } = placement;
         let data_group = |slot: u32| GroupId(1 + slot % groups_count);
         let shard = |group: u32| {
@@ -102,7 +102,7 @@ impl Routes {
 
     /// Returns the routes used inside a class shard, whose single group owns all slots.
     #[must_use]
-    pub fn of_class(group: GroupId) -> Self {
+    pub fn for_class(group: GroupId) -> Self {
         let (groups, shards) = ((0..SLOTS_COUNT).map(|_| group).collect(), [(group, ShardId(0))].into());
         Self { groups, data_groups: [group].into(), shards: Arc::new(shards), classes: [].into() }
     }
@@ -140,8 +140,8 @@ impl Routes {
     /// Returns the local shard that hosts `group`, or `None` if the group is not on this node.
     #[must_use]
     pub fn shard(&self, group: GroupId) -> Option<ShardId> {
-        let of_class = || self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
-        self.shards.get(&group).copied().or_else(of_class)
+        let class_shard = || self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
+        self.shards.get(&group).copied().or_else(class_shard)
     }
 
     /// Returns the groups on `shard`, sorted.
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn every_slot_has_a_group_and_every_group_a_shard() {
         for (groups_count, shards_count) in [(1, 1), (8, 1), (8, 2), (9, 4)] {
-            let routes = Routes::of_one_node(Placement { groups_count, shards_count });
+            let routes = Routes::for_single_node(Placement { groups_count, shards_count });
             let data: Vec<GroupId> = (1..=groups_count).map(GroupId).collect();
             assert_eq!(routes.data_groups(), data);
             assert!(routes.shards().into_iter().eq((0..shards_count).map(ShardId)));
@@ -188,17 +188,17 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_stays_where_earlier_programs_put_it() {
+    fn placement_is_stable_across_versions() {
         let slot = Slot::of(&BasinName::try_from("some-basin").unwrap(), &StreamName::try_from("a/stream").unwrap());
-        let routes = Routes::of_one_node(Placement { groups_count: 16, shards_count: 2 });
+        let routes = Routes::for_single_node(Placement { groups_count: 16, shards_count: 2 });
         let group = routes.group(slot);
         assert_eq!((slot, group, routes.shard(group)), SOME_STREAM);
     }
 
     #[test]
-    fn shards_of_a_class_go_by_turns_to_the_thirds_of_the_groups() {
+    fn class_shards_rotate_over_thirds_of_the_groups() {
         let hosts = |groups_count| {
-            let routes = Routes::of_one_node(Placement { groups_count, shards_count: 1 });
+            let routes = Routes::for_single_node(Placement { groups_count, shards_count: 1 });
             GroupId::EXPRESS.shards(crate::claim::CLASS_SHARDS_MAX).map(|it| routes.host_of(it).0).collect::<Vec<_>>()
         };
         assert_eq!(hosts(48), [0, 17, 33, 7, 23, 39, 12, 28, 44]);

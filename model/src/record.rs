@@ -20,7 +20,7 @@ pub const UNNAMED_HEADER: &str = "invalid header: empty name";
 /// Tag of a header in `AppendRecord` (field 2, bytes).
 const HEADER_FIELD: u32 = 2;
 /// Maximum stored size of an encrypted batch, in bytes. Tiny headers can make it about twice the metered size.
-const SEALED_BYTES_MAX: usize = 9 << 18;
+const ENCRYPTED_BYTES_MAX: usize = 9 << 18;
 
 /// The reason why a batch is invalid (422 `invalid`). The text is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,8 +34,8 @@ impl fmt::Display for InvalidBatch {
 
 impl std::error::Error for InvalidBatch {}
 
-fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidBatch> {
-    Err(InvalidBatch(why.into()))
+fn invalid<T>(reason: impl Into<String>) -> Result<T, InvalidBatch> {
+    Err(InvalidBatch(reason.into()))
 }
 
 /// The action of a command record.
@@ -88,7 +88,7 @@ pub struct RecordSpan {
     /// True for a fence or trim command.
     pub is_command: bool,
     /// True if `body` holds an encrypted record (see `crate::sealed`). There are then no separate headers.
-    pub(crate) is_sealed: bool,
+    pub(crate) is_encrypted: bool,
 }
 
 impl RecordSpan {
@@ -184,7 +184,7 @@ impl Batch {
 
     /// Returns true if any record has no timestamp.
     #[must_use]
-    pub fn lacks_a_timestamp(&self) -> bool {
+    pub fn has_missing_timestamp(&self) -> bool {
         self.records.iter().any(|r| r.timestamp.is_none())
     }
 }
@@ -218,7 +218,7 @@ impl BatchBuilder {
             return invalid(TOO_MANY_RECORDS);
         }
         let mut record =
-            RecordSpan { timestamp, headers, body, headers_stored_bytes: 0, is_command: false, is_sealed: false };
+            RecordSpan { timestamp, headers, body, headers_stored_bytes: 0, is_command: false, is_encrypted: false };
         let mut metered = 8 + u64::from(body.len);
         let mut headers_count = 0u32;
         let mut headers_stored = 0usize;
@@ -265,7 +265,7 @@ impl BatchBuilder {
     }
 
     /// Adds a record that another node encrypted. `metered_bytes` is its plaintext metered size.
-    pub(crate) fn push_sealed(
+    pub(crate) fn push_encrypted(
         &mut self,
         timestamp: Option<u64>,
         body: Span,
@@ -276,13 +276,13 @@ impl BatchBuilder {
         }
         let headers = Span::default();
         let record =
-            RecordSpan { timestamp, headers, body, headers_stored_bytes: 0, is_command: false, is_sealed: true };
+            RecordSpan { timestamp, headers, body, headers_stored_bytes: 0, is_command: false, is_encrypted: true };
         self.metered_bytes += u64::from(metered_bytes);
         if metered_bytes < 8 || self.metered_bytes > BATCH_METERED_BYTES_MAX {
             return invalid("record batch must not exceed a metered size of 1 MiB");
         }
         self.stored_bytes_max += record.stored_bytes_max();
-        if self.stored_bytes_max > SEALED_BYTES_MAX {
+        if self.stored_bytes_max > ENCRYPTED_BYTES_MAX {
             return invalid("encrypted batch is larger than any valid plaintext batch allows");
         }
         self.records.push(record);

@@ -20,7 +20,7 @@ use crate::record::{Batch, RecordSpan, Span};
 use crate::stored::StoredRecords;
 use crate::varint;
 
-pub use crate::fields::sealed_metered_bytes as metered_bytes;
+pub use crate::fields::encrypted_metered_bytes as metered_bytes;
 
 /// Returns a copy of `batch` with all non-command records encrypted under `cipher`.
 ///
@@ -33,11 +33,11 @@ pub use crate::fields::sealed_metered_bytes as metered_bytes;
 /// # Panics
 ///
 /// Panics if the batch is already encrypted.
-pub fn seal<E>(
+pub fn encrypt<E>(
     batch: &Batch,
     cipher: Cipher,
     envelope_bytes: usize,
-    mut seal: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
+    mut encrypt: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
 ) -> Result<Batch, E> {
     assert!(batch.cipher.is_none(), "batch is already encrypted");
     let raw = batch.bytes();
@@ -45,27 +45,27 @@ pub fn seal<E>(
     let mut out = Vec::with_capacity(batch.stored_bytes_max() + batch.records.len() * overhead);
     let mut records = Vec::with_capacity(batch.records.len());
     let mut stored_bytes_max = 0;
-    let mut clear = Vec::new();
+    let mut plaintext = Vec::new();
     for record in &batch.records {
         let start = out.len();
-        let mut sealed = *record;
+        let mut encrypted = *record;
         if record.is_command {
             out.extend_from_slice(record.headers.of(raw));
-            sealed.headers = span(start, out.len());
+            encrypted.headers = span(start, out.len());
             let body = out.len();
             out.extend_from_slice(record.body(raw));
-            sealed.body = span(body, out.len());
+            encrypted.body = span(body, out.len());
         } else {
-            clear.clear();
-            let metered_bytes = put_clear(&mut clear, raw, record);
+            plaintext.clear();
+            let metered_bytes = put_plaintext(&mut plaintext, raw, record);
             out.extend_from_slice(&metered_bytes.to_le_bytes());
-            seal(metered_bytes, &clear, &mut out)?;
-            sealed.headers = Span::default();
-            sealed.body = span(start, out.len());
-            (sealed.headers_stored_bytes, sealed.is_sealed) = (0, true);
+            encrypt(metered_bytes, &plaintext, &mut out)?;
+            encrypted.headers = Span::default();
+            encrypted.body = span(start, out.len());
+            (encrypted.headers_stored_bytes, encrypted.is_encrypted) = (0, true);
         }
-        stored_bytes_max += sealed.stored_bytes_max();
-        records.push(sealed);
+        stored_bytes_max += encrypted.stored_bytes_max();
+        records.push(encrypted);
     }
     Ok(Batch {
         bytes: Bytes::from(out),
@@ -79,9 +79,9 @@ pub fn seal<E>(
 
 /// The reason why a run of records could not be decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotOpened<E> {
+pub enum DecryptError<E> {
     /// The decryption callback failed.
-    Refused(E),
+    Cipher(E),
     /// The run is corrupt or contains an unencrypted non-command record.
     Malformed,
 }
@@ -93,43 +93,43 @@ pub enum NotOpened<E> {
 /// # Errors
 ///
 /// Fails at the first record that cannot be decrypted.
-pub fn open<E>(
+pub fn decrypt<E>(
     run: &[u8],
-    mut open: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
-) -> Result<Vec<u8>, NotOpened<E>> {
+    mut decrypt: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
+) -> Result<Vec<u8>, DecryptError<E>> {
     let mut out = Vec::with_capacity(run.len());
-    let mut clear = Vec::new();
+    let mut plaintext = Vec::new();
     let mut records = StoredRecords::new(run);
     loop {
         let start = records.offset();
         let Some(record) = records.next() else { return Ok(out) };
-        let record = record.map_err(|_| NotOpened::Malformed)?;
-        let Some(sealed) = record.sealed else {
+        let record = record.map_err(|_| DecryptError::Malformed)?;
+        let Some(encrypted) = record.encrypted else {
             if record.command().is_none() {
-                return Err(NotOpened::Malformed);
+                return Err(DecryptError::Malformed);
             }
             out.extend_from_slice(&run[start..records.offset()]);
             continue;
         };
-        let metered_bytes = metered_bytes(sealed).ok_or(NotOpened::Malformed)?;
-        clear.clear();
-        open(metered_bytes, &sealed[METERED_BYTES..], &mut clear).map_err(NotOpened::Refused)?;
+        let metered_bytes = metered_bytes(encrypted).ok_or(DecryptError::Malformed)?;
+        plaintext.clear();
+        decrypt(metered_bytes, &encrypted[METERED_BYTES..], &mut plaintext).map_err(DecryptError::Cipher)?;
         let position = record.position;
         let numbers = fields::number_bytes(position.seq_num) + fields::number_bytes(position.timestamp);
         out.push(RECORD);
-        varint::push(&mut out, (numbers + clear.len()) as u64);
+        varint::push(&mut out, (numbers + plaintext.len()) as u64);
         for (tag, value) in [(SEQ_NUM, position.seq_num), (TIMESTAMP, position.timestamp)] {
             if value != 0 {
                 out.push(tag);
                 varint::push(&mut out, value);
             }
         }
-        out.extend_from_slice(&clear);
+        out.extend_from_slice(&plaintext);
     }
 }
 
 /// Appends the record's headers and body to `out`, and returns its metered size.
-fn put_clear(out: &mut Vec<u8>, raw: &[u8], record: &RecordSpan) -> u32 {
+fn put_plaintext(out: &mut Vec<u8>, raw: &[u8], record: &RecordSpan) -> u32 {
     let mut metered = 8 + record.body_bytes();
     for (name, value) in record.headers(raw) {
         metered += 2 + name.len() + value.len();

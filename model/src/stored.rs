@@ -10,7 +10,7 @@
 //! An encrypted record has the single field `2A len encrypted` instead of headers and body (see `crate::sealed`). It
 //! must be decrypted before it is sent to a reader.
 
-use crate::fields::{NAME, RECORD, VALUE, field_bytes, number_bytes, sealed_metered_bytes};
+use crate::fields::{NAME, RECORD, VALUE, encrypted_metered_bytes, field_bytes, number_bytes};
 use crate::limits::BATCH_RECORDS_MAX;
 use crate::position::Position;
 use crate::record::{Batch, Command, RecordSpan, parse_command};
@@ -19,7 +19,7 @@ use crate::varint::{self, Fields, Value};
 pub use crate::fields::{BODY, HEADER, SEQ_NUM, TIMESTAMP, header_bytes, parse_header};
 
 const TAIL: u8 = 0x12;
-const SEALED: u8 = 0x2a;
+const ENCRYPTED: u8 = 0x2a;
 
 /// Encoding of a stored frame's payload. More encodings, such as a raw Kafka record batch, may be added later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub fn put_record(out: &mut [u8], bytes: &[u8], record: &RecordSpan, position: P
             at = put_bytes(out, at, VALUE, value);
         }
     }
-    at = put_bytes(out, at, if record.is_sealed { SEALED } else { BODY }, record.body(bytes));
+    at = put_bytes(out, at, if record.is_encrypted { ENCRYPTED } else { BODY }, record.body(bytes));
     assert_eq!(at, start + inner, "encoded record size must match its length prefix");
     at
 }
@@ -119,7 +119,7 @@ pub struct StoredRecord<'a> {
     /// Metered size in bytes. For an encrypted record, this is the size of the plaintext.
     pub metered_bytes: u64,
     /// Encrypted headers and body. If set, `body` is empty and there are no headers.
-    pub sealed: Option<&'a [u8]>,
+    pub encrypted: Option<&'a [u8]>,
     /// Encoded fields of the record, from which headers are parsed on demand.
     inner: &'a [u8],
     /// Encoded size in bytes, including the record's own tag and length.
@@ -178,7 +178,7 @@ impl<'a> StoredRecords<'a> {
             position: Position::ZERO,
             body: &[],
             metered_bytes: 8,
-            sealed: None,
+            encrypted: None,
             inner,
             stored_bytes: end - self.at,
         };
@@ -191,13 +191,13 @@ impl<'a> StoredRecords<'a> {
                     record.metered_bytes += 2 + name.len() as u64 + value.len() as u64;
                 }
                 (4, Value::Bytes(body, _)) => record.body = body,
-                (5, Value::Bytes(sealed, _)) => record.sealed = Some(sealed),
+                (5, Value::Bytes(encrypted, _)) => record.encrypted = Some(encrypted),
                 _ => return None,
             }
         }
-        if let Some(sealed) = record.sealed {
-            let is_alone = record.metered_bytes == 8 && record.body.is_empty();
-            record.metered_bytes = sealed_metered_bytes(sealed).filter(|_| is_alone)?.into();
+        if let Some(encrypted) = record.encrypted {
+            let has_no_plaintext = record.metered_bytes == 8 && record.body.is_empty();
+            record.metered_bytes = encrypted_metered_bytes(encrypted).filter(|_| has_no_plaintext)?.into();
         }
         record.metered_bytes += record.body.len() as u64;
         self.at = end;

@@ -111,7 +111,7 @@ impl ResourceSet {
     /// # Errors
     ///
     /// Fails if the name or prefix is not valid for a basin.
-    pub fn of_basins(self) -> Result<Self, InvalidName> {
+    pub fn validate_basins(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(name) if name.is_empty() => {}
             Self::Exact(name) => drop(BasinName::try_from(&**name)?),
@@ -125,7 +125,7 @@ impl ResourceSet {
     /// # Errors
     ///
     /// Fails if the name or prefix is not valid for a stream.
-    pub fn of_streams(self) -> Result<Self, InvalidName> {
+    pub fn validate_streams(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(name) if name.is_empty() => {}
             Self::Exact(name) => drop(StreamName::try_from(&**name)?),
@@ -139,7 +139,7 @@ impl ResourceSet {
     /// # Errors
     ///
     /// Fails if the ID or prefix is not valid for an access token.
-    pub fn of_tokens(self) -> Result<Self, InvalidName> {
+    pub fn validate_tokens(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(id) if id.is_empty() => {}
             Self::Exact(id) => drop(TokenId::try_from(&**id)?),
@@ -195,25 +195,25 @@ impl Scope {
     /// Returns true if `operation` is permitted on the given resources. Listings are filtered with
     /// [`Scope::includes_basin`] and [`Scope::includes_token`] instead.
     #[must_use]
-    pub fn permits(&self, operation: Operation, on: On<'_>) -> bool {
+    pub fn permits(&self, operation: Operation, target: AccessTarget<'_>) -> bool {
         let has = |set: &Option<ResourceSet>, name: Option<&str>| {
             name.is_none_or(|name| set.as_ref().is_some_and(|set| set.has(name)))
         };
         self.operations().has(operation)
-            && has(&self.basins, on.basin.map(BasinName::as_str))
-            && has(&self.streams, on.stream.map(StreamName::as_str))
-            && has(&self.access_tokens, on.token.map(TokenId::as_str))
+            && has(&self.basins, target.basin.map(BasinName::as_str))
+            && has(&self.streams, target.stream.map(StreamName::as_str))
+            && has(&self.access_tokens, target.token.map(TokenId::as_str))
     }
 
     /// Returns true if listings may include this basin.
     #[must_use]
-    pub fn shows_basin(&self, name: &str) -> bool {
+    pub fn includes_basin(&self, name: &str) -> bool {
         self.basins.as_ref().is_some_and(|set| set.has(name))
     }
 
     /// Returns true if listings may include this access token.
     #[must_use]
-    pub fn shows_token(&self, id: &str) -> bool {
+    pub fn includes_token(&self, id: &str) -> bool {
         self.access_tokens.as_ref().is_some_and(|set| set.has(id))
     }
 
@@ -249,16 +249,19 @@ impl Scope {
         if !issuer.operations().has_all(self.operations()) {
             return Err(ScopeError::Exceeds("the requested operations exceed the scope of the issuing access token"));
         }
-        for (is_within, why) in [
+        for (is_within, reason) in [
             (within(&self.basins, &issuer.basins), "the requested basins exceed the scope of the issuing access token"),
-            (within(&self.streams, &issuer.streams), "the requested streams exceed the scope of the issuing access token"),
+            (
+                within(&self.streams, &issuer.streams),
+                "the requested streams exceed the scope of the issuing access token",
+            ),
             (
                 within(&self.access_tokens, &issuer.access_tokens),
                 "the requested access tokens exceed the scope of the issuing access token",
             ),
         ] {
             if !is_within {
-                return Err(ScopeError::Exceeds(why));
+                return Err(ScopeError::Exceeds(reason));
             }
         }
         Ok(())
@@ -267,7 +270,7 @@ impl Scope {
 
 /// The resources that an operation accesses.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct On<'a> {
+pub struct AccessTarget<'a> {
     /// Basin, if any.
     pub basin: Option<&'a BasinName>,
     /// Full name of a stream in that basin, if any.

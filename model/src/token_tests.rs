@@ -15,7 +15,7 @@ fn prefix(name: &str) -> ResourceSet {
 }
 
 #[test]
-fn names_and_numbers_are_those_of_the_protocol() {
+fn operation_names_and_numbers_match_the_protocol() {
     for (number, op) in (1..).zip(Operation::ALL) {
         assert_eq!(op as u8, number);
         assert_eq!(Operation::parse(op.as_str()), Some(op));
@@ -26,7 +26,7 @@ fn names_and_numbers_are_those_of_the_protocol() {
 }
 
 #[test]
-fn every_group_stands_for_its_operations_alone() {
+fn each_group_permits_exactly_its_operations() {
     for bits in 0..64u8 {
         let groups = OpGroups::from_bits(bits).expect("six bits");
         assert_eq!(groups.bits(), bits);
@@ -75,17 +75,19 @@ fn every_operation_is_permitted_by_itself_or_its_group_on_names_in_scope() {
                     op_groups: OpGroups::from_bits(if with_op && by_group { 1 << group } else { 0 }).expect("valid"),
                     ops: if with_op && !by_group { Operations::of(&[op]) } else { Operations::NONE },
                 };
-                for on in [
-                    On { basin: Some(&basin), ..On::default() },
-                    On { basin: Some(&basin), stream: Some(&stream), ..On::default() },
-                    On { token: Some(&token), ..On::default() },
+                for target in [
+                    AccessTarget { basin: Some(&basin), ..AccessTarget::default() },
+                    AccessTarget { basin: Some(&basin), stream: Some(&stream), ..AccessTarget::default() },
+                    AccessTarget { token: Some(&token), ..AccessTarget::default() },
                 ] {
-                    assert_eq!(scope(true).permits(op, on), row.2, "{op:?} on {on:?} with {row:?}");
-                    assert!(!scope(false).permits(op, on));
+                    assert_eq!(scope(true).permits(op, target), row.2, "{op:?} on {target:?} with {row:?}");
+                    assert!(!scope(false).permits(op, target));
                 }
-                assert!(scope(true).permits(op, On::default()), "without a name, the operation decides");
+                assert!(scope(true).permits(op, AccessTarget::default()), "without a name, the operation decides");
                 let others = Operation::ALL.into_iter().filter(|other| *other != op);
-                assert!(by_group || others.into_iter().all(|other| !scope(true).permits(other, On::default())));
+                assert!(
+                    by_group || others.into_iter().all(|other| !scope(true).permits(other, AccessTarget::default()))
+                );
             }
         }
     }
@@ -112,7 +114,7 @@ fn a_set_is_within_another_when_all_its_names_are() {
 }
 
 #[test]
-fn nobody_gives_more_than_they_have() {
+fn issued_scope_cannot_exceed_the_issuers() {
     let issuer = Scope {
         basins: Some(prefix("team-")),
         streams: Some(prefix("logs/")),
@@ -124,7 +126,7 @@ fn nobody_gives_more_than_they_have() {
     assert_eq!(issuer.check_within(&Scope::all()), Ok(()));
     let ours = Scope { op_groups: OpGroups::default(), ops: Operations::of(&[Operation::Read]), ..issuer.clone() };
     assert_eq!(ours.check_within(&issuer), Ok(()), "an operation of a group may be given by itself");
-    for more in [
+    for broader in [
         Scope { ops: Operations::of(&[Operation::Append]), ..issuer.clone() },
         Scope {
             op_groups: OpGroups { stream: ReadWrite { read: true, write: true }, ..OpGroups::default() },
@@ -136,39 +138,43 @@ fn nobody_gives_more_than_they_have() {
         Scope { access_tokens: Some(exact("a")), ..issuer.clone() },
         Scope::all(),
     ] {
-        assert!(matches!(more.check_within(&issuer), Err(ScopeError::Exceeds(_))), "{more:?}");
+        assert!(matches!(broader.check_within(&issuer), Err(ScopeError::Exceeds(_))), "{broader:?}");
     }
     assert_eq!(Scope { access_tokens: Some(exact("")), ..issuer.clone() }.check_within(&issuer), Ok(()));
 }
 
 #[test]
-fn a_scope_that_makes_no_sense_is_refused() {
+fn invalid_scopes_are_rejected() {
     let empty = Scope { basins: Some(ResourceSet::all()), ..Scope::default() };
     assert_eq!(empty.check(false), Err(ScopeError::Invalid("Access token permissions cannot be empty")));
     let reads = |streams| Scope { streams, ops: Operations::of(&[Operation::Read]), ..Scope::default() };
-    let why = "Auto prefixing is only allowed for streams with prefix matching";
-    for (streams, is_fine) in [(None, false), (Some(exact("a")), false), (Some(prefix("a/")), true)] {
+    let reason = "Auto prefixing is only allowed for streams with prefix matching";
+    for (streams, is_valid) in [(None, false), (Some(exact("a")), false), (Some(prefix("a/")), true)] {
         assert_eq!(reads(streams.clone()).check(false), Ok(()));
-        assert_eq!(reads(streams).check(true), if is_fine { Ok(()) } else { Err(ScopeError::Invalid(why)) });
+        assert_eq!(reads(streams).check(true), if is_valid { Ok(()) } else { Err(ScopeError::Invalid(reason)) });
     }
 }
 
 #[test]
-fn ids_and_sets_keep_the_rules_of_names() {
+fn ids_and_resource_sets_follow_the_naming_rules() {
     for good in ["a", "a/b c", "...", &"x".repeat(96)] {
         assert!(TokenId::try_from(good).is_ok(), "{good}");
     }
     for bad in ["", ".", "..", "a\0", &"x".repeat(97)] {
         assert!(TokenId::try_from(bad).is_err(), "{bad:?}");
     }
-    assert!(exact("").of_basins().is_ok() && prefix("").of_basins().is_ok() && exact("my-basin").of_basins().is_ok());
-    assert!(exact("short").of_basins().is_err() && prefix("-").of_basins().is_err());
-    assert!(exact("..").of_streams().is_err() && prefix("..").of_streams().is_ok());
-    assert!(prefix(&"x".repeat(513)).of_streams().is_err() && prefix(&"x".repeat(97)).of_tokens().is_err());
+    assert!(
+        exact("").validate_basins().is_ok()
+            && prefix("").validate_basins().is_ok()
+            && exact("my-basin").validate_basins().is_ok()
+    );
+    assert!(exact("short").validate_basins().is_err() && prefix("-").validate_basins().is_err());
+    assert!(exact("..").validate_streams().is_err() && prefix("..").validate_streams().is_ok());
+    assert!(prefix(&"x".repeat(513)).validate_streams().is_err() && prefix(&"x".repeat(97)).validate_tokens().is_err());
 }
 
 #[test]
-fn a_hash_is_not_shown() {
-    let shown = format!("{:?}", SecretHash([0xab; 32]));
-    assert!(!shown.contains("171") && !shown.to_lowercase().contains("ab"), "{shown}");
+fn debug_output_hides_the_secret_hash() {
+    let debug_output = format!("{:?}", SecretHash([0xab; 32]));
+    assert!(!debug_output.contains("171") && !debug_output.to_lowercase().contains("ab"), "{debug_output}");
 }

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_varint_reads_back_at_every_length() {
+    fn varint_round_trips_at_every_length() {
         for bits in 0..64 {
             for value in [1u64 << bits, (1u64 << bits) - 1, u64::MAX >> bits] {
                 let mut out = Vec::new();
@@ -155,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn a_varint_over_64_bits_is_refused() {
+    fn varint_over_64_bits_is_rejected() {
         assert_eq!(get(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02], 0), None);
         assert_eq!(get(&[0xff; 11], 0), None);
     }
 
     #[test]
-    fn a_length_beyond_the_message_is_refused() {
+    fn length_beyond_the_message_is_rejected() {
         assert_eq!(Fields::new(&[0x0a, 0x05, 1]).next(), Some(Err(Malformed)));
         assert_eq!(Fields::new(&[0x0b]).next(), Some(Err(Malformed)), "groups are not proto3");
     }

@@ -52,7 +52,7 @@ pub const DESCRIPTOR_BYTES: usize = 12;
 
 /// A Raft log entry without its frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryHead {
+pub struct EntryHeader {
     /// The term of the leader that created the entry.
     pub term: u64,
     /// Position in the group's Raft log. Indexes start at 1 and are contiguous.

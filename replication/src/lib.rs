@@ -18,6 +18,6 @@ mod replica;
 mod cluster_tests;
 
 pub use configuration::{AcceptedConfigurations, Configuration, ConfigurationId, PeerFilter, PeerRejection};
-pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHead, HardState, MalformedDescriptor};
+pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader, HardState, MalformedDescriptor};
 pub use message::{MalformedMessage, Message, MessageKind};
-pub use replica::{Implausible, NotLeader, Output, Persist, Replica, ReplicaId, Restored, Voters};
+pub use replica::{InvalidMessage, NotLeader, Output, Persist, RecoveredRaftState, Replica, ReplicaConfig, ReplicaId};

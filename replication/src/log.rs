@@ -8,25 +8,25 @@ use std::collections::{BTreeSet, VecDeque};
 use raft::prelude::{ConfState, Entry, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::entry::EntryHead;
-use crate::message::{ENTRY_BYTES, entry_of, head_of};
+use crate::entry::EntryHeader;
+use crate::message::{ENTRY_BYTES, to_entry_header, to_raft_entry};
 
 /// The suffix of a group's Raft log that has not been compacted.
 ///
 /// Invariant: `entries` is contiguous and starts at index `truncated_index + 1`.
 #[derive(Debug)]
-pub(crate) struct LogView {
+pub(crate) struct RaftLogStorage {
     hard_state: raft::prelude::HardState,
     members: ConfState,
     truncated_index: u64,
     truncated_term: u64,
     /// Stored as headers because a raft-rs `Entry` takes four times as much memory.
-    entries: VecDeque<EntryHead>,
+    entries: VecDeque<EntryHeader>,
     /// Followers that need compacted entries. Filled in when raft-rs calls `Storage::snapshot`.
-    lacking: RefCell<BTreeSet<u64>>,
+    snapshot_needed: RefCell<BTreeSet<u64>>,
 }
 
-impl LogView {
+impl RaftLogStorage {
     pub(crate) fn new(
         hard_state: raft::prelude::HardState,
         members: ConfState,
@@ -39,7 +39,7 @@ impl LogView {
             truncated_index,
             truncated_term,
             entries: VecDeque::new(),
-            lacking: RefCell::default(),
+            snapshot_needed: RefCell::default(),
         }
     }
 
@@ -53,16 +53,16 @@ impl LogView {
     }
 
     /// Returns the followers found to need a snapshot since the previous call.
-    pub(crate) fn take_lacking(&mut self) -> BTreeSet<u64> {
-        std::mem::take(self.lacking.get_mut())
+    pub(crate) fn take_snapshot_needed(&mut self) -> BTreeSet<u64> {
+        std::mem::take(self.snapshot_needed.get_mut())
     }
 
     /// Records that a follower needs compacted entries.
-    pub(crate) fn lacks(&mut self, replica: u64) {
-        self.lacking.get_mut().insert(replica);
+    pub(crate) fn mark_snapshot_needed(&mut self, replica: u64) {
+        self.snapshot_needed.get_mut().insert(replica);
     }
 
-    fn end(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.truncated_index + self.entries.len() as u64 + 1
     }
 
@@ -70,15 +70,15 @@ impl LogView {
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.truncated_index, "applied entries are never replaced");
-        assert!(first.index <= self.end(), "the log has no gaps");
+        assert!(first.index <= self.next_index(), "the log has no gaps");
         self.entries.truncate(position(first.index - self.truncated_index - 1));
-        self.entries.extend(entries.iter().map(head_of));
+        self.entries.extend(entries.iter().map(to_entry_header));
     }
 
     /// Compacts the log up to and including `index`. These entries are applied, and remain available in the shard's
     /// log.
-    pub(crate) fn truncate_to(&mut self, index: u64) {
-        assert!(index < self.end(), "cannot compact beyond the last entry");
+    pub(crate) fn compact_to(&mut self, index: u64) {
+        assert!(index < self.next_index(), "cannot compact beyond the last entry");
         while self.truncated_index < index {
             let entry = self.entries.pop_front().expect("entries are contiguous up to the last index");
             self.truncated_index = entry.index;
@@ -91,7 +91,7 @@ impl LogView {
     }
 }
 
-impl Storage for LogView {
+impl Storage for RaftLogStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.members.clone() })
     }
@@ -106,18 +106,18 @@ impl Storage for LogView {
         if low <= self.truncated_index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.end(), "raft-rs requests only stored entries");
+        assert!(high <= self.next_index(), "raft-rs requests only stored entries");
         let range = position(low - self.truncated_index - 1)..position(high - self.truncated_index - 1);
         // The size limit includes the frames that are sent with the entries.
-        let mut left = max_size.into().unwrap_or(u64::MAX);
-        let fits = |(at, entry): &(usize, &EntryHead)| {
+        let mut remaining_bytes = max_size.into().unwrap_or(u64::MAX);
+        let fits = |(at, entry): &(usize, &EntryHeader)| {
             let bytes =
                 u64::from(entry.descriptor.map_or(0, |descriptor| descriptor.frames_bytes)) + ENTRY_BYTES as u64;
-            let fits = *at == 0 || bytes <= left;
-            left = left.saturating_sub(bytes);
+            let fits = *at == 0 || bytes <= remaining_bytes;
+            remaining_bytes = remaining_bytes.saturating_sub(bytes);
             fits
         };
-        Ok(self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| entry_of(entry)).collect())
+        Ok(self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| to_raft_entry(entry)).collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -136,11 +136,11 @@ impl Storage for LogView {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.end() - 1)
+        Ok(self.next_index() - 1)
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        self.lacking.borrow_mut().insert(to);
+        self.snapshot_needed.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

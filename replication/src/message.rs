@@ -3,7 +3,7 @@
 use raft::CAMPAIGN_TRANSFER;
 use raft::prelude::{Entry, Message as RaftMessage, MessageType};
 
-use crate::entry::{DESCRIPTOR_BYTES, Descriptor, EntryHead};
+use crate::entry::{DESCRIPTOR_BYTES, Descriptor, EntryHeader};
 
 /// A message between two replicas of a group. The meaning of a field depends on the kind, and unused fields are 0.
 ///
@@ -45,7 +45,7 @@ pub struct Message {
     /// - [`MessageKind::RequestTerm`] and its response: the ID of the rejoin attempt.
     pub hint: u64,
     /// Contiguous entries that start at `index + 1`.
-    pub entries: Vec<EntryHead>,
+    pub entries: Vec<EntryHeader>,
 }
 
 /// The type of a [`Message`].
@@ -53,29 +53,29 @@ pub struct Message {
 #[repr(u8)]
 pub enum MessageKind {
     /// The leader replicates entries to a follower.
-    Append = 1,
+    AppendEntries = 1,
     /// The follower has persisted the entries, or rejects them.
-    Appended = 2,
+    AppendEntriesResponse = 2,
     /// A candidate requests a vote.
-    Vote = 3,
+    RequestVote = 3,
     /// The voter grants or denies its vote.
-    Voted = 4,
+    RequestVoteResponse = 4,
     /// A pre-candidate checks whether it could win an election (Ongaro's dissertation, section 9.6).
     PreVote = 5,
     /// The voter grants or denies its pre-vote.
-    PreVoted = 6,
+    PreVoteResponse = 6,
     /// The leader's periodic heartbeat.
-    Beat = 7,
+    Heartbeat = 7,
     /// The follower acknowledges a heartbeat.
-    Heard = 8,
+    HeartbeatResponse = 8,
     /// The leader has compacted its log up to `index`, and the follower appears to need some of those entries.
-    Behind = 9,
+    SnapshotNeeded = 9,
     /// Leadership transfer: the recipient must start an election immediately.
-    Stand = 10,
+    TimeoutNow = 10,
     /// A rejoining replica, which has lost its hard state, requests the recipient's current term.
-    AskTerm = 11,
+    RequestTerm = 11,
     /// The response to [`MessageKind::RequestTerm`], with the sender's current term.
-    Term = 12,
+    RequestTermResponse = 12,
 }
 
 /// The bytes are not a valid [`Message`].
@@ -84,20 +84,20 @@ pub struct MalformedMessage;
 
 impl MessageKind {
     const ALL: [(Self, MessageType); 12] = [
-        (Self::Append, MessageType::MsgAppend),
-        (Self::Appended, MessageType::MsgAppendResponse),
-        (Self::Vote, MessageType::MsgRequestVote),
-        (Self::Voted, MessageType::MsgRequestVoteResponse),
+        (Self::AppendEntries, MessageType::MsgAppend),
+        (Self::AppendEntriesResponse, MessageType::MsgAppendResponse),
+        (Self::RequestVote, MessageType::MsgRequestVote),
+        (Self::RequestVoteResponse, MessageType::MsgRequestVoteResponse),
         (Self::PreVote, MessageType::MsgRequestPreVote),
-        (Self::PreVoted, MessageType::MsgRequestPreVoteResponse),
-        (Self::Beat, MessageType::MsgHeartbeat),
-        (Self::Heard, MessageType::MsgHeartbeatResponse),
+        (Self::PreVoteResponse, MessageType::MsgRequestPreVoteResponse),
+        (Self::Heartbeat, MessageType::MsgHeartbeat),
+        (Self::HeartbeatResponse, MessageType::MsgHeartbeatResponse),
         // The engine transfers snapshots itself, so this message carries no snapshot data.
-        (Self::Behind, MessageType::MsgSnapshot),
-        (Self::Stand, MessageType::MsgTimeoutNow),
+        (Self::SnapshotNeeded, MessageType::MsgSnapshot),
+        (Self::TimeoutNow, MessageType::MsgTimeoutNow),
         // raft-rs has no equivalent of these two kinds. They map to local message types that it never sends.
-        (Self::AskTerm, MessageType::MsgHup),
-        (Self::Term, MessageType::MsgBeat),
+        (Self::RequestTerm, MessageType::MsgHup),
+        (Self::RequestTermResponse, MessageType::MsgBeat),
     ];
 }
 
@@ -113,7 +113,7 @@ impl Message {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let count = u32::try_from(self.entries.len()).expect("the message size limit bounds the entry count");
-        let mut out = Vec::with_capacity(HEAD_BYTES + self.entries.len() * ENTRY_BYTES);
+        let mut out = Vec::with_capacity(HEADER_BYTES + self.entries.len() * ENTRY_BYTES);
         out.extend([self.kind as u8, u8::from(self.is_rejected), 0, 0]);
         out.extend(count.to_le_bytes());
         for field in [self.term, self.index, self.index_term, self.commit, self.commit_term, self.hint] {
@@ -132,7 +132,7 @@ impl Message {
     ///
     /// [`MalformedMessage`] if the bytes are not a valid message of this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, MalformedMessage> {
-        let (head, entries) = bytes.split_at_checked(HEAD_BYTES).ok_or(MalformedMessage)?;
+        let (head, entries) = bytes.split_at_checked(HEADER_BYTES).ok_or(MalformedMessage)?;
         let u64_at = |bytes: &[u8], at: usize| bytes[at..].first_chunk().map_or(0, |field| u64::from_le_bytes(*field));
         let kind = MessageKind::ALL.into_iter().find(|(kind, _)| *kind as u8 == head[0]).ok_or(MalformedMessage)?.0;
         let count = u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize;
@@ -140,11 +140,11 @@ impl Message {
             return Err(MalformedMessage);
         }
         let index = u64_at(head, 16);
-        let entries = (1..).zip(entries.chunks_exact(ENTRY_BYTES)).map(|(behind, entry)| {
+        let entries = (1..).zip(entries.chunks_exact(ENTRY_BYTES)).map(|(offset, entry)| {
             let descriptor = Descriptor::decode(&entry[8..]).map_err(|_| MalformedMessage)?;
             let descriptor = (descriptor.frames_count > 0).then_some(descriptor);
-            let index = index.checked_add(behind).ok_or(MalformedMessage)?;
-            Ok(EntryHead { term: u64_at(entry, 0), index, descriptor })
+            let index = index.checked_add(offset).ok_or(MalformedMessage)?;
+            Ok(EntryHeader { term: u64_at(entry, 0), index, descriptor })
         });
         Ok(Self {
             kind,
@@ -159,22 +159,22 @@ impl Message {
         })
     }
 
-    pub(crate) fn of_raft(message: &RaftMessage) -> Self {
-        let asked = MessageKind::ALL.into_iter().find(|(_, kind)| *kind == message.get_msg_type());
-        let confirms = match &message.context[..] {
+    pub(crate) fn from_raft(message: &RaftMessage) -> Self {
+        let kind_pair = MessageKind::ALL.into_iter().find(|(_, kind)| *kind == message.get_msg_type());
+        let context_hint = match &message.context[..] {
             CAMPAIGN_TRANSFER => 1,
             context => context.first_chunk().map_or(0, |number| u64::from_le_bytes(*number)),
         };
         Self {
-            kind: asked.expect("raft-rs sends only the listed message types").0,
+            kind: kind_pair.expect("raft-rs sends only the listed message types").0,
             is_rejected: message.reject,
             term: message.term,
             index: message.index,
             index_term: message.log_term,
             commit: message.commit,
             commit_term: message.commit_term,
-            hint: message.reject_hint.max(confirms),
-            entries: message.entries.iter().map(head_of).collect(),
+            hint: message.reject_hint.max(context_hint),
+            entries: message.entries.iter().map(to_entry_header).collect(),
         }
     }
 
@@ -190,15 +190,15 @@ impl Message {
             commit_term: self.commit_term,
             reject: self.is_rejected,
             reject_hint: self.hint,
-            entries: self.entries.iter().map(entry_of).collect::<Vec<_>>().into(),
+            entries: self.entries.iter().map(to_raft_entry).collect::<Vec<_>>().into(),
             ..RaftMessage::default()
         };
         message.set_msg_type(kind.expect("every kind is listed").1);
-        if matches!(self.kind, MessageKind::Beat | MessageKind::Heard) && self.hint > 0 {
+        if matches!(self.kind, MessageKind::Heartbeat | MessageKind::HeartbeatResponse) && self.hint > 0 {
             message.reject_hint = 0;
             message.context = self.hint.to_le_bytes().to_vec().into();
         }
-        if self.kind == MessageKind::Vote && self.hint > 0 {
+        if self.kind == MessageKind::RequestVote && self.hint > 0 {
             message.reject_hint = 0;
             message.context = CAMPAIGN_TRANSFER.into();
         }
@@ -207,18 +207,19 @@ impl Message {
 }
 
 /// Converts a header to a raft-rs entry whose data is the encoded descriptor.
-pub(crate) fn entry_of(&EntryHead { term, index, descriptor }: &EntryHead) -> Entry {
+pub(crate) fn to_raft_entry(&EntryHeader { term, index, descriptor }: &EntryHeader) -> Entry {
     let data = descriptor.map_or_else(Vec::new, |descriptor| descriptor.encode().to_vec());
     Entry { term, index, data: data.into(), ..Entry::default() }
 }
 
-pub(crate) fn head_of(entry: &Entry) -> EntryHead {
+pub(crate) fn to_entry_header(entry: &Entry) -> EntryHeader {
     let descriptor = Some(&entry.data).filter(|data| !data.is_empty());
-    let descriptor = descriptor.map(|data| Descriptor::decode(data).expect("entry data is a descriptor encoded by `propose`"));
-    EntryHead { term: entry.term, index: entry.index, descriptor }
+    let descriptor =
+        descriptor.map(|data| Descriptor::decode(data).expect("entry data is a descriptor encoded by `propose`"));
+    EntryHeader { term: entry.term, index: entry.index, descriptor }
 }
 
-const HEAD_BYTES: usize = 56;
+const HEADER_BYTES: usize = 56;
 pub(crate) const ENTRY_BYTES: usize = 8 + DESCRIPTOR_BYTES;
 
 #[cfg(test)]
@@ -228,7 +229,7 @@ pub(crate) mod tests {
     use super::*;
 
     prop_compose! {
-        pub(crate) fn a_message()(
+        pub(crate) fn arbitrary_message()(
             kind in 0..MessageKind::ALL.len(),
             is_rejected: bool,
             fields in prop::array::uniform6(prop_oneof![0..12u64, any::<u64>()]),
@@ -237,11 +238,11 @@ pub(crate) mod tests {
             let [term, index, index_term, commit, commit_term, hint] = fields;
             let kind = MessageKind::ALL[kind].0;
             // In a RequestVote, the hint is only the leadership transfer flag.
-            let hint = if kind == MessageKind::Vote { hint.min(1) } else { hint };
+            let hint = if kind == MessageKind::RequestVote { hint.min(1) } else { hint };
             let index = index.min(u64::MAX - 9);
-            let entries = (1..).zip(entries).map(|(behind, (term, frames_count))| {
+            let entries = (1..).zip(entries).map(|(offset, (term, frames_count))| {
                 let descriptor = Descriptor { frames_count, frames_bytes: 3, frames_crc: 4 };
-                EntryHead { term, index: index + behind, descriptor: Some(descriptor).filter(|d| d.frames_count > 0) }
+                EntryHeader { term, index: index + offset, descriptor: Some(descriptor).filter(|d| d.frames_count > 0) }
             });
             let entries = entries.collect();
             Message { kind, is_rejected, term, index, index_term, commit, commit_term, hint, entries }
@@ -250,13 +251,13 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_message_survives_its_bytes_and_the_kernel(message in a_message()) {
+        fn a_message_round_trips_through_bytes_and_raft_rs(message in arbitrary_message()) {
             prop_assert_eq!(Message::decode(&message.encode()), Ok(message.clone()));
-            prop_assert_eq!(Message::of_raft(&message.clone().into_raft(1, 2)), message);
+            prop_assert_eq!(Message::from_raft(&message.clone().into_raft(1, 2)), message);
         }
 
         #[test]
-        fn bytes_that_are_no_message_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+        fn decode_accepts_only_canonical_encodings(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
             if let Ok(message) = Message::decode(&bytes) {
                 prop_assert_eq!(message.encode(), bytes);
             }
@@ -264,10 +265,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_message_has_the_length_that_is_drawn() {
+    fn encoded_length_matches_the_documented_layout() {
         let mut message = Message::decode(&[&[1][..], &[0; 55]].concat()).expect("an append without entries");
         assert_eq!(message.encode().len(), 56);
-        message.entries.push(EntryHead { term: 1, index: 1, descriptor: None });
+        message.entries.push(EntryHeader { term: 1, index: 1, descriptor: None });
         assert_eq!(message.encode().len(), 76);
         assert_eq!(Message::decode(&[&[13][..], &[0; 55]].concat()), Err(MalformedMessage));
     }

@@ -16,10 +16,10 @@ use std::fmt;
 use raft::prelude::{ConfState, Message as RaftMessage};
 use raft::{Config, RawNode, StateRole};
 
-use crate::entry::{Descriptor, EntryHead, HardState};
-use crate::log::LogView;
-use crate::message::{Message, MessageKind, entry_of, head_of};
-use amends::Amends;
+use crate::entry::{Descriptor, EntryHeader, HardState};
+use crate::log::RaftLogStorage;
+use crate::message::{Message, MessageKind, to_entry_header, to_raft_entry};
+use amends::Rejoin;
 
 /// The ID of a replica. IDs are never reused: a node that has lost its disk gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,79 +27,79 @@ pub struct ReplicaId(pub u64);
 
 /// The membership of a node's groups, and the node's own role in them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Voters {
+pub struct ReplicaConfig {
     /// The ID of this node's replicas.
-    pub me: ReplicaId,
+    pub local_id: ReplicaId,
     /// All voters and learners, including this node.
-    pub all: Vec<ReplicaId>,
+    pub members: Vec<ReplicaId>,
     /// New members that receive all entries, but do not vote or count towards a quorum.
     pub learners: Vec<ReplicaId>,
     /// Maximum number of applied entries that each group retains for lagging followers. A follower that is further
     /// behind installs a snapshot.
-    pub entries_kept: usize,
+    pub retained_entries_max: usize,
     /// This node replaces a permanently lost node and starts empty. Its replicas neither vote nor campaign until they
     /// have all that the lost node may have acknowledged. See [`Replica::is_non_voting`].
-    pub is_newcomer: bool,
+    pub is_replacement: bool,
     /// This node has lost part of its log, for example to corruption. Its replicas neither vote nor campaign until they
     /// have caught up.
-    pub has_lost: bool,
+    pub has_lost_state: bool,
     /// This node used to be the only voter, and the others may not know yet that they are voters, so it must remain
     /// electable. It therefore sends entries only after persisting them. Otherwise the others could have longer logs
     /// after a crash and would deny it their votes.
-    pub is_first: bool,
+    pub persist_before_send: bool,
 }
 
-impl Voters {
+impl ReplicaConfig {
     /// Returns the configuration of a single node without peers.
     #[must_use]
-    pub fn sole() -> Self {
-        Self { entries_kept: 0, ..Self::of(SOLE, vec![SOLE]) }
+    pub fn single_node() -> Self {
+        Self { retained_entries_max: 0, ..Self::new(SINGLE_NODE_ID, vec![SINGLE_NODE_ID]) }
     }
 
     /// Returns the default configuration for node `local_id` in a cluster of `members`.
     #[must_use]
-    pub const fn of(me: ReplicaId, all: Vec<ReplicaId>) -> Self {
+    pub const fn new(local_id: ReplicaId, members: Vec<ReplicaId>) -> Self {
         Self {
-            me,
-            all,
+            local_id,
+            members,
             learners: Vec::new(),
-            entries_kept: ENTRIES_KEPT,
-            is_newcomer: false,
-            has_lost: false,
-            is_first: false,
+            retained_entries_max: RETAINED_ENTRIES_MAX,
+            is_replacement: false,
+            has_lost_state: false,
+            persist_before_send: false,
         }
     }
 
     /// Returns whether this node has no peers.
     #[must_use]
-    pub const fn is_sole(&self) -> bool {
-        self.all.len() == 1
+    pub const fn is_single_node(&self) -> bool {
+        self.members.len() == 1
     }
 
     /// Returns whether this node is the only voter, in which case every entry that it has persisted is committed.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        self.voting().eq([self.me])
+    pub fn is_only_voter(&self) -> bool {
+        self.voter_ids().eq([self.local_id])
     }
 
     /// Returns the voter after `current` in circular order, skipping this node.
     #[must_use]
-    pub fn next_voting(&self, of: ReplicaId) -> ReplicaId {
-        let all: Vec<_> = self.voting().collect();
-        let at = all.iter().position(|voter| *voter == of).unwrap_or(0);
-        let mut behind = all.iter().copied().cycle().skip(at + 1).take(all.len());
-        behind.find(|voter| *voter != self.me).unwrap_or(of)
+    pub fn next_voter(&self, current: ReplicaId) -> ReplicaId {
+        let all: Vec<_> = self.voter_ids().collect();
+        let at = all.iter().position(|voter| *voter == current).unwrap_or(0);
+        let mut following = all.iter().copied().cycle().skip(at + 1).take(all.len());
+        following.find(|voter| *voter != self.local_id).unwrap_or(current)
     }
 
     /// Returns the voters in order.
-    pub fn voting(&self) -> impl Iterator<Item = ReplicaId> + '_ {
-        self.all.iter().copied().filter(|id| !self.learners.contains(id))
+    pub fn voter_ids(&self) -> impl Iterator<Item = ReplicaId> + '_ {
+        self.members.iter().copied().filter(|id| !self.learners.contains(id))
     }
 }
 
 /// The Raft state of a group as recovered from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Restored {
+pub struct RecoveredRaftState {
     /// The last persisted hard state.
     pub hard_state: HardState,
     /// The index of the last applied entry.
@@ -108,7 +108,7 @@ pub struct Restored {
     pub applied_term: u64,
     /// The persisted entries after `applied_index`, in order, which are not known to be committed. They may be preceded
     /// contiguously by applied entries, which lagging followers can then receive.
-    pub entries: Vec<EntryHead>,
+    pub entries: Vec<EntryHeader>,
 }
 
 /// An action that the caller of [`Replica::poll`] must take.
@@ -122,10 +122,10 @@ pub enum Output {
     Committed(u64),
     /// A quorum has confirmed this replica's leadership for the ReadIndex request with this number. See
     /// [`Replica::read_index`].
-    Confirmed(u64),
+    LeadershipConfirmed(u64),
     /// This replica needs entries that the given leader has compacted. The caller must install a snapshot, from this
     /// leader or a later one, and then call [`Replica::after_snapshot`]. The output repeats until then.
-    Lacks(ReplicaId),
+    SnapshotNeeded(ReplicaId),
 }
 
 /// State that must be made durable, in a single extent, before the caller passes `number` to [`Replica::on_persisted`].
@@ -134,7 +134,7 @@ pub struct Persist {
     /// Sequence number of this write.
     pub number: u64,
     /// New entries, in order. If the first index already exists in the log, they replace that entry and all later ones.
-    pub entries: Vec<EntryHead>,
+    pub entries: Vec<EntryHeader>,
     /// The current hard state. A changed term or vote must be durable with this write. Persisting the commit index is
     /// optional.
     pub hard_state: HardState,
@@ -146,49 +146,49 @@ pub struct NotLeader;
 
 /// A peer sent a message that no correct replica of this group would send. The message was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Implausible;
+pub struct InvalidMessage;
 
 /// This node's replica of one Raft group.
 pub struct Replica {
-    node: RawNode<LogView>,
+    node: RawNode<RaftLogStorage>,
     /// Outstanding raft-rs `Ready` batches, oldest first.
-    waiting: VecDeque<Waiting>,
-    sends: VecDeque<(ReplicaId, Message)>,
+    pending_readies: VecDeque<PendingReady>,
+    outbox: VecDeque<(ReplicaId, Message)>,
     /// The highest confirmed ReadIndex request number that `poll` has not yet returned.
-    confirmed: Option<u64>,
+    confirmed_read: Option<u64>,
     /// See [`Output::SnapshotNeeded`].
-    lacks: Option<ReplicaId>,
+    snapshot_source: Option<ReplicaId>,
     /// See [`ReplicaConfig::retained_entries_max`].
-    entries_kept: usize,
+    retained_entries_max: usize,
     /// See [`Replica::retain_after`].
     retained_after: Option<u64>,
     /// The highest index that is replicated on all replicas, as of the last heartbeat.
-    everywhere: u64,
+    min_match_index: u64,
     /// See [`Replica::is_non_voting`].
-    is_mute: bool,
+    is_non_voting: bool,
     /// Set from the loss of state until the replica has moved to a term that its lost votes cannot affect. See
     /// [`ReplicaConfig::has_lost_state`].
-    amends: Option<Amends>,
+    rejoin: Option<Rejoin>,
     /// See [`Replica::has_detected_lost_state`].
     has_detected_lost_state: bool,
     /// For each follower, the highest index at which this replica has requested a snapshot install.
     snapshot_indexes: BTreeMap<ReplicaId, u64>,
     /// See [`ReplicaConfig::persist_before_send`].
-    is_first: bool,
+    persist_before_send: bool,
     /// The last commit index returned by `poll`.
-    committed: u64,
+    reported_commit: u64,
     /// The last term and vote that were output for persistence.
-    promised: (u64, u64),
+    last_term_and_vote: (u64, u64),
     /// Time of the next tick in microseconds, or 0 before the first call to `tick`.
     next_tick_us: u64,
 }
 
 /// A raft-rs `Ready` batch whose messages wait for persistence.
 #[derive(Debug)]
-struct Waiting {
+struct PendingReady {
     number: u64,
     /// True if the batch needs a write of its own. Otherwise it only waits for earlier batches.
-    is_persisted: bool,
+    must_sync: bool,
     messages: Vec<RaftMessage>,
 }
 
@@ -214,8 +214,8 @@ impl Replica {
     ///
     /// If `restored` is inconsistent, which only a bug in recovery can cause.
     #[must_use]
-    pub fn sole(restored: Restored) -> Self {
-        Self::new(&Voters::sole(), restored)
+    pub fn single_node(restored: RecoveredRaftState) -> Self {
+        Self::new(&ReplicaConfig::single_node(), restored)
     }
 
     /// Returns a replica with the given membership, resuming from recovered state.
@@ -224,14 +224,22 @@ impl Replica {
     ///
     /// If this node is not a member, or `restored` is inconsistent.
     #[must_use]
-    pub fn new(voters: &Voters, restored: Restored) -> Self {
-        let Voters { me, ref all, ref learners, entries_kept, is_newcomer, has_lost, is_first } = *voters;
-        assert!(all.contains(&me), "a replica must be a member of its group");
-        let Restored { hard_state, applied_index, applied_term, entries } = restored;
+    pub fn new(voters: &ReplicaConfig, restored: RecoveredRaftState) -> Self {
+        let ReplicaConfig {
+            local_id,
+            members: ref all,
+            ref learners,
+            retained_entries_max,
+            is_replacement,
+            has_lost_state: has_lost,
+            persist_before_send,
+        } = *voters;
+        assert!(all.contains(&local_id), "a replica must be a member of its group");
+        let RecoveredRaftState { hard_state, applied_index, applied_term, entries } = restored;
         let (last_index, last_term) = entries.last().map_or((applied_index, applied_term), |e| (e.index, e.term));
         // If applied entries are included, the first becomes the compaction point and only its term is kept. A follower
         // that also needs that entry must install a snapshot.
-        let (known, entries) = match entries.split_first() {
+        let (compacted, entries) = match entries.split_first() {
             Some((first, rest)) if first.index <= applied_index => ((first.index, first.term), rest),
             _ => ((applied_index, applied_term), &entries[..]),
         };
@@ -243,13 +251,13 @@ impl Replica {
         raft_state.set_commit(hard_state.commit.clamp(applied_index, last_index));
         let learners = learners.iter().map(|learner| learner.0).collect();
         let members =
-            ConfState { voters: voters.voting().map(|voter| voter.0).collect(), learners, ..ConfState::default() };
-        let mut view = LogView::new(raft_state, members, known.0, known.1);
-        view.append(&entries.iter().map(entry_of).collect::<Vec<_>>());
+            ConfState { voters: voters.voter_ids().map(|voter| voter.0).collect(), learners, ..ConfState::default() };
+        let mut view = RaftLogStorage::new(raft_state, members, compacted.0, compacted.1);
+        view.append(&entries.iter().map(to_raft_entry).collect::<Vec<_>>());
         let config = Config {
-            id: me.0,
+            id: local_id.0,
             election_tick: ELECTION_TICKS,
-            heartbeat_tick: BEAT_TICKS,
+            heartbeat_tick: HEARTBEAT_TICKS,
             min_election_tick: ELECTION_TICKS,
             max_election_tick: 2 * ELECTION_TICKS,
             applied: applied_index,
@@ -262,36 +270,36 @@ impl Replica {
             skip_bcast_commit: true,
             ..Config::default()
         };
-        let silent = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&config, view, &silent).expect("the configuration is constant and valid");
+        let null_logger = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&config, view, &null_logger).expect("the configuration is constant and valid");
         let mut replica = Self {
             node,
-            waiting: VecDeque::new(),
-            sends: VecDeque::new(),
-            confirmed: None,
-            lacks: None,
-            entries_kept,
+            pending_readies: VecDeque::new(),
+            outbox: VecDeque::new(),
+            confirmed_read: None,
+            snapshot_source: None,
+            retained_entries_max,
             retained_after: None,
-            everywhere: 0,
-            is_mute: is_newcomer || has_lost,
-            amends: has_lost.then(Amends::default),
+            min_match_index: 0,
+            is_non_voting: is_replacement || has_lost,
+            rejoin: has_lost.then(Rejoin::default),
             has_detected_lost_state: false,
             snapshot_indexes: BTreeMap::new(),
-            is_first,
-            committed: applied_index,
-            promised: (hard_state.term, hard_state.vote),
+            persist_before_send,
+            reported_commit: applied_index,
+            last_term_and_vote: (hard_state.term, hard_state.vote),
             next_tick_us: 0,
         };
-        replica.choose_timeout();
+        replica.reset_election_timeout();
         replica
     }
 
-    fn is_sole(&self) -> bool {
-        self.is_alone() && self.node.store().members().learners.is_empty()
+    fn is_single_node(&self) -> bool {
+        self.is_only_voter() && self.node.store().members().learners.is_empty()
     }
 
     /// See [`ReplicaConfig::is_only_voter`].
-    fn is_alone(&self) -> bool {
+    fn is_only_voter(&self) -> bool {
         self.node.store().members().voters == [self.node.raft.id]
     }
 
@@ -303,8 +311,8 @@ impl Replica {
     /// leader has this same log.
     ///
     /// With several voters this commits nothing. The leader must first commit an entry of its own term.
-    pub fn restored_durable(&mut self) {
-        if self.is_alone() {
+    pub fn on_recovered_log_durable(&mut self) {
+        if self.is_only_voter() {
             let log = &mut self.node.raft.raft_log;
             log.commit_to(log.last_index());
         }
@@ -313,14 +321,14 @@ impl Replica {
     /// Broadcasts each new commit index immediately instead of with the next AppendEntries or heartbeat.
     ///
     /// Use this when a client waits for followers to apply an entry. It costs two more messages per follower.
-    pub fn tell_commits_at_once(&mut self) {
+    pub fn enable_commit_broadcast(&mut self) {
         self.node.skip_bcast_commit(false);
     }
 
     /// Starts an election immediately. A sole voter is the leader when this returns.
-    pub fn stand(&mut self) {
+    pub fn campaign(&mut self) {
         self.node.campaign().expect("a restored voter may campaign");
-        self.choose_timeout();
+        self.reset_election_timeout();
     }
 
     /// Returns whether this replica is the leader.
@@ -345,8 +353,8 @@ impl Replica {
     /// such an entry is durable here. A message from the leader itself is also required, because only the leader knows
     /// the set of voters.
     #[must_use]
-    pub fn is_mute(&self) -> bool {
-        self.is_mute || !self.node.raft.promotable()
+    pub fn is_non_voting(&self) -> bool {
+        self.is_non_voting || !self.node.raft.promotable()
     }
 
     /// Returns the current term, which may not be durable yet.
@@ -385,16 +393,16 @@ impl Replica {
     /// The transferee must have all entries ([`Replica::lag`]), and wins only if none is proposed in the meantime. The
     /// message may be lost, so retry while [`Replica::is_leader`] holds. `hint` is an opaque value that is sent with
     /// the message.
-    pub fn hand_over(&mut self, to: ReplicaId, hint: u64) {
-        let stand = Message { hint, ..Message::new(MessageKind::Stand, self.term()) };
-        self.sends.push_back((to, stand));
+    pub fn transfer_leadership(&mut self, to: ReplicaId, hint: u64) {
+        let timeout_now = Message { hint, ..Message::new(MessageKind::TimeoutNow, self.term()) };
+        self.outbox.push_back((to, timeout_now));
     }
 
     /// Returns the number of entries that `follower` is not known to have persisted, or `None` if this replica is not
     /// the leader.
     #[must_use]
-    pub fn lag(&self, of: ReplicaId) -> Option<u64> {
-        let progress = self.node.raft.prs().get(of.0).filter(|_| self.is_leader())?;
+    pub fn lag(&self, follower: ReplicaId) -> Option<u64> {
+        let progress = self.node.raft.prs().get(follower.0).filter(|_| self.is_leader())?;
         Some(self.last_index().saturating_sub(progress.matched))
     }
 
@@ -403,7 +411,7 @@ impl Replica {
     ///
     /// Request numbers start at 1 and increase. Confirming a number also confirms all lower ones. The leader must have
     /// committed an entry of its own term.
-    pub fn confirm(&mut self, number: u64) {
+    pub fn read_index(&mut self, number: u64) {
         assert!(number > 0, "ReadIndex request numbers start at 1");
         self.node.read_index(number.to_le_bytes().to_vec());
     }
@@ -415,114 +423,121 @@ impl Replica {
     ///
     /// [`InvalidMessage`] if the message is impossible: the peer is faulty, has lost its log or is not a member of this
     /// group.
-    pub fn receive(&mut self, now_us: u64, from: ReplicaId, message: Message) -> Result<(), Implausible> {
-        self.count_time(now_us);
-        let me = self.node.raft.id;
+    pub fn step(&mut self, now_us: u64, from: ReplicaId, message: Message) -> Result<(), InvalidMessage> {
+        self.advance_election_timer(now_us);
+        let local_id = self.node.raft.id;
         let ConfState { voters, learners, .. } = self.node.store().members();
         let is_member = voters.contains(&from.0) || learners.contains(&from.0);
-        if from.0 == me || !is_member || !self.is_plausible(&message) {
-            return Err(Implausible);
+        if from.0 == local_id || !is_member || !self.is_valid_message(&message) {
+            return Err(InvalidMessage);
         }
         let kind = message.kind;
-        if kind == MessageKind::AskTerm {
-            self.tell_term(from, &message);
-        } else if kind == MessageKind::Term {
-            self.hear_term(from, &message);
-        } else if self.amends.is_none() {
-            return self.believe(from, message);
+        if kind == MessageKind::RequestTerm {
+            self.handle_request_term(from, &message);
+        } else if kind == MessageKind::RequestTermResponse {
+            self.handle_request_term_response(from, &message);
+        } else if self.rejoin.is_none() {
+            return self.step_validated(from, message);
         }
         Ok(())
     }
 
-    fn believe(&mut self, from: ReplicaId, mut message: Message) -> Result<(), Implausible> {
+    fn step_validated(&mut self, from: ReplicaId, mut message: Message) -> Result<(), InvalidMessage> {
         let kind = message.kind;
-        if kind == MessageKind::Behind {
-            self.told_behind(from, &message);
+        if kind == MessageKind::SnapshotNeeded {
+            self.handle_snapshot_needed(from, &message);
             return Ok(());
         }
-        if self.is_mute && matches!(kind, MessageKind::Vote | MessageKind::PreVote | MessageKind::Stand) {
+        if self.is_non_voting
+            && matches!(kind, MessageKind::RequestVote | MessageKind::PreVote | MessageKind::TimeoutNow)
+        {
             return Ok(());
         }
-        if kind == MessageKind::Beat {
+        if kind == MessageKind::Heartbeat {
             let Some(commit) = self.checked_commit(&message) else {
                 self.rejoin_after_lost_state(message.term);
                 return Ok(());
             };
             message.commit = commit;
-            self.everywhere = message.commit_term;
+            self.min_match_index = message.commit_term;
         }
-        self.node.step(message.into_raft(from.0, self.node.raft.id)).map_err(|_| Implausible)?;
-        if self.is_mute && self.leader() == Some(from) {
+        self.node.step(message.into_raft(from.0, self.node.raft.id)).map_err(|_| InvalidMessage)?;
+        if self.is_non_voting && self.leader() == Some(from) {
             let log = &self.node.raft.raft_log;
-            self.is_mute = log.term(log.persisted).unwrap_or(0) < self.term();
+            self.is_non_voting = log.term(log.persisted).unwrap_or(0) < self.term();
         }
-        self.choose_timeout();
+        self.reset_election_timeout();
         Ok(())
     }
 
     /// Handles SnapshotNeeded. If the log is durable up to the leader's compaction point, acknowledges that so that
     /// replication resumes. If the log does not match there, requests a snapshot.
-    fn told_behind(&mut self, leader: ReplicaId, message: &Message) {
+    fn handle_snapshot_needed(&mut self, leader: ReplicaId, message: &Message) {
         let log = &self.node.raft.raft_log;
         if message.term != self.term() || self.is_leader() {
             return;
         }
         // Committed entries always match the leader's (Leader Completeness).
-        let is_same = log.committed >= message.index || log.match_term(message.index, message.index_term);
-        let has = log.committed.max(message.index).min(log.persisted);
-        self.lacks = (!is_same).then_some(leader);
-        if is_same && has >= message.index {
-            let appended =
-                Message { kind: MessageKind::Appended, index: has, index_term: 0, commit: 0, ..message.clone() };
-            self.sends.push_back((leader, appended));
+        let log_matches = log.committed >= message.index || log.match_term(message.index, message.index_term);
+        let match_index = log.committed.max(message.index).min(log.persisted);
+        self.snapshot_source = (!log_matches).then_some(leader);
+        if log_matches && match_index >= message.index {
+            let response = Message {
+                kind: MessageKind::AppendEntriesResponse,
+                index: match_index,
+                index_term: 0,
+                commit: 0,
+                ..message.clone()
+            };
+            self.outbox.push_back((leader, response));
         }
     }
 
     /// Returns whether the message is safe to pass to raft-rs, which trusts its peers and panics on impossible input.
     /// Messages of earlier terms are stale and harmless.
-    fn is_plausible(&self, message: &Message) -> bool {
+    fn is_valid_message(&self, message: &Message) -> bool {
         let (raft, log) = (&self.node.raft, &self.node.raft.raft_log);
         let Message { kind, term, index, index_term, hint, is_rejected, ref entries, .. } = *message;
-        if term == 0 || term > raft.term.saturating_add(TERMS_AHEAD_MAX) {
+        if term == 0 || term > raft.term.saturating_add(TERM_JUMP_MAX) {
             return false;
         }
         match kind {
             _ if term < raft.term => true,
-            MessageKind::Append => {
+            MessageKind::AppendEntries => {
                 let is_in_order = entries.iter().try_fold(index_term, |last, e| (last <= e.term).then_some(e.term));
                 // The leader has all committed entries, so the terms after the commit index cannot be lower than the
                 // term at it.
                 let committed_term = log.term(log.committed).unwrap_or(0);
                 is_in_order.is_some_and(|last| last <= term) && (index < log.committed || index_term >= committed_term)
             }
-            MessageKind::Appended if self.is_leader() && term == raft.term => {
+            MessageKind::AppendEntriesResponse if self.is_leader() && term == raft.term => {
                 if is_rejected {
                     hint <= log.last_index()
                 } else {
                     index <= log.last_index()
                 }
             }
-            MessageKind::Appended
-            | MessageKind::Beat
-            | MessageKind::Behind
-            | MessageKind::Vote
-            | MessageKind::Voted
+            MessageKind::AppendEntriesResponse
+            | MessageKind::Heartbeat
+            | MessageKind::SnapshotNeeded
+            | MessageKind::RequestVote
+            | MessageKind::RequestVoteResponse
             | MessageKind::PreVote
-            | MessageKind::PreVoted
-            | MessageKind::Heard
-            | MessageKind::Stand
-            | MessageKind::AskTerm
-            | MessageKind::Term => true,
+            | MessageKind::PreVoteResponse
+            | MessageKind::HeartbeatResponse
+            | MessageKind::TimeoutNow
+            | MessageKind::RequestTerm
+            | MessageKind::RequestTermResponse => true,
         }
     }
 
     /// Reports that every [`Persist`] up to and including `number` is durable.
-    pub fn persisted(&mut self, number: u64) {
+    pub fn on_persisted(&mut self, number: u64) {
         let mut last = None;
-        while self.waiting.front().is_some_and(|step| step.number <= number || !step.is_persisted) {
-            let Some(step) = self.waiting.pop_front() else { break };
-            last = Some(step.number);
-            self.send(&step.messages);
+        while self.pending_readies.front().is_some_and(|ready| ready.number <= number || !ready.must_sync) {
+            let Some(ready) = self.pending_readies.pop_front() else { break };
+            last = Some(ready.number);
+            self.send(&ready.messages);
         }
         if let Some(number) = last {
             self.node.on_persist_ready(number);
@@ -530,31 +545,31 @@ impl Replica {
     }
 
     /// Reports that the state machine has applied all entries up to `index`.
-    pub fn applied(&mut self, index: u64) {
+    pub fn on_applied(&mut self, index: u64) {
         let log = &self.node.raft.raft_log;
         // A quorum may persist an entry before this replica does, but raft-rs requires `applied <= persisted`.
         let index = index.min(log.persisted).max(log.applied);
         self.node.advance_apply_to(index);
-        let kept_count = self.kept_count(index) as u64;
-        self.node.mut_store().truncate_to(index.saturating_sub(kept_count));
+        let retained_count = self.retained_count(index) as u64;
+        self.node.mut_store().compact_to(index.saturating_sub(retained_count));
     }
 
     /// Reports that follower `to` needs the entry at `index`, whose frames are no longer in the shard's log. The next
     /// tick sends it SnapshotNeeded (see [`Output::SnapshotNeeded`]).
-    pub fn has_lost(&mut self, index: u64, to: ReplicaId) {
+    pub fn on_entry_unavailable(&mut self, index: u64, to: ReplicaId) {
         if index <= self.node.raft.raft_log.applied {
             let log = self.node.mut_store();
-            log.truncate_to(index);
-            log.lacks(to.0);
+            log.compact_to(index);
+            log.mark_snapshot_needed(to.0);
         }
     }
 
     /// Directs follower `to` to install a snapshot, instead of replaying entries, if it is missing any entry that is
     /// applied here.
-    pub fn leave_behind(&mut self, to: ReplicaId) {
+    pub fn force_snapshot(&mut self, to: ReplicaId) {
         let log = &self.node.raft.raft_log;
-        let lacks = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
-        if let (true, Ok(index_term)) = (lacks, log.term(log.applied)) {
+        let is_behind_applied = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
+        if let (true, Ok(index_term)) = (is_behind_applied, log.term(log.applied)) {
             self.request_snapshot(to, log.applied, index_term);
         }
     }
@@ -563,12 +578,13 @@ impl Replica {
     fn request_snapshot(&mut self, to: ReplicaId, index: u64, index_term: u64) {
         let highest = self.snapshot_indexes.entry(to).or_default();
         *highest = index.max(*highest);
-        self.sends.push_back((to, Message { index, index_term, ..Message::new(MessageKind::Behind, self.term()) }));
+        self.outbox
+            .push_back((to, Message { index, index_term, ..Message::new(MessageKind::SnapshotNeeded, self.term()) }));
     }
 
     /// Advances a follower's election timer without starting an election, because the message being processed may come
     /// from the leader.
-    fn count_time(&mut self, now_us: u64) {
+    fn advance_election_timer(&mut self, now_us: u64) {
         if self.is_leader() || self.next_tick_us == 0 || now_us < self.next_tick_us {
             return;
         }
@@ -582,34 +598,34 @@ impl Replica {
     /// Returns the time of the next required [`Replica::tick`] in microseconds, or `None` for a single node, which
     /// needs no timers.
     #[must_use]
-    pub fn next_wake_us(&self) -> Option<u64> {
-        if self.is_sole() {
+    pub fn next_deadline_us(&self) -> Option<u64> {
+        if self.is_single_node() {
             return None;
         }
         let raft = &self.node.raft;
         let ticks = if self.is_leader() {
-            let beat = BEAT_TICKS as u64;
-            (beat - self.next_tick_us / TICK_US % beat) % beat
+            let heartbeat_ticks = HEARTBEAT_TICKS as u64;
+            (heartbeat_ticks - self.next_tick_us / TICK_US % heartbeat_ticks) % heartbeat_ticks
         } else {
-            let timeout = if self.is_mute() { ELECTION_TICKS } else { raft.randomized_election_timeout() };
+            let timeout = if self.is_non_voting() { ELECTION_TICKS } else { raft.randomized_election_timeout() };
             timeout.saturating_sub(raft.election_elapsed + 1) as u64
         };
         Some(self.next_tick_us + ticks * TICK_US)
     }
 
     /// Advances the election and heartbeat timers to `now_us`. Returns the time of the next required call.
-    pub fn wake(&mut self, now_us: u64) -> Option<u64> {
-        if self.is_sole() {
+    pub fn tick(&mut self, now_us: u64) -> Option<u64> {
+        if self.is_single_node() {
             return None;
         }
-        if self.is_alone() && !self.is_leader() {
+        if self.is_only_voter() && !self.is_leader() {
             // No other node can become the leader.
-            self.stand();
+            self.campaign();
         }
         let next_us = (now_us / TICK_US + 1) * TICK_US;
         if self.next_tick_us == 0 {
             self.next_tick_us = next_us;
-            self.ask_for_terms(now_us);
+            self.request_terms(now_us);
         }
         // After a long pause, replay at most one election timeout's worth of ticks.
         for _ in 0..2 * ELECTION_TICKS {
@@ -617,44 +633,44 @@ impl Replica {
                 break;
             }
             // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
-            let ticks = match (self.is_leader(), self.next_tick_us / TICK_US % BEAT_TICKS as u64) {
-                (true, 0) => BEAT_TICKS,
+            let ticks = match (self.is_leader(), self.next_tick_us / TICK_US % HEARTBEAT_TICKS as u64) {
+                (true, 0) => HEARTBEAT_TICKS,
                 (true, _) => 0,
                 (false, _) => 1,
             };
             self.next_tick_us += TICK_US;
-            let is_mute = self.is_mute();
+            let is_non_voting = self.is_non_voting();
             let raft = &mut self.node.raft;
-            if is_mute && raft.election_elapsed + 1 >= ELECTION_TICKS {
+            if is_non_voting && raft.election_elapsed + 1 >= ELECTION_TICKS {
                 // The election timeout has elapsed. A non-voting replica forgets the leader instead of campaigning.
                 raft.become_follower(raft.term, raft::INVALID_ID);
-                self.ask_for_terms(now_us);
+                self.request_terms(now_us);
             } else {
                 for _ in 0..ticks {
                     self.node.tick();
                 }
                 if self.is_leader() {
                     // Otherwise CheckQuorum would sometimes run after two heartbeats instead of three.
-                    self.node.raft.election_elapsed -= self.node.raft.election_elapsed % BEAT_TICKS;
+                    self.node.raft.election_elapsed -= self.node.raft.election_elapsed % HEARTBEAT_TICKS;
                 }
             }
-            self.choose_timeout();
+            self.reset_election_timeout();
         }
         if self.next_tick_us <= now_us {
             self.next_tick_us = next_us;
         }
-        self.tell_behind();
-        self.next_wake_us()
+        self.send_snapshot_needed();
+        self.next_deadline_us()
     }
 
     /// Sends SnapshotNeeded to the followers that need compacted entries.
-    fn tell_behind(&mut self) {
-        let lacking = self.node.mut_store().take_lacking();
+    fn send_snapshot_needed(&mut self) {
+        let followers = self.node.mut_store().take_snapshot_needed();
         if !self.is_leader() {
             return;
         }
         let (index, index_term) = self.node.store().truncated();
-        for to in lacking {
+        for to in followers {
             self.request_snapshot(ReplicaId(to), index, index_term);
         }
     }
@@ -662,63 +678,63 @@ impl Replica {
     /// Returns the next action for the caller, if there is one.
     pub fn poll(&mut self) -> Option<Output> {
         loop {
-            if let Some((to, message)) = self.sends.pop_front() {
+            if let Some((to, message)) = self.outbox.pop_front() {
                 return Some(Output::Send(to, message));
             }
-            if self.has_step() {
-                if let Some(persist) = self.take_step() {
+            if self.has_ready() {
+                if let Some(persist) = self.handle_ready() {
                     return Some(Output::Persist(persist));
                 }
                 continue;
             }
-            if let Some(number) = self.confirmed.take() {
-                return Some(Output::Confirmed(number));
+            if let Some(number) = self.confirmed_read.take() {
+                return Some(Output::LeadershipConfirmed(number));
             }
-            if let Some(leader) = self.lacks.take() {
-                return Some(Output::Lacks(leader));
+            if let Some(leader) = self.snapshot_source.take() {
+                return Some(Output::SnapshotNeeded(leader));
             }
             // All entries have been output for persistence at this point.
             let committed = self.node.raft.raft_log.committed;
-            if committed == self.committed {
+            if committed == self.reported_commit {
                 return None;
             }
-            self.committed = committed;
+            self.reported_commit = committed;
             return Some(Output::Committed(committed));
         }
     }
 
     /// Returns whether raft-rs has urgent work. A change of the commit index alone waits for the next `Ready`.
-    fn has_step(&self) -> bool {
+    fn has_ready(&self) -> bool {
         let raft = &self.node.raft;
         !raft.raft_log.unstable_entries().is_empty()
             || !raft.msgs.is_empty()
             || !raft.read_states.is_empty()
-            || (raft.term, raft.vote) != self.promised
+            || (raft.term, raft.vote) != self.last_term_and_vote
     }
 
-    fn take_step(&mut self) -> Option<Persist> {
-        self.promised = (self.node.raft.term, self.node.raft.vote);
+    fn handle_ready(&mut self) -> Option<Persist> {
+        self.last_term_and_vote = (self.node.raft.term, self.node.raft.vote);
         let mut ready = self.node.ready();
-        let (number, is_persisted) = (ready.number(), ready.must_sync());
+        let (number, must_sync) = (ready.number(), ready.must_sync());
         let entries = ready.take_entries();
-        let (mut at_once, mut messages) = (ready.take_messages(), ready.take_persisted_messages());
-        if self.is_first {
-            at_once.append(&mut messages);
-            std::mem::swap(&mut at_once, &mut messages);
+        let (mut immediate, mut messages) = (ready.take_messages(), ready.take_persisted_messages());
+        if self.persist_before_send {
+            immediate.append(&mut messages);
+            std::mem::swap(&mut immediate, &mut messages);
         }
         for state in ready.take_read_states() {
             let number = state.request_ctx.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
-            self.confirmed = self.confirmed.max(Some(number));
+            self.confirmed_read = self.confirmed_read.max(Some(number));
         }
         self.node.mut_store().append(&entries);
         self.node.advance_append_async(ready);
-        self.send(&at_once);
-        self.waiting.push_back(Waiting { number, is_persisted, messages });
-        if !is_persisted {
-            self.persisted(0);
+        self.send(&immediate);
+        self.pending_readies.push_back(PendingReady { number, must_sync, messages });
+        if !must_sync {
+            self.on_persisted(0);
             return None;
         }
-        let entries: Vec<_> = entries.iter().map(head_of).collect();
+        let entries: Vec<_> = entries.iter().map(to_entry_header).collect();
         let mut hard_state = self.hard_state();
         if let Some(first) = entries.first() {
             // A crash may persist the hard state but lose the entries. The old entries at those indexes must not then
@@ -729,41 +745,43 @@ impl Replica {
     }
 
     fn send(&mut self, messages: &[RaftMessage]) {
-        for (to, mut message) in messages.iter().map(|message| (ReplicaId(message.to), Message::of_raft(message))) {
-            if message.kind == MessageKind::Beat {
-                self.everywhere = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
-                message.commit_term = self.everywhere;
+        for (to, mut message) in messages.iter().map(|message| (ReplicaId(message.to), Message::from_raft(message))) {
+            if message.kind == MessageKind::Heartbeat {
+                self.min_match_index =
+                    self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
+                message.commit_term = self.min_match_index;
                 message.index_term = self.heartbeat_commit_term(to, message.commit);
             }
-            self.sends.push_back((to, message));
+            self.outbox.push_back((to, message));
         }
     }
 
     /// Replaces the random election timeout of raft-rs with a hash of the term and replica ID. This keeps the replica
     /// deterministic, while a split vote still repeats only by chance.
-    fn choose_timeout(&mut self) {
+    fn reset_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
-        let lot = (raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ raft.id.wrapping_mul(0xd6e8_feb8_6659_fd93)) >> 40;
-        let lot = usize::try_from(lot).expect("a 24-bit value fits in usize") % ELECTION_TICKS;
-        raft.set_randomized_election_timeout(ELECTION_TICKS + lot);
+        let jitter =
+            (raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ raft.id.wrapping_mul(0xd6e8_feb8_6659_fd93)) >> 40;
+        let jitter = usize::try_from(jitter).expect("a 24-bit value fits in usize") % ELECTION_TICKS;
+        raft.set_randomized_election_timeout(ELECTION_TICKS + jitter);
     }
 }
 
 /// The replica ID of a single node.
-const SOLE: ReplicaId = ReplicaId(1);
+const SINGLE_NODE_ID: ReplicaId = ReplicaId(1);
 /// Length of a Raft tick in microseconds.
 const TICK_US: u64 = 25_000;
 /// Minimum election timeout in ticks. The actual timeout is up to twice as long.
 const ELECTION_TICKS: usize = 13;
 /// Heartbeat interval in ticks. Heartbeats are an idle node's only work. One can be 200 ms late without causing an
 /// election.
-const BEAT_TICKS: usize = 5;
+const HEARTBEAT_TICKS: usize = 5;
 /// Default of [`ReplicaConfig::retained_entries_max`]. Each entry takes 80 bytes. Together with in-flight entries, the
 /// count stays below the power of two at which the ring buffer would double.
-const ENTRIES_KEPT: usize = 16_000;
+const RETAINED_ENTRIES_MAX: usize = 16_000;
 /// Maximum amount by which a message's term may exceed the current term. It is more elections than a cluster ever
 /// holds, and far from overflow.
-const TERMS_AHEAD_MAX: u64 = 1 << 32;
+const TERM_JUMP_MAX: u64 = 1 << 32;
 
 #[cfg(test)]
 mod tests;

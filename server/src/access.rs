@@ -19,7 +19,7 @@ use engine::driver::{Grant, TokenDirectory};
 use engine::event::LastAdministrator;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
-use model::token::{On, Operation};
+use model::token::{AccessTarget, Operation};
 use model::{
     AccessToken, Batch, Command, Failure, InvalidName, Rejected, SecretHash, StreamName, TokenId, Unavailable,
 };
@@ -29,9 +29,9 @@ use crate::clock::now_ms;
 
 /// Authenticates the requests of a worker. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Gate(Arc<Inner>);
+pub(crate) struct Authenticator(Arc<AuthenticatorState>);
 
-struct Inner {
+struct AuthenticatorState {
     tokens: Arc<TokenDirectory>,
     /// If true, requests without a token are rejected.
     is_required: bool,
@@ -50,20 +50,24 @@ pub(crate) enum Access {
 
 /// Per-connection cache of the last `Authorization` header and its lookup result.
 #[derive(Default)]
-pub(crate) struct Shown(RefCell<Option<Known>>);
+pub(crate) struct TokenCache(RefCell<Option<CachedToken>>);
 
-struct Known {
+struct CachedToken {
     header: Box<[u8]>,
     generation: u64,
     access: Access,
 }
 
-impl Gate {
+impl Authenticator {
     /// Creates an authenticator that accepts `tokens` and `root`. It also accepts anonymous clients unless
     /// `is_required` is set.
     #[must_use]
     pub(crate) fn new(tokens: Arc<TokenDirectory>, is_required: bool, root: Option<AccessToken>) -> Self {
-        Self(Arc::new(Inner { tokens, is_required, root: root.map(|root| Arc::new(Grant::new(Arc::new(root)))) }))
+        Self(Arc::new(AuthenticatorState {
+            tokens,
+            is_required,
+            root: root.map(|root| Arc::new(Grant::new(Arc::new(root)))),
+        }))
     }
 
     /// Returns true if requests without a token are rejected.
@@ -92,7 +96,11 @@ impl Gate {
     /// Returns the policy for removing the last token that has full permissions.
     #[must_use]
     pub(crate) fn last_administrator(&self) -> LastAdministrator {
-        if self.0.is_required && self.0.root.is_none() { LastAdministrator::Stays } else { LastAdministrator::MayGo }
+        if self.0.is_required && self.0.root.is_none() {
+            LastAdministrator::Protected
+        } else {
+            LastAdministrator::Revocable
+        }
     }
 
     /// Returns all committed access tokens.
@@ -105,34 +113,34 @@ impl Gate {
     ///
     /// # Errors
     /// 401 `authn`.
-    pub(crate) fn access(&self, headers: &HeaderMap, shown: &Shown) -> Result<Access, ApiError> {
+    pub(crate) fn authenticate(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         let Some(header) = headers.get(AUTHORIZATION) else {
-            return self.without("a token is required: send `Authorization: Bearer <access token>`");
+            return self.anonymous_access("a token is required: send `Authorization: Bearer <access token>`");
         };
         let header = header.as_bytes();
         // Load the generation before the lookup, so that a concurrent change causes another lookup instead of being
         // missed.
         let generation = self.0.tokens.generation();
-        if let Some(known) = &*shown.0.borrow()
-            && known.generation == generation
-            && known.header.ct_eq(header).into()
+        if let Some(cached) = &*cache.0.borrow()
+            && cached.generation == generation
+            && cached.header.ct_eq(header).into()
         {
-            return checked(known.access.clone());
+            return reject_if_ended(cached.access.clone());
         }
         let Some(secret) = bearer(header) else {
-            return self.without("the `authorization` header must have the form `Bearer <access token>`");
+            return self.anonymous_access("the `authorization` header must have the form `Bearer <access token>`");
         };
         let access = match self.find(&secret::hash(secret)) {
             Some(token) => Access::Token(token),
             // A secret in Millrace's format must be valid even on an open server. Otherwise a revoked token would get
             // anonymous access.
-            None if self.0.is_required || secret::looks_like_ours(secret) => {
+            None if self.0.is_required || secret::has_millrace_format(secret) => {
                 return Err(authn("the access token is unknown or has been revoked"));
             }
             None => Access::Open,
         };
-        *shown.0.borrow_mut() = Some(Known { header: header.into(), generation, access: access.clone() });
-        checked(access)
+        *cache.0.borrow_mut() = Some(CachedToken { header: header.into(), generation, access: access.clone() });
+        reject_if_ended(access)
     }
 
     /// Returns the token with this secret hash. The timing of the lookup can leak information about hashes only, not
@@ -141,36 +149,36 @@ impl Gate {
         match &self.0.root {
             Some(root) if root.secret == *secret => Some(Arc::clone(root)),
             // A root token in the settings supersedes the generated one, even before the log records that.
-            Some(_) => self.0.tokens.of_secret(secret).filter(|token| token.id.as_str() != ROOT_ID),
-            None => self.0.tokens.of_secret(secret),
+            Some(_) => self.0.tokens.get_by_secret(secret).filter(|token| token.id.as_str() != ROOT_ID),
+            None => self.0.tokens.get_by_secret(secret),
         }
     }
 
-    fn without(&self, why: &str) -> Result<Access, ApiError> {
-        if self.0.is_required { Err(authn(why)) } else { Ok(Access::Open) }
+    fn anonymous_access(&self, reason: &str) -> Result<Access, ApiError> {
+        if self.0.is_required { Err(authn(reason)) } else { Ok(Access::Open) }
     }
 }
 
 impl Access {
     /// Access for internal operations, which run on behalf of no client.
-    pub(crate) const OURS: Self = Self::Open;
+    pub(crate) const INTERNAL: Self = Self::Open;
 
     /// Returns true if the token was revoked or has expired. Costs one atomic load, plus a clock read if the token has
     /// an expiry time.
     #[must_use]
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn is_revoked_or_expired(&self) -> bool {
         match self {
             Self::Open => false,
-            Self::Token(token) => token.is_over() || (token.expires_at_ms.is_some() && token.is_expired(now_ms())),
+            Self::Token(token) => token.is_revoked() || (token.expires_at_ms.is_some() && token.is_expired(now_ms())),
         }
     }
 
     /// Returns true if this node is current enough to know of a revocation made on another node.
     #[must_use]
-    pub(crate) fn is_sure(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         match self {
             Self::Open => true,
-            Self::Token(token) => token.is_sure(),
+            Self::Token(token) => token.is_fresh(),
         }
     }
 
@@ -179,12 +187,12 @@ impl Access {
     /// # Errors
     /// Fails if the token was revoked or has expired, or if this node lags too far behind to know.
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        if self.has_ended() {
-            Err(Rejected::TokenEnded.into())
-        } else if self.is_sure() {
+        if self.is_revoked_or_expired() {
+            Err(Rejected::TokenNoLongerValid.into())
+        } else if self.is_up_to_date() {
             Ok(())
         } else {
-            Err(Unavailable::Behind.into())
+            Err(Unavailable::TokensStale.into())
         }
     }
 
@@ -210,9 +218,9 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`; the message names the operation.
-    pub(crate) fn permit(&self, operation: Operation, on: On<'_>) -> Result<(), ApiError> {
+    pub(crate) fn permit(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
         match self {
-            Self::Token(token) if !token.scope.permits(operation, on) => Err(denied(operation)),
+            Self::Token(token) if !token.scope.permits(operation, on) => Err(permission_denied(operation)),
             Self::Open | Self::Token(_) => Ok(()),
         }
     }
@@ -221,10 +229,10 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`; the message names the first operation.
-    pub(crate) fn permit_any(&self, operations: &[Operation], on: On<'_>) -> Result<(), ApiError> {
+    pub(crate) fn permit_any(&self, operations: &[Operation], on: AccessTarget<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !operations.iter().any(|op| token.scope.permits(*op, on)) => {
-                Err(denied(operations[0]))
+                Err(permission_denied(operations[0]))
             }
             Self::Open | Self::Token(_) => Ok(()),
         }
@@ -239,7 +247,7 @@ impl Access {
         let Self::Token(token) = self else { return Ok(()) };
         let operations = token.scope.operations();
         if !batch.has_commands() {
-            return if operations.has(Operation::Append) { Ok(()) } else { Err(denied(Operation::Append)) };
+            return if operations.has(Operation::Append) { Ok(()) } else { Err(permission_denied(Operation::Append)) };
         }
         for record in batch.records() {
             let needed = match record.command(batch.bytes()) {
@@ -248,7 +256,7 @@ impl Access {
                 Some(Command::Fence(_)) => Operation::Fence,
             };
             if !operations.has(needed) {
-                return Err(denied(needed));
+                return Err(permission_denied(needed));
             }
         }
         Ok(())
@@ -257,7 +265,7 @@ impl Access {
     /// Returns true if the token includes `operation`, on any resource. Used to decide if a missing stream may be
     /// created automatically.
     #[must_use]
-    pub(crate) fn may(&self, operation: Operation) -> bool {
+    pub(crate) fn has_operation(&self, operation: Operation) -> bool {
         match self {
             Self::Open => true,
             Self::Token(token) => token.scope.operations().has(operation),
@@ -268,7 +276,7 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the prefixed name is too long.
-    pub(crate) fn stream_in(&self, name: StreamName) -> Result<StreamName, InvalidName> {
+    pub(crate) fn add_stream_prefix(&self, name: StreamName) -> Result<StreamName, InvalidName> {
         match self.stream_prefix() {
             "" => Ok(name),
             prefix => StreamName::try_from(format!("{prefix}{name}").as_str()),
@@ -278,7 +286,7 @@ impl Access {
     /// Returns the stream name as the client sees it, without the token's prefix. Returns `None` if the name lacks the
     /// prefix or equals it.
     #[must_use]
-    pub(crate) fn stream_out(&self, name: StreamName) -> Option<StreamName> {
+    pub(crate) fn strip_stream_prefix(&self, name: StreamName) -> Option<StreamName> {
         match self.stream_prefix() {
             "" => Some(name),
             prefix => StreamName::try_from(name.as_str().strip_prefix(prefix)?).ok(),
@@ -304,14 +312,14 @@ impl Access {
     }
 
     /// Removes the token's prefix from the stream names in an error message.
-    pub(crate) fn error_out(&self, error: &mut ApiError) {
+    pub(crate) fn strip_prefix_from_error(&self, error: &mut ApiError) {
         if let api::status::ErrorBody::Coded(_, message) = &mut error.body {
-            self.message_out(message);
+            self.strip_prefix_from_message(message);
         }
     }
 
     /// Removes the token's prefix from the stream names in `message`.
-    pub(crate) fn message_out(&self, message: &mut String) {
+    pub(crate) fn strip_prefix_from_message(&self, message: &mut String) {
         let prefix = self.stream_prefix();
         if !prefix.is_empty() {
             *message = message.replace(&format!("stream `{prefix}"), "stream `");
@@ -319,8 +327,8 @@ impl Access {
     }
 }
 
-fn checked(access: Access) -> Result<Access, ApiError> {
-    if access.has_ended() { Err(Rejected::TokenEnded.into()) } else { Ok(access) }
+fn reject_if_ended(access: Access) -> Result<Access, ApiError> {
+    if access.is_revoked_or_expired() { Err(Rejected::TokenNoLongerValid.into()) } else { Ok(access) }
 }
 
 fn bearer(header: &[u8]) -> Option<&[u8]> {
@@ -330,13 +338,13 @@ fn bearer(header: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns a 401 `authn` error. The message must not contain any part of the presented credentials.
-fn authn(why: &str) -> ApiError {
-    ApiError::new(Code::Authn, why)
+fn authn(reason: &str) -> ApiError {
+    ApiError::new(Code::Authn, reason)
 }
 
-fn denied(operation: Operation) -> ApiError {
-    let why = format!("the access token does not permit `{}` on this resource", operation.as_str());
-    ApiError::new(Code::PermissionDenied, why)
+fn permission_denied(operation: Operation) -> ApiError {
+    let reason = format!("the access token does not permit `{}` on this resource", operation.as_str());
+    ApiError::new(Code::PermissionDenied, reason)
 }
 
 /// The ID of the root token. Clients cannot issue a token with this ID.

@@ -17,53 +17,53 @@ use std::time::Instant;
 
 use model::{BasinName, StreamName, TokenId};
 
-pub(crate) use crate::limited::{Kind, Limited, SCOPES, Scope};
-use crate::metrics::FrontMetrics;
-use names::Names;
+pub(crate) use crate::limited::{LimitExceeded, LimitKind, LimitScope, SCOPES};
+use crate::metrics::WorkerMetrics;
+use names::KeyedLimiter;
 use setting::NameLimits;
 
 /// A worker's handle to the limits. Counts rejections in the worker's metrics.
-pub(crate) struct Limits {
-    shared: Option<Arc<Shared>>,
-    metrics: Arc<FrontMetrics>,
+pub(crate) struct RateLimiter {
+    shared: Option<Arc<SharedLimits>>,
+    metrics: Arc<WorkerMetrics>,
 }
 
 /// The limiter state that all workers share.
-pub(crate) struct Shared {
+pub(crate) struct SharedLimits {
     /// Indexed by [`Scope`].
-    names: [Option<Names>; SCOPES.len()],
+    limiters: [Option<KeyedLimiter>; SCOPES.len()],
     hasher: RandomState,
     start: Instant,
 }
 
 /// The hashed token, basin and stream names of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Subject([Option<u64>; SCOPES.len()]);
+pub(crate) struct LimitKeys([Option<u64>; SCOPES.len()]);
 
 /// Determines how the retry delay of a rejected batch is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum RetryMode {
     /// The delay is the time until the batch would be admitted if no other batch arrived.
-    Once,
+    Independent,
     /// The batch is one of many waiters. The delay is the time until its slot in the retry queue.
-    InLine,
+    Queued,
 }
 
 /// Permit for one open session. Released on drop.
-pub(crate) struct Seat {
-    shared: Option<Arc<Shared>>,
-    subject: Subject,
+pub(crate) struct SessionPermit {
+    shared: Option<Arc<SharedLimits>>,
+    keys: LimitKeys,
 }
 
-impl Shared {
+impl SharedLimits {
     /// Creates the state from the token, basin and stream limits. Returns `None` if nothing is limited.
     #[must_use]
     pub(crate) fn new(limits: [&NameLimits; SCOPES.len()]) -> Option<Arc<Self>> {
-        let names = limits.map(Names::new);
-        names
+        let limiters = limits.map(KeyedLimiter::new);
+        limiters
             .iter()
             .any(Option::is_some)
-            .then(|| Arc::new(Self { names, hasher: RandomState::new(), start: Instant::now() }))
+            .then(|| Arc::new(Self { limiters, hasher: RandomState::new(), start: Instant::now() }))
     }
 
     fn now_ns(&self) -> u64 {
@@ -71,69 +71,74 @@ impl Shared {
     }
 
     /// Returns the limiter of a scope and the subject's key in it.
-    fn at(&self, subject: &Subject, scope: Scope) -> Option<(&Names, u64)> {
-        self.names[scope as usize].as_ref().zip(subject.0[scope as usize])
+    fn limiter_for(&self, keys: &LimitKeys, scope: LimitScope) -> Option<(&KeyedLimiter, u64)> {
+        self.limiters[scope as usize].as_ref().zip(keys.0[scope as usize])
     }
 
     /// Admits a batch at `now_ns`, or returns the retry delay.
-    fn admit(&self, subject: &Subject, bytes: u64, turn: Turn, now_ns: u64) -> Result<(), Limited> {
+    fn admit(&self, keys: &LimitKeys, bytes: u64, mode: RetryMode, now_ns: u64) -> Result<(), LimitExceeded> {
         // Always lock in scope order, so that workers cannot deadlock.
-        let mut parts =
-            SCOPES.map(|scope| self.at(subject, scope).map(|(names, key)| (names.rates(), key, names.lock(key))));
-        let mut worst: Option<Limited> = None;
-        for (scope, part) in SCOPES.into_iter().zip(&mut parts) {
-            let Some((rates, key, part)) = part else { continue };
-            let used = part.used(*key, *rates, now_ns);
-            let Some((kind, wait_ns)) = used.wait(*rates, now_ns) else { continue };
-            let retry_after_ns = used.try_again_ns(*rates, now_ns, turn, (wait_ns, bytes));
+        let mut stripes = SCOPES
+            .map(|scope| self.limiter_for(keys, scope).map(|(limiter, key)| (limiter.rates(), key, limiter.lock(key))));
+        let mut worst: Option<LimitExceeded> = None;
+        for (scope, stripe) in SCOPES.into_iter().zip(&mut stripes) {
+            let Some((rates, key, stripe)) = stripe else { continue };
+            let usage = stripe.usage(*key, *rates, now_ns);
+            let Some((kind, wait_ns)) = usage.wait(*rates, now_ns) else { continue };
+            let retry_after_ns = usage.retry_delay_ns(*rates, now_ns, mode, (wait_ns, bytes));
             if worst.is_none_or(|worst| retry_after_ns > worst.retry_after_ns) {
-                worst = Some(Limited { scope, kind, most: rates.most(kind), retry_after_ns });
+                worst = Some(LimitExceeded { scope, kind, limit: rates.limit(kind), retry_after_ns });
             }
         }
-        if let Some(limited) = worst {
-            return Err(limited);
+        if let Some(exceeded) = worst {
+            return Err(exceeded);
         }
-        for (rates, key, part) in parts.iter_mut().flatten() {
-            part.used(*key, *rates, now_ns).take(*rates, now_ns, bytes);
+        for (rates, key, stripe) in stripes.iter_mut().flatten() {
+            stripe.usage(*key, *rates, now_ns).take(*rates, now_ns, bytes);
         }
         Ok(())
     }
 
-    fn enter(&self, subject: &Subject) -> Result<(), Limited> {
+    fn acquire_session(&self, keys: &LimitKeys) -> Result<(), LimitExceeded> {
         for (index, scope) in SCOPES.into_iter().enumerate() {
-            let Some((names, key)) = self.at(subject, scope) else { continue };
-            if let Err(most) = names.enter(key) {
-                self.leave(subject, &SCOPES[..index]);
-                return Err(Limited { scope, kind: Kind::Sessions, most, retry_after_ns: SESSION_RETRY_NS });
+            let Some((limiter, key)) = self.limiter_for(keys, scope) else { continue };
+            if let Err(limit) = limiter.acquire_session(key) {
+                self.release_session(keys, &SCOPES[..index]);
+                return Err(LimitExceeded {
+                    scope,
+                    kind: LimitKind::Sessions,
+                    limit,
+                    retry_after_ns: SESSION_RETRY_NS,
+                });
             }
         }
         Ok(())
     }
 
-    fn leave(&self, subject: &Subject, scopes: &[Scope]) {
-        for (names, key) in scopes.iter().filter_map(|scope| self.at(subject, *scope)) {
-            names.leave(key);
+    fn release_session(&self, keys: &LimitKeys, scopes: &[LimitScope]) {
+        for (limiter, key) in scopes.iter().filter_map(|scope| self.limiter_for(keys, *scope)) {
+            limiter.release_session(key);
         }
     }
 }
 
-impl Limits {
+impl RateLimiter {
     /// Creates a worker's handle to the shared state.
     #[must_use]
-    pub(crate) const fn new(shared: Option<Arc<Shared>>, metrics: Arc<FrontMetrics>) -> Self {
+    pub(crate) const fn new(shared: Option<Arc<SharedLimits>>, metrics: Arc<WorkerMetrics>) -> Self {
         Self { shared, metrics }
     }
 
     /// Returns the limit keys of a request. `stream` is the full name, including any token prefix.
     #[must_use]
-    pub(crate) fn subject(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> Subject {
-        self.subject_of(token, basin, Some(stream))
+    pub(crate) fn keys(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
+        self.keys_for(token, basin, Some(stream))
     }
 
-    fn subject_of(&self, token: Option<&TokenId>, basin: &BasinName, stream: Option<&StreamName>) -> Subject {
-        let Some(shared) = &self.shared else { return Subject::default() };
+    fn keys_for(&self, token: Option<&TokenId>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
+        let Some(shared) = &self.shared else { return LimitKeys::default() };
         let hash = |name: (&str, &str)| shared.hasher.hash_one(name);
-        Subject([
+        LimitKeys([
             token.map(|token| hash((token.as_str(), ""))),
             Some(hash((basin.as_str(), ""))),
             stream.map(|stream| hash((basin.as_str(), stream.as_str()))),
@@ -144,10 +149,10 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if a limit is reached. Nothing is charged, and the error contains the retry delay.
-    pub(crate) fn admit(&self, subject: &Subject, bytes: u64) -> Result<(), Limited> {
+    pub(crate) fn admit(&self, keys: &LimitKeys, bytes: u64) -> Result<(), LimitExceeded> {
         let Some(shared) = &self.shared else { return Ok(()) };
-        shared.admit(subject, bytes, Turn::Once, shared.now_ns()).inspect_err(|limited| {
-            self.metrics.limited_total(*limited).add(1);
+        shared.admit(keys, bytes, RetryMode::Independent, shared.now_ns()).inspect_err(|exceeded| {
+            self.metrics.rate_limited_total(*exceeded).add(1);
         })
     }
 
@@ -159,12 +164,18 @@ impl Limits {
     /// # Errors
     /// Fails if a limit is reached. Nothing is charged, and `retry_after_ns` is the delay until this batch's next
     /// attempt.
-    pub(crate) fn admit_in_line(&self, subject: &Subject, bytes: u64, refusals_count: u32) -> Result<(), Limited> {
+    pub(crate) fn admit_queued(
+        &self,
+        keys: &LimitKeys,
+        bytes: u64,
+        rejections_count: u32,
+    ) -> Result<(), LimitExceeded> {
         let Some(shared) = &self.shared else { return Ok(()) };
-        let turn = if refusals_count.is_multiple_of(TRIES_PER_TURN) { Turn::InLine } else { Turn::Once };
-        shared.admit(subject, bytes, turn, shared.now_ns()).inspect_err(|limited| {
-            if refusals_count == 0 {
-                self.metrics.limit_waits_total(*limited).add(1);
+        let mode =
+            if rejections_count.is_multiple_of(ATTEMPTS_PER_SLOT) { RetryMode::Queued } else { RetryMode::Independent };
+        shared.admit(keys, bytes, mode, shared.now_ns()).inspect_err(|exceeded| {
+            if rejections_count == 0 {
+                self.metrics.limit_waits_total(*exceeded).add(1);
             }
         })
     }
@@ -173,48 +184,52 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if a session limit is reached.
-    pub(crate) fn seat_for(
+    pub(crate) fn acquire_stream_permit(
         &self,
         token: Option<&TokenId>,
         basin: &BasinName,
         stream: &StreamName,
-    ) -> Result<Seat, Limited> {
-        self.seat(self.subject(token, basin, stream))
+    ) -> Result<SessionPermit, LimitExceeded> {
+        self.acquire_permit(self.keys(token, basin, stream))
     }
 
     /// Acquires a permit for a session whose stream is not known yet.
     ///
     /// # Errors
     /// See [`RateLimiter::acquire_stream_permit`].
-    pub(crate) fn seat_in(&self, token: Option<&TokenId>, basin: &BasinName) -> Result<Seat, Limited> {
-        self.seat(self.subject_of(token, basin, None))
+    pub(crate) fn acquire_basin_permit(
+        &self,
+        token: Option<&TokenId>,
+        basin: &BasinName,
+    ) -> Result<SessionPermit, LimitExceeded> {
+        self.acquire_permit(self.keys_for(token, basin, None))
     }
 
-    fn seat(&self, subject: Subject) -> Result<Seat, Limited> {
-        let Some(shared) = &self.shared else { return Ok(Seat { shared: None, subject }) };
-        shared.enter(&subject).inspect_err(|limited| self.metrics.limited_total(*limited).add(1))?;
-        Ok(Seat { shared: Some(Arc::clone(shared)), subject })
+    fn acquire_permit(&self, keys: LimitKeys) -> Result<SessionPermit, LimitExceeded> {
+        let Some(shared) = &self.shared else { return Ok(SessionPermit { shared: None, keys }) };
+        shared.acquire_session(&keys).inspect_err(|exceeded| self.metrics.rate_limited_total(*exceeded).add(1))?;
+        Ok(SessionPermit { shared: Some(Arc::clone(shared)), keys })
     }
 }
 
-impl Seat {
+impl SessionPermit {
     /// Returns the limit keys of the session.
     #[must_use]
-    pub(crate) const fn subject(&self) -> Subject {
-        self.subject
+    pub(crate) const fn keys(&self) -> LimitKeys {
+        self.keys
     }
 }
 
-impl Drop for Seat {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
         if let Some(shared) = &self.shared {
-            shared.leave(&self.subject, &SCOPES);
+            shared.release_session(&self.keys, &SCOPES);
         }
     }
 }
 
 /// Number of attempts that a batch makes at its slot in the queue.
-const TRIES_PER_TURN: u32 = 3;
+const ATTEMPTS_PER_SLOT: u32 = 3;
 /// Retry delay after a session limit. It is a guess, because the end of a session cannot be predicted.
 const SESSION_RETRY_NS: u64 = 1_000_000_000;
 

@@ -18,7 +18,7 @@ use crate::clock;
 
 /// Paths of the PEM files.
 #[derive(Debug, Clone)]
-pub(crate) struct Files {
+pub(crate) struct CertificateFiles {
     /// Name of the setting that specifies `cert`.
     pub(crate) setting: &'static str,
     pub(crate) cert: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct Files {
 }
 
 /// The parsed contents of the PEM files.
-pub(crate) struct Contents {
+pub(crate) struct CertificateContents {
     /// Invariant: not empty.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
@@ -37,28 +37,28 @@ pub(crate) struct Contents {
 
 /// A TLS configuration built from the last valid version of the certificate files.
 pub(crate) struct Certificates<T> {
-    files: Files,
-    make: Make<T>,
-    in_force: RwLock<(Arc<T>, Validity)>,
-    failure: RwLock<Option<String>>,
+    files: CertificateFiles,
+    build: BuildConfig<T>,
+    active: RwLock<(Arc<T>, Validity)>,
+    reload_error: RwLock<Option<String>>,
 }
 
 /// Builds a TLS configuration from the files. The error is a message for the operator.
-type Make<T> = fn(&Files, Contents) -> Result<T, String>;
+type BuildConfig<T> = fn(&CertificateFiles, CertificateContents) -> Result<T, String>;
 
 /// Reloadable certificates, independent of the type of configuration that is built from them.
-pub(crate) trait Renewed: Send + Sync {
-    fn files(&self) -> &Files;
+pub(crate) trait ReloadableCertificates: Send + Sync {
+    fn files(&self) -> &CertificateFiles;
 
     /// Returns the validity period of the leaf certificate. The rest of the chain is ignored, because it may contain
     /// unused certificates.
     fn validity(&self) -> Validity;
 
     /// Reads the files again and activates their contents.
-    fn read_again(&self) -> Result<(), String>;
+    fn try_reload(&self) -> Result<(), String>;
 
     /// Returns the error of the last reload, if it failed.
-    fn failure(&self) -> Option<String>;
+    fn reload_error(&self) -> Option<String>;
 }
 
 /// Validity period of a certificate, in seconds since the Unix epoch.
@@ -70,67 +70,70 @@ pub(crate) struct Validity {
 
 /// All reloadable certificates of the server.
 #[derive(Clone, Default)]
-pub(crate) struct Watched(Vec<Arc<dyn Renewed>>);
+pub(crate) struct CertificateWatcher(Vec<Arc<dyn ReloadableCertificates>>);
 
 impl<T> Certificates<T> {
     /// Loads the certificate files.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn read(files: Files, make: Make<T>) -> Result<Arc<Self>, String> {
-        Ok(Arc::new(Self { in_force: RwLock::new(files.read(make)?), failure: RwLock::default(), files, make }))
+    pub(crate) fn read(files: CertificateFiles, build: BuildConfig<T>) -> Result<Arc<Self>, String> {
+        Ok(Arc::new(Self { active: RwLock::new(files.read(build)?), reload_error: RwLock::default(), files, build }))
     }
 
     /// Returns the configuration for new connections.
-    pub(crate) fn in_force(&self) -> Arc<T> {
-        Arc::clone(&self.in_force.read().unwrap_or_else(PoisonError::into_inner).0)
+    pub(crate) fn active(&self) -> Arc<T> {
+        Arc::clone(&self.active.read().unwrap_or_else(PoisonError::into_inner).0)
     }
 }
 
-impl<T: Send + Sync> Renewed for Certificates<T> {
-    fn files(&self) -> &Files {
+impl<T: Send + Sync> ReloadableCertificates for Certificates<T> {
+    fn files(&self) -> &CertificateFiles {
         &self.files
     }
 
     fn validity(&self) -> Validity {
-        self.in_force.read().unwrap_or_else(PoisonError::into_inner).1
+        self.active.read().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    fn read_again(&self) -> Result<(), String> {
-        let read = self.files.read(self.make);
-        *self.failure.write().unwrap_or_else(PoisonError::into_inner) = read.as_ref().err().cloned();
-        *self.in_force.write().unwrap_or_else(PoisonError::into_inner) = read?;
+    fn try_reload(&self) -> Result<(), String> {
+        let read = self.files.read(self.build);
+        *self.reload_error.write().unwrap_or_else(PoisonError::into_inner) = read.as_ref().err().cloned();
+        *self.active.write().unwrap_or_else(PoisonError::into_inner) = read?;
         Ok(())
     }
 
-    fn failure(&self) -> Option<String> {
-        self.failure.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn reload_error(&self) -> Option<String> {
+        self.reload_error.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Watched {
+impl CertificateWatcher {
     /// Adds certificates and starts a thread that reloads them when their files change.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn add(&mut self, certificates: Arc<dyn Renewed>) -> Result<(), String> {
+    pub(crate) fn add(&mut self, certificates: Arc<dyn ReloadableCertificates>) -> Result<(), String> {
         self.0.push(Arc::clone(&certificates));
-        let mut seen = certificates.files().changed_at();
-        let watching = move || {
+        let mut last_modified = certificates.files().modification_times();
+        let watch_files = move || {
             loop {
-                std::thread::sleep(LOOK);
-                let now = certificates.files().changed_at();
+                std::thread::sleep(POLL_INTERVAL);
+                let modified = certificates.files().modification_times();
                 // A failed reload is retried, because the cause may be transient, such as a lack of file descriptors.
-                if now != seen {
-                    seen = now;
+                if modified != last_modified {
+                    last_modified = modified;
                     reload(&*certificates);
-                } else if certificates.failure().is_some() && certificates.read_again().is_ok() {
-                    say_renewed(&*certificates);
+                } else if certificates.reload_error().is_some() && certificates.try_reload().is_ok() {
+                    log_reloaded(&*certificates);
                 }
             }
         };
         let thread = std::thread::Builder::new().name("tls".to_owned());
-        thread.spawn(watching).map(drop).map_err(|error| format!("cannot start the certificate watcher thread: {error}"))
+        thread
+            .spawn(watch_files)
+            .map(drop)
+            .map_err(|error| format!("cannot start the certificate watcher thread: {error}"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -146,23 +149,23 @@ impl Watched {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn would_start(&self) -> Result<(), String> {
-        self.0.iter().try_for_each(|certificates| certificates.read_again().map_err(no_start))
+    pub(crate) fn check_restart(&self) -> Result<(), String> {
+        self.0.iter().try_for_each(|certificates| certificates.try_reload().map_err(restart_error))
     }
 
     /// Returns one status line for each certificate that is overdue for renewal or failed to reload.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
-        let ends = self.0.iter().filter_map(move |certificates| {
-            let (setting, end) = (certificates.files().setting, certificates.validity().near_end(now_s)?);
-            Some(format!("the certificate in {setting} {end}; renew it"))
+        let expiry_warnings = self.0.iter().filter_map(move |certificates| {
+            let (setting, warning) = (certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
+            Some(format!("the certificate in {setting} {warning}; renew it"))
         });
-        ends.chain(self.0.iter().filter_map(|certificates| certificates.failure()).map(no_start))
+        expiry_warnings.chain(self.0.iter().filter_map(|certificates| certificates.reload_error()).map(restart_error))
     }
 
     /// Appends the certificate metrics to a Prometheus page.
     pub(crate) fn render(&self, page: &mut String) {
-        type Get = fn(&dyn Renewed) -> i64;
+        type Get = fn(&dyn ReloadableCertificates) -> i64;
         let gauges: [(&str, &str, Get); 3] = [
             ("start_timestamp_seconds", "Start of the active certificate's validity, in Unix seconds.", |active| {
                 active.validity().from_s
@@ -171,7 +174,7 @@ impl Watched {
                 active.validity().until_s
             }),
             ("reload_failed", "1 while the certificate files on disk cannot be loaded, else 0.", |active| {
-                active.failure().is_some().into()
+                active.reload_error().is_some().into()
             }),
         ];
         for (name, help, get) in gauges.into_iter().filter(|_| !self.is_empty()) {
@@ -184,46 +187,46 @@ impl Watched {
     }
 }
 
-fn reload(certificates: &dyn Renewed) {
-    match certificates.read_again() {
-        Ok(()) => say_renewed(certificates),
-        Err(why) => tracing::error!(error = %why, "certificate reload failed; keeping the previous certificates"),
+fn reload(certificates: &dyn ReloadableCertificates) {
+    match certificates.try_reload() {
+        Ok(()) => log_reloaded(certificates),
+        Err(error) => tracing::error!(error = %error, "certificate reload failed; keeping the previous certificates"),
     }
 }
 
-fn say_renewed(certificates: &dyn Renewed) {
+fn log_reloaded(certificates: &dyn ReloadableCertificates) {
     tracing::info!(setting = certificates.files().setting, "certificates reloaded; new connections use them");
 }
 
-fn no_start(why: String) -> String {
-    format!("a restart would fail: {why}")
+fn restart_error(error: String) -> String {
+    format!("a restart would fail: {error}")
 }
 
-impl Files {
+impl CertificateFiles {
     /// Returns the error message for a certificate and key that cannot be used together.
-    pub(crate) fn mismatch(&self, error: impl std::fmt::Display) -> String {
+    pub(crate) fn mismatch_error(&self, error: impl std::fmt::Display) -> String {
         format!("cannot use the certificate in {} with the key in {}: {error}", self.cert.display(), self.key.display())
     }
 
-    fn read<T>(&self, make: Make<T>) -> Result<(Arc<T>, Validity), String> {
-        let chain = chain(&self.cert)?;
+    fn read<T>(&self, build: BuildConfig<T>) -> Result<(Arc<T>, Validity), String> {
+        let chain = load_chain(&self.cert)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|e| format!("cannot read a private key from {}: {e}", self.key.display()))?;
-        let roots = self.ca.as_deref().map(roots).transpose()?;
+        let roots = self.ca.as_deref().map(load_roots).transpose()?;
         let validity =
-            Validity::of(&chain[0]).map_err(|_| format!("{} has no usable certificate", self.cert.display()))?;
-        Ok((Arc::new(make(self, Contents { chain, key, roots })?), validity))
+            Validity::from_der(&chain[0]).map_err(|_| format!("{} has no usable certificate", self.cert.display()))?;
+        Ok((Arc::new(build(self, CertificateContents { chain, key, roots })?), validity))
     }
 
     /// Returns the modification time of each file, or `None` for a missing file.
-    fn changed_at(&self) -> Vec<Option<SystemTime>> {
+    fn modification_times(&self) -> Vec<Option<SystemTime>> {
         let paths = [Some(&self.cert), Some(&self.key), self.ca.as_ref()];
         paths.into_iter().flatten().map(|path| fs::metadata(path).and_then(|m| m.modified()).ok()).collect()
     }
 }
 
 /// Returns the path of a file setting, or `None` if the setting is empty.
-pub(crate) fn named(path: &Path) -> Option<PathBuf> {
+pub(crate) fn optional_path(path: &Path) -> Option<PathBuf> {
     (!path.as_os_str().is_empty()).then(|| path.to_owned())
 }
 
@@ -231,15 +234,15 @@ pub(crate) fn named(path: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Fails if the file is unreadable, has no certificate, or has an invalid one.
-pub(crate) fn roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
+pub(crate) fn load_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
-    for certificate in chain(path)? {
+    for certificate in load_chain(path)? {
         roots.add(certificate).map_err(|e| format!("{} has no usable certificate: {e}", path.display()))?;
     }
     Ok(Arc::new(roots))
 }
 
-fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
         .map_err(|e| format!("cannot read certificates from {}: {e}", path.display()))?;
@@ -252,31 +255,33 @@ fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 impl Validity {
     /// Extracts the validity period. In `TBSCertificate` it follows the version, serial number, algorithm and issuer
     /// (RFC 5280, section 4.1).
-    fn of(certificate: &[u8]) -> ASN1Result<Self> {
-        let field = |sequence: &[u8], at| {
+    fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
+        let field = |sequence: &[u8], index| {
             let fields = yasna::parse_der(sequence, |all| all.collect_sequence_of(|field| field.read_der()))?;
             let is_version = |field: &Vec<u8>| {
                 yasna::parse_der(field, |field| field.read_tagged(Tag::context(0), |number| number.read_u8())).is_ok()
             };
-            ASN1Result::Ok(fields.into_iter().skip_while(is_version).nth(at).unwrap_or_default())
+            ASN1Result::Ok(fields.into_iter().skip_while(is_version).nth(index).unwrap_or_default())
         };
         yasna::parse_der(&field(&field(certificate, 0)?, 3)?, |both| {
-            both.read_sequence(|both| Ok(Self { from_s: seconds(both.next())?, until_s: seconds(both.next())? }))
+            both.read_sequence(|both| {
+                Ok(Self { from_s: read_unix_seconds(both.next())?, until_s: read_unix_seconds(both.next())? })
+            })
         })
     }
 
     /// Returns a warning in the last tenth of the validity period. Tools normally renew with a third of the period
     /// left, whether that is hours or months.
-    fn near_end(self, now_s: i64) -> Option<String> {
+    fn expiry_warning(self, now_s: i64) -> Option<String> {
         match self.until_s - now_s {
             ..0 => Some("has expired".to_owned()),
-            left_s if left_s > NEAR_END_S_MAX.min((self.until_s - self.from_s) / 10) => None,
+            left_s if left_s > EXPIRY_WARNING_S_MAX.min((self.until_s - self.from_s) / 10) => None,
             left_s => Some(format!("expires within {} h", left_s.unsigned_abs().div_ceil(3600).max(1))),
         }
     }
 }
 
-fn seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
+fn read_unix_seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
     Ok(if time.lookahead_tag()? == TAG_UTCTIME {
         time.read_utctime()?.datetime().unix_timestamp()
     } else {
@@ -285,28 +290,29 @@ fn seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
 }
 
 /// Interval between checks for changed files.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// No expiry warning is given earlier than this many seconds before the expiry.
-const NEAR_END_S_MAX: i64 = 14 * 86_400;
+const EXPIRY_WARNING_S_MAX: i64 = 14 * 86_400;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_to_write_a_time_are_read() {
+    fn parses_utc_time_and_generalized_time() {
         let mut params = rcgen::CertificateParams::default();
         (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(2050, 1, 1));
         let certificate = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed");
-        assert_eq!(Validity::of(certificate.der()), Ok(Validity { from_s: 946_684_800, until_s: 2_524_608_000 }));
-        assert!(Validity::of(&[0x30, 0]).is_err());
+        assert_eq!(Validity::from_der(certificate.der()), Ok(Validity { from_s: 946_684_800, until_s: 2_524_608_000 }));
+        assert!(Validity::from_der(&[0x30, 0]).is_err());
     }
 
     #[test]
-    fn an_end_is_near_in_the_last_tenth_and_within_two_weeks() {
-        let said = |days: i64, left_h: i64| Validity { from_s: -days * 86_400, until_s: 0 }.near_end(-left_h * 3600);
-        assert_eq!([said(1, 3), said(3650, 15 * 24)], [None, None]);
-        assert_eq!(said(1, 2).as_deref(), Some("expires within 2 h"));
-        assert_eq!(said(3650, -1).as_deref(), Some("has expired"));
+    fn warns_in_the_last_tenth_and_within_two_weeks_of_expiry() {
+        let warning =
+            |days: i64, left_h: i64| Validity { from_s: -days * 86_400, until_s: 0 }.expiry_warning(-left_h * 3600);
+        assert_eq!([warning(1, 3), warning(3650, 15 * 24)], [None, None]);
+        assert_eq!(warning(1, 2).as_deref(), Some("expires within 2 h"));
+        assert_eq!(warning(3650, -1).as_deref(), Some("has expired"));
     }
 }

@@ -7,19 +7,19 @@ pub(crate) use engine::driver::wall::now_ms;
 
 /// Returns a health condition if the system clock is skewed from the cluster clock.
 #[must_use]
-pub(crate) fn condition() -> Option<String> {
-    let (agreed_ms, machine_ms) = (wall::agreed_ms()?, wall::machine_ms());
-    let apart_ms = Some(machine_ms.abs_diff(agreed_ms)).filter(|apart_ms| *apart_ms > wall::APART_MS_MAX)?;
-    let (seconds, way) = (apart_ms / 1000, if machine_ms > agreed_ms { "ahead of" } else { "behind" });
+pub(crate) fn skew_condition() -> Option<String> {
+    let (cluster_ms, machine_ms) = (wall::cluster_ms()?, wall::system_ms());
+    let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > wall::SKEW_MS_MAX)?;
+    let (seconds, direction) = (skew_ms / 1000, if machine_ms > cluster_ms { "ahead of" } else { "behind" });
     Some(format!(
-        "the system clock is {seconds} s {way} the other nodes, so this node uses the cluster clock instead. \
+        "the system clock is {seconds} s {direction} the other nodes, so this node uses the cluster clock instead. \
          Synchronize the system clock with NTP"
     ))
 }
 
 /// Returns a warning for the operator if `now` is before the Unix epoch.
 #[must_use]
-pub(crate) fn notice(now: SystemTime) -> Option<String> {
+pub(crate) fn pre_epoch_warning(now: SystemTime) -> Option<String> {
     let before = UNIX_EPOCH.duration_since(now).ok().filter(|before| !before.is_zero())?;
     Some(format!(
         "the system clock is {} s before 1970: no requests are served until the clock is set",
@@ -34,9 +34,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_before_1970_is_told_of() {
-        assert_eq!(notice(UNIX_EPOCH), None);
-        let text = notice(UNIX_EPOCH - Duration::from_secs(90)).expect("a warning");
+    fn clock_before_1970_produces_a_warning() {
+        assert_eq!(pre_epoch_warning(UNIX_EPOCH), None);
+        let text = pre_epoch_warning(UNIX_EPOCH - Duration::from_secs(90)).expect("a warning");
         assert!(text.starts_with("the system clock is 90 s before 1970"), "{text}");
     }
 }

@@ -23,31 +23,31 @@ mod tier_owner;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use engine::driver::{Leaders, NodeConfig, record_directory, regroup_directory};
-use replication::{ReplicaId, Voters};
+use engine::driver::{Leaders, NodeConfig, init_directory, regroup_directory};
+use replication::{ReplicaConfig, ReplicaId};
 
-pub(crate) use self::door::PeerDoor;
-use self::founding::Founding;
-pub(crate) use self::grow::grow;
+pub(crate) use self::door::PeerServer;
+use self::founding::Bootstrap;
+pub(crate) use self::grow::promote_learners;
 pub(crate) use self::lost_state::restart_on_lost_state;
-pub(crate) use self::same_tier::watch as watch_tiers;
+pub(crate) use self::same_tier::compare_tiers_periodically as watch_tiers;
 use crate::listen_address::bind;
 use crate::peers::Peers;
-use crate::peers::certified::Certified;
-use crate::peers::change::Change;
-use crate::peers::clocks::Clocks;
+use crate::peers::certified::PeerCertificates;
+use crate::peers::change::Reconfiguration;
+use crate::peers::clocks::PeerClocks;
 use crate::peers::compression::PeerCompression;
 use crate::peers::connectivity::Connectivity;
 use crate::peers::identity::{Identity, JoinSecret};
-use crate::peers::lives::Lives;
-use crate::peers::membership::{Mark, Membership, NodeId};
+use crate::peers::lives::Incarnations;
+use crate::peers::membership::{MarkerFile, Membership, NodeId};
 use crate::peers::traffic::Traffic;
 use crate::process;
 use crate::settings::Settings;
-use crate::tier::Claim;
+use crate::tier::TierClaim;
 
 /// The mode in which this process runs: standalone, or as a member of a cluster.
-pub(crate) struct Part {
+pub(crate) struct ClusterMode {
     /// `None` for a standalone node.
     pub(crate) cluster: Option<Cluster>,
 }
@@ -58,24 +58,24 @@ pub(crate) struct Cluster {
     me: ReplicaId,
     identity: Arc<Identity>,
     membership: Arc<Membership>,
-    change: Arc<Change>,
-    lives: Arc<Lives>,
-    proof: Option<String>,
+    change: Arc<Reconfiguration>,
+    incarnations: Arc<Incarnations>,
+    join_proof: Option<String>,
     address: SocketAddr,
     zone: Arc<str>,
     compression: PeerCompression,
 }
 
 /// The cluster resources of one worker.
-pub(crate) struct ClusterSeat {
+pub(crate) struct WorkerClusterContext {
     pub(crate) peers: Peers,
     /// Accepts connections from peers.
     pub(crate) listener: std::net::TcpListener,
     /// The markers that keep this node non-voting. Set for worker 0 only.
-    pub(crate) unsettled: Vec<Mark>,
+    pub(crate) recovery_markers: Vec<MarkerFile>,
 }
 
-impl Part {
+impl ClusterMode {
     /// Determines the mode from the settings and the data directory, and updates `config` to match.
     ///
     /// A new node with `--peer-listen` blocks until it has joined a cluster. A node that already has data serves
@@ -84,12 +84,12 @@ impl Part {
     /// # Errors
     ///
     /// A message for the operator, if the data directory cannot be used with these settings.
-    pub(crate) fn take(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> Result<Self, String> {
-        let alone = Ok(Self { cluster: None });
+    pub(crate) fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> Result<Self, String> {
+        let standalone = Ok(Self { cluster: None });
         let recorded = Membership::load(&settings.data)?;
         let Some(address) = settings.peer_listen.get() else {
             return match recorded {
-                None => alone,
+                None => standalone,
                 Some(_) => Err(format!(
                     "data directory {} belongs to a cluster member and cannot be used standalone. Set \
                      --peer-listen to the node's address in the cluster",
@@ -98,15 +98,15 @@ impl Part {
             };
         };
         config.groups_count = Some(GROUPS_COUNT);
-        let (mut directory, is_unused) = record_directory(config).map_err(|error| error.to_string())?;
+        let (mut directory, is_unused) = init_directory(config).map_err(|error| error.to_string())?;
         config.groups_count = Some(directory.placement.groups_count);
         let me = directory.replica_id();
-        let identity = Identity::of(&settings.data)?;
+        let identity = Identity::load_or_create(&settings.data)?;
         let membership = match recorded {
             Some(membership) => {
                 if let Some(member) = membership.member(me) {
-                    seat::be_the_only(member, &settings.data)?;
-                    if !seat::may_be_at(&member.address, address) {
+                    seat::ensure_not_running(member, &settings.data)?;
+                    if !seat::may_route_to(&member.address, address) {
                         tracing::warn!(
                             member_address = %member.address,
                             listen_address = %address,
@@ -117,19 +117,21 @@ impl Part {
                 }
                 membership
             }
-            None if is_unused => Founding::new(address, (&directory, &identity), (settings, tier), false)?.end()?,
+            None if is_unused => {
+                Bootstrap::new(address, (&directory, &identity), (settings, tier), false)?.wait_for_membership()?
+            }
             None => {
-                let founding = Founding::new(address, (&directory, &identity), (settings, tier), true)?;
-                let wait = move || match founding.end().map(|_| process::end_to_begin_again()) {
+                let bootstrap = Bootstrap::new(address, (&directory, &identity), (settings, tier), true)?;
+                let wait = move || match bootstrap.wait_for_membership().map(|_| process::request_restart()) {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
                         tracing::error!(%error, "failed to restart in cluster mode; restart the process manually")
                     }
-                    Err(why) => tracing::error!(error = %why, "cluster bootstrap failed"),
+                    Err(reason) => tracing::error!(error = %reason, "cluster bootstrap failed"),
                 };
                 let thread = std::thread::Builder::new().name("bootstrap".to_owned());
                 thread.spawn(wait).map_err(|error| format!("cannot start the cluster bootstrap thread: {error}"))?;
-                return alone;
+                return standalone;
             }
         };
         let groups_count = membership.origin.map_or(directory.placement.groups_count, |origin| origin.groups_count);
@@ -146,28 +148,37 @@ impl Part {
                 NodeId(me.0)
             ));
         };
-        Certified::must_name(&member.address)?;
+        PeerCertificates::require_valid_for(&member.address)?;
         if config.accept_data_loss {
-            return Err("--accept-data-loss cannot be used on a cluster member, because Raft relies on each node keeping \
+            return Err(
+                "--accept-data-loss cannot be used on a cluster member, because Raft relies on each node keeping \
              its log. The other nodes have all acknowledged records: start a new node with an empty data \
              directory, and run `millrace cluster replace`"
-                .to_owned());
+                    .to_owned(),
+            );
         }
-        let change = Arc::new(Change::none(&settings.data, &membership));
-        let [is_newcomer, has_lost, is_first] =
-            [change.newcomer(), change.damaged(), change.first()].map(|mark| mark.is_there());
+        let change = Arc::new(Reconfiguration::new(&settings.data, &membership));
+        let [is_replacement, has_lost, is_first] =
+            [change.replacement_marker(), change.corruption_marker(), change.origin_marker()].map(|mark| mark.exists());
         let learners = membership.learners().collect();
-        config.voters =
-            Voters { is_newcomer, has_lost, is_first, learners, ..Voters::of(me, membership.ids().collect()) };
+        config.voters = ReplicaConfig {
+            is_replacement,
+            has_lost_state: has_lost,
+            persist_before_send: is_first,
+            learners,
+            ..ReplicaConfig::new(me, membership.ids().collect())
+        };
         let membership = Arc::new(membership);
         let (zone, compression) = (settings.zone.as_str().into(), settings.peer_compression);
-        let lives = Lives::begin(&settings.data)
+        let incarnations = Incarnations::start(&settings.data)
             .map_err(|error| {
                 format!("cannot read this node's incarnation history in {}: {error}", settings.data.display())
             })?
             .into();
-        let proof = JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
-        let cluster = Cluster { me, proof, identity, membership, change, lives, address, zone, compression };
+        let join_proof =
+            JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
+        let cluster =
+            Cluster { me, join_proof, identity, membership, change, incarnations, address, zone, compression };
         Ok(Self { cluster: Some(cluster) })
     }
 
@@ -176,17 +187,17 @@ impl Part {
     /// # Errors
     ///
     /// If the data directory does not exist and cannot be created.
-    pub(crate) fn claim(&self, config: &NodeConfig) -> Result<Claim, String> {
-        let (id, before) = match &self.cluster {
+    pub(crate) fn tier_claim(&self, config: &NodeConfig) -> Result<TierClaim, String> {
+        let (id, previous_owner) = match &self.cluster {
             Some(Cluster { membership, .. }) => {
                 (membership.cluster.to_string(), membership.origin.map(|origin| origin.node.to_string()))
             }
             None => {
-                let (directory, _) = record_directory(config).map_err(|error| error.to_string())?;
+                let (directory, _) = init_directory(config).map_err(|error| error.to_string())?;
                 (NodeId(directory.replica_id().0).to_string(), None)
             }
         };
-        Claim::new(id, before.into_iter().collect(), &config.dir)
+        TierClaim::new(id, previous_owner.into_iter().collect(), &config.dir)
     }
 }
 
@@ -196,34 +207,39 @@ impl Cluster {
     /// # Errors
     ///
     /// If the peer address cannot be bound.
-    pub(crate) fn seats(&self, fronts_count: u16, leaders: &Arc<Leaders>) -> std::io::Result<Vec<ClusterSeat>> {
-        let (_, listeners) = bind(self.address, fronts_count)?;
+    pub(crate) fn worker_contexts(
+        &self,
+        workers_count: u16,
+        leaders: &Arc<Leaders>,
+    ) -> std::io::Result<Vec<WorkerClusterContext>> {
+        let (_, listeners) = bind(self.address, workers_count)?;
         let (me, identity, membership) = (self.me, Arc::clone(&self.identity), Arc::clone(&self.membership));
         let (leaders, change, zone) = (Arc::clone(leaders), Arc::clone(&self.change), Arc::clone(&self.zone));
         let (compression, traffic) = (self.compression, Arc::default());
-        let (lives, clocks) = (Arc::clone(&self.lives), Arc::new(Clocks::of(membership.nodes.len())));
-        let connectivity = Arc::new(Connectivity::new(membership.ids().filter(|id| *id != me), fronts_count));
+        let (incarnations, clocks) =
+            (Arc::clone(&self.incarnations), Arc::new(PeerClocks::new(membership.nodes.len())));
+        let connectivity = Arc::new(Connectivity::new(membership.ids().filter(|id| *id != me), workers_count));
         let peers = Peers {
             me,
             connectivity,
-            proof: self.proof.clone(),
+            join_proof: self.join_proof.clone(),
             identity,
             membership,
             leaders,
-            change,
-            lives,
+            reconfiguration: change,
+            incarnations,
             clocks,
             zone,
             compression,
             traffic,
         };
-        let mut unsettled = self.change.unsettled();
-        let seat = |listener| {
-            let traffic = Arc::new(Traffic::to(self.membership.ids().filter(|id| *id != me)));
+        let mut recovery_markers = self.change.recovery_markers();
+        let new_context = |listener| {
+            let traffic = Arc::new(Traffic::new(self.membership.ids().filter(|id| *id != me)));
             let peers = Peers { traffic, ..peers.clone() };
-            ClusterSeat { peers, listener, unsettled: std::mem::take(&mut unsettled) }
+            WorkerClusterContext { peers, listener, recovery_markers: std::mem::take(&mut recovery_markers) }
         };
-        Ok(listeners.into_iter().map(seat).collect())
+        Ok(listeners.into_iter().map(new_context).collect())
     }
 
     /// Returns whether this node may skip a corrupt part of its log, because other replicas have the data.
@@ -233,18 +249,18 @@ impl Cluster {
     /// # Errors
     ///
     /// If the marker file cannot be written.
-    pub(crate) fn begins_damaged(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
-        let has_others = !config.voters.is_alone() && !config.voters.is_first;
-        if has_others {
-            self.change.damaged().begin()?;
-            config.voters.has_lost = true;
+    pub(crate) fn accept_log_corruption(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
+        let has_other_replicas = !config.voters.is_only_voter() && !config.voters.persist_before_send;
+        if has_other_replicas {
+            self.change.corruption_marker().create()?;
+            config.voters.has_lost_state = true;
         }
-        Ok(has_others)
+        Ok(has_other_replicas)
     }
 
     /// Describes the node and its cluster for the start-up banner.
     #[must_use]
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("node {} of {} in cluster {}", NodeId(self.me.0), self.membership.nodes.len(), self.membership.cluster)
     }
 }

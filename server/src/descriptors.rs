@@ -1,30 +1,30 @@
 //! The file descriptor budget.
 //!
 //! The process raises its limit to the hard limit, reserves the descriptors that the server needs, and leaves the rest
-//! to client connections. With at most [`Descriptors::connections_max`] connections, the logs, checkpoints, usage files
+//! to client connections. With at most [`DescriptorLimit::connections_max`] connections, the logs, checkpoints, usage files
 //! and certificates can always be opened.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The process's limit on open file descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Descriptors {
+pub(crate) struct DescriptorLimit {
     /// `None` if unlimited.
     limit: Option<u64>,
 }
 
 /// The server components that need descriptors, apart from client connections.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Parts {
+pub(crate) struct DescriptorUsers {
     /// Number of worker threads.
-    pub(crate) fronts: u16,
+    pub(crate) workers: u16,
     /// Number of shards.
     pub(crate) shards: u16,
     /// Maximum number of segments in each shard's log.
     pub(crate) segments_max: u64,
 }
 
-impl Descriptors {
+impl DescriptorLimit {
     /// Raises the soft limit to the hard limit. Call this before opening any files.
     #[must_use]
     pub(crate) fn raise() -> Self {
@@ -37,7 +37,7 @@ impl Descriptors {
     /// Returns how many pairs of a worker and a shard leave half of the hard limit to connections.
     #[must_use]
     pub(crate) fn threads_max() -> u64 {
-        let pair = PER_FRONT + PER_SHARD + SEGMENTS_OPEN_MAX;
+        let pair = PER_WORKER + PER_SHARD + SEGMENTS_OPEN_MAX;
         getrlimit(Resource::Nofile).maximum.map_or(u64::MAX, |limit| limit / 2 / pair)
     }
 
@@ -46,11 +46,11 @@ impl Descriptors {
     /// # Errors
     ///
     /// A message for the operator, if the limit is too low.
-    pub(crate) fn check(self, fronts: u16) -> Result<(), String> {
-        let least = OWN + PER_FRONT * u64::from(fronts) + PER_SHARD;
+    pub(crate) fn check(self, workers: u16) -> Result<(), String> {
+        let minimum = BASE_RESERVE + PER_WORKER * u64::from(workers) + PER_SHARD;
         match self.limit {
-            Some(limit) if limit < least => Err(format!(
-                "the file descriptor limit is {limit}, but the server needs at least {least}, plus one for each \
+            Some(limit) if limit < minimum => Err(format!(
+                "the file descriptor limit is {limit}, but the server needs at least {minimum}, plus one for each \
                  connection. Raise it with LimitNOFILE in a systemd unit or ulimit -n in a shell"
             )),
             Some(_) | None => Ok(()),
@@ -59,55 +59,55 @@ impl Descriptors {
 
     /// Returns how many connections each worker may have, which is at most `requested`.
     #[must_use]
-    pub(crate) fn connections_max(self, asked: usize, parts: Parts) -> usize {
-        let Some(limit) = self.limit else { return asked };
-        let own = parts.own();
+    pub(crate) fn connections_max(self, requested: usize, users: DescriptorUsers) -> usize {
+        let Some(limit) = self.limit else { return requested };
+        let reserved = users.reserved();
         // Even if the limit is below the server's own needs, allow some connections. Failed opens are retried.
-        let left = limit.saturating_sub(own).max(limit / 4);
-        let each = (left / u64::from(parts.fronts.max(1))).max(1);
-        asked.min(usize::try_from(each).unwrap_or(usize::MAX))
+        let available = limit.saturating_sub(reserved).max(limit / 4);
+        let per_worker = (available / u64::from(users.workers.max(1))).max(1);
+        requested.min(usize::try_from(per_worker).unwrap_or(usize::MAX))
     }
 
     /// Describes the connection capacity for the start-up banner.
     #[must_use]
-    pub(crate) fn text(self, asked: usize, parts: Parts) -> String {
-        let carried = self.connections_max(asked, parts);
-        let all = carried.saturating_mul(usize::from(parts.fronts));
+    pub(crate) fn describe(self, requested: usize, users: DescriptorUsers) -> String {
+        let allowed = self.connections_max(requested, users);
+        let total = allowed.saturating_mul(usize::from(users.workers));
         let Some(limit) = self.limit else {
-            return format!("accepts up to {all} connections: no file descriptor limit");
+            return format!("accepts up to {total} connections: no file descriptor limit");
         };
-        let text = format!("accepts up to {all} connections: file descriptor limit {limit}");
-        if carried == asked {
+        let text = format!("accepts up to {total} connections: file descriptor limit {limit}");
+        if allowed == requested {
             return text;
         }
-        let needed = asked as u64 * u64::from(parts.fronts) + parts.own();
+        let needed = requested as u64 * u64::from(users.workers) + users.reserved();
         format!(
-            "{text}, of which the server reserves {}. connections-max is {asked} per worker, which requires a \
+            "{text}, of which the server reserves {}. connections-max is {requested} per worker, which requires a \
              limit of {needed} (LimitNOFILE in a systemd unit, ulimit -n in a shell)",
-            parts.own()
+            users.reserved()
         )
     }
 
     /// Returns whether the descriptor limit allows fewer than the `requested` connections per worker.
     #[must_use]
-    pub(crate) fn is_short_of(self, asked: usize, parts: Parts) -> bool {
-        self.connections_max(asked, parts) < asked
+    pub(crate) fn limits_connections(self, requested: usize, users: DescriptorUsers) -> bool {
+        self.connections_max(requested, users) < requested
     }
 }
 
-impl Parts {
+impl DescriptorUsers {
     /// Returns the number of descriptors reserved for the server itself.
-    fn own(self) -> u64 {
-        let of_shard = PER_SHARD + self.segments_max.min(SEGMENTS_OPEN_MAX);
-        OWN + PER_FRONT * u64::from(self.fronts) + of_shard * u64::from(self.shards)
+    fn reserved(self) -> u64 {
+        let per_shard = PER_SHARD + self.segments_max.min(SEGMENTS_OPEN_MAX);
+        BASE_RESERVE + PER_WORKER * u64::from(self.workers) + per_shard * u64::from(self.shards)
     }
 }
 
 /// Descriptors for the standard streams, the server log, the data directory, signals, settings, certificates, usage
 /// files and a metrics scrape.
-const OWN: u64 = 24;
+const BASE_RESERVE: u64 = 24;
 /// Descriptors for a listener, epoll and its wake-ups, and connections that are being rejected.
-const PER_FRONT: u64 = 24;
+const PER_WORKER: u64 = 24;
 /// Descriptors for io_uring or helper threads, wake-ups, a checkpoint and segments in preparation.
 const PER_SHARD: u64 = 16;
 /// Maximum number of segment files that the engine keeps open for each shard.
@@ -117,16 +117,16 @@ const SEGMENTS_OPEN_MAX: u64 = 128;
 mod tests {
     use super::*;
 
-    const PARTS: Parts = Parts { fronts: 2, shards: 2, segments_max: 1000 };
+    const USERS: DescriptorUsers = DescriptorUsers { workers: 2, shards: 2, segments_max: 1000 };
 
-    fn connections_max(limit: Option<u64>, asked: usize) -> usize {
-        Descriptors { limit }.connections_max(asked, PARTS)
+    fn connections_max(limit: Option<u64>, requested: usize) -> usize {
+        DescriptorLimit { limit }.connections_max(requested, USERS)
     }
 
     #[test]
     fn connections_get_what_the_server_does_not_need() {
-        let own = 24 + 2 * 24 + 2 * (16 + 128);
-        assert_eq!(connections_max(Some(1024), 16_384), (1024 - own) / 2);
+        let reserved = 24 + 2 * 24 + 2 * (16 + 128);
+        assert_eq!(connections_max(Some(1024), 16_384), (1024 - reserved) / 2);
         assert_eq!(connections_max(Some(1 << 20), 16_384), 16_384);
         assert_eq!(connections_max(None, 16_384), 16_384);
         assert_eq!(connections_max(Some(64), 16_384), 8, "the limit is below the server's own needs");
@@ -134,21 +134,21 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_could_not_go_on_does_not_start() {
-        let check = |limit| Descriptors { limit }.check(1);
+    fn limit_below_the_minimum_is_rejected() {
+        let check = |limit| DescriptorLimit { limit }.check(1);
         assert!(
-            check(Some(40)).is_err_and(|why| why.contains("needs at least 64"))
+            check(Some(40)).is_err_and(|message| message.contains("needs at least 64"))
                 && check(Some(64)).is_ok()
                 && check(None).is_ok()
         );
     }
 
     #[test]
-    fn the_banner_says_what_to_ask_for() {
-        let short = Descriptors { limit: Some(1024) };
-        assert!(short.is_short_of(16_384, PARTS) && !short.is_short_of(10, PARTS));
-        assert_eq!(short.text(10, PARTS), "accepts up to 20 connections: file descriptor limit 1024");
-        let text = short.text(16_384, PARTS);
+    fn banner_shows_the_required_limit() {
+        let short = DescriptorLimit { limit: Some(1024) };
+        assert!(short.limits_connections(16_384, USERS) && !short.limits_connections(10, USERS));
+        assert_eq!(short.describe(10, USERS), "accepts up to 20 connections: file descriptor limit 1024");
+        let text = short.describe(16_384, USERS);
         assert!(
             text.contains("accepts up to 664 connections: file descriptor limit 1024") && text.contains("LimitNOFILE"),
             "{text}"

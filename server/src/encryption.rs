@@ -18,7 +18,7 @@ use bytes::Bytes;
 use engine::event::{ReadBatch, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::Cipher;
-use model::sealed::{self, NotOpened};
+use model::sealed::{self, DecryptError};
 use model::{Batch, Failure, StreamId};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -45,33 +45,33 @@ pub(crate) fn has_key(headers: &HeaderMap) -> bool {
 ///
 /// # Errors
 /// 400 `bad_header` if the key is missing or invalid.
-pub(crate) fn sealer(
+pub(crate) fn record_cipher(
     headers: &HeaderMap,
     cipher: Option<Cipher>,
     target: &Target,
     stream: StreamId,
-) -> Result<Option<Sealer>, ApiError> {
+) -> Result<Option<RecordCipher>, ApiError> {
     let Some(cipher) = cipher else { return Ok(None) };
-    let Some(given) = headers.get(&HEADER) else {
+    let Some(header) = headers.get(&HEADER) else {
         let message = format!("missing encryption key for stream cipher '{}'", cipher_name(cipher));
         return Err(ApiError::new(Code::BadHeader, message));
     };
-    Sealer::new(cipher, given.as_bytes(), target, stream).map(Some)
+    RecordCipher::new(cipher, header.as_bytes(), target, stream).map(Some)
 }
 
 /// Encrypts and decrypts the records of one stream with one key.
-pub(crate) struct Sealer {
-    key: Key,
+pub(crate) struct RecordCipher {
+    key: CipherKey,
     /// The associated data, except for the metered size of the record.
     stream: Vec<u8>,
 }
 
-enum Key {
+enum CipherKey {
     Aegis(Zeroizing<[u8; KEY_BYTES]>),
     Gcm(Box<LessSafeKey>),
 }
 
-impl Sealer {
+impl RecordCipher {
     /// Creates a cipher from a Base64-encoded key.
     ///
     /// # Errors
@@ -82,10 +82,10 @@ impl Sealer {
         let raw: &[u8; KEY_BYTES] =
             raw.as_slice().try_into().map_err(|_| bad_header("expected the Base64 encoding of 32 bytes"))?;
         let key = match cipher {
-            Cipher::Aegis256 => Key::Aegis(Zeroizing::new(*raw)),
+            Cipher::Aegis256 => CipherKey::Aegis(Zeroizing::new(*raw)),
             Cipher::Aes256Gcm => {
                 let key = UnboundKey::new(&AES_256_GCM, raw).expect("a key of AES-256 has 32 bytes");
-                Key::Gcm(Box::new(LessSafeKey::new(key)))
+                CipherKey::Gcm(Box::new(LessSafeKey::new(key)))
             }
         };
         Ok(Self { key, stream: identity(cipher, target, stream) })
@@ -93,15 +93,15 @@ impl Sealer {
 
     const fn cipher(&self) -> Cipher {
         match self.key {
-            Key::Aegis(_) => Cipher::Aegis256,
-            Key::Gcm(_) => Cipher::Aes256Gcm,
+            CipherKey::Aegis(_) => Cipher::Aegis256,
+            CipherKey::Gcm(_) => Cipher::Aes256Gcm,
         }
     }
 
     const fn nonce_bytes(&self) -> usize {
         match self.key {
-            Key::Aegis(_) => AEGIS_NONCE_BYTES,
-            Key::Gcm(_) => GCM_NONCE_BYTES,
+            CipherKey::Aegis(_) => AEGIS_NONCE_BYTES,
+            CipherKey::Gcm(_) => GCM_NONCE_BYTES,
         }
     }
 
@@ -109,7 +109,7 @@ impl Sealer {
     ///
     /// # Errors
     /// 500 `other` if the system random number generator fails. Nothing was appended.
-    pub(crate) fn seal(&self, batch: &Batch) -> Result<Batch, ApiError> {
+    pub(crate) fn encrypt_batch(&self, batch: &Batch) -> Result<Batch, ApiError> {
         // Generate all nonces with one system call.
         let mut nonces = vec![0; batch.records().len() * self.nonce_bytes()];
         SystemRandom::new()
@@ -117,12 +117,12 @@ impl Sealer {
             .map_err(|_| ApiError::new(Code::Other, "cannot encrypt: the system random number generator failed"))?;
         let mut nonces = nonces.chunks_exact(self.nonce_bytes());
         let envelope_bytes = self.nonce_bytes() + TAG_BYTES;
-        sealed::seal(batch, self.cipher(), envelope_bytes, |metered_bytes, clear, out| {
+        sealed::encrypt(batch, self.cipher(), envelope_bytes, |metered_bytes, plaintext, out| {
             let nonce = nonces.next().expect("a nonce for each record");
             out.extend_from_slice(nonce);
             let start = out.len();
-            out.extend_from_slice(clear);
-            let tag = self.encrypt(nonce, &self.bind(metered_bytes), &mut out[start..]);
+            out.extend_from_slice(plaintext);
+            let tag = self.encrypt(nonce, &self.associated_data(metered_bytes), &mut out[start..]);
             out.extend_from_slice(&tag);
             Ok(())
         })
@@ -132,58 +132,58 @@ impl Sealer {
     ///
     /// # Errors
     /// 400 `decryption_failed` if the key is wrong; 503 if the stored data is corrupt.
-    pub(crate) fn open(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
-        let runs: Result<Vec<Bytes>, ApiError> = batch.runs.iter().map(|run| self.open_run(run)).collect();
+    pub(crate) fn decrypt_batch(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
+        let runs: Result<Vec<Bytes>, ApiError> = batch.runs.iter().map(|run| self.decrypt_run(run)).collect();
         let ReadBatch { records_count, metered_bytes, last, arrived_s, .. } = *batch;
         Ok(ReadBatch { runs: runs?, records_count, metered_bytes, last, arrived_s })
     }
 
-    fn open_run(&self, run: &[u8]) -> Result<Bytes, ApiError> {
-        let opened = sealed::open(run, |metered_bytes, envelope, out| {
+    fn decrypt_run(&self, run: &[u8]) -> Result<Bytes, ApiError> {
+        let decrypted = sealed::decrypt(run, |metered_bytes, envelope, out| {
             let (nonce, rest) = envelope.split_at_checked(self.nonce_bytes()).ok_or(())?;
             let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(())?;
             out.extend_from_slice(ciphertext);
-            self.decrypt(nonce, &self.bind(metered_bytes), out, tag)
+            self.decrypt(nonce, &self.associated_data(metered_bytes), out, tag)
         });
-        match opened {
+        match decrypted {
             Ok(run) => Ok(Bytes::from(run)),
-            Err(NotOpened::Refused(())) => Err(ApiError::new(Code::DecryptionFailed, "record decryption failed")),
-            Err(NotOpened::Malformed) => {
-                let what = "an encrypted stream contains an unencrypted or corrupt record";
-                tracing::error!("{what}");
-                Err(Failure::Corrupt(what.into()).into())
+            Err(DecryptError::Cipher(())) => Err(ApiError::new(Code::DecryptionFailed, "record decryption failed")),
+            Err(DecryptError::Malformed) => {
+                let message = "an encrypted stream contains an unencrypted or corrupt record";
+                tracing::error!("{message}");
+                Err(Failure::Corrupt(message.into()).into())
             }
         }
     }
 
     /// Returns the associated data of a record, which binds the ciphertext to its stream and its metered size.
-    fn bind(&self, metered_bytes: u32) -> Vec<u8> {
+    fn associated_data(&self, metered_bytes: u32) -> Vec<u8> {
         [&self.stream[..], &metered_bytes.to_le_bytes()].concat()
     }
 
-    fn encrypt(&self, nonce: &[u8], bound: &[u8], text: &mut [u8]) -> [u8; TAG_BYTES] {
+    fn encrypt(&self, nonce: &[u8], aad: &[u8], text: &mut [u8]) -> [u8; TAG_BYTES] {
         match &self.key {
-            Key::Aegis(key) => {
-                Aegis256::<TAG_BYTES>::new(key, nonce.try_into().expect("sized above")).encrypt_in_place(text, bound)
+            CipherKey::Aegis(key) => {
+                Aegis256::<TAG_BYTES>::new(key, nonce.try_into().expect("sized above")).encrypt_in_place(text, aad)
             }
-            Key::Gcm(key) => {
+            CipherKey::Gcm(key) => {
                 let nonce = Nonce::try_assume_unique_for_key(nonce).expect("sized above");
-                let tag = key.seal_in_place_separate_tag(nonce, Aad::from(bound), text).expect("a record is small");
+                let tag = key.seal_in_place_separate_tag(nonce, Aad::from(aad), text).expect("a record is small");
                 tag.as_ref().try_into().expect("a tag has 16 bytes")
             }
         }
     }
 
-    fn decrypt(&self, nonce: &[u8], bound: &[u8], text: &mut Vec<u8>, tag: &[u8; TAG_BYTES]) -> Result<(), ()> {
+    fn decrypt(&self, nonce: &[u8], aad: &[u8], text: &mut Vec<u8>, tag: &[u8; TAG_BYTES]) -> Result<(), ()> {
         match &self.key {
-            Key::Aegis(key) => {
+            CipherKey::Aegis(key) => {
                 let nonce = nonce.try_into().expect("sized above");
-                Aegis256::<TAG_BYTES>::new(key, nonce).decrypt_in_place(text, tag, bound).map_err(|_| ())
+                Aegis256::<TAG_BYTES>::new(key, nonce).decrypt_in_place(text, tag, aad).map_err(|_| ())
             }
-            Key::Gcm(key) => {
+            CipherKey::Gcm(key) => {
                 let nonce = Nonce::try_assume_unique_for_key(nonce).expect("sized above");
                 text.extend_from_slice(tag);
-                key.open_in_place(nonce, Aad::from(bound), text).map_err(|_| ())?;
+                key.open_in_place(nonce, Aad::from(aad), text).map_err(|_| ())?;
                 text.truncate(text.len() - TAG_BYTES);
                 Ok(())
             }
@@ -191,7 +191,7 @@ impl Sealer {
     }
 }
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for RecordCipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RecordCipher({}, key redacted)", cipher_name(self.cipher()))
     }
@@ -210,8 +210,8 @@ fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
     identity
 }
 
-fn bad_header(why: &str) -> ApiError {
-    ApiError::new(Code::BadHeader, format!("Invalid header `{HEADER}`: {why}"))
+fn bad_header(reason: &str) -> ApiError {
+    ApiError::new(Code::BadHeader, format!("Invalid header `{HEADER}`: {reason}"))
 }
 
 /// The request header that carries the encryption key.

@@ -13,7 +13,7 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const OTHER_KEY: &str = "//////////////////////////////////////////8=";
 const CIPHERS: [Cipher; 2] = [Cipher::Aegis256, Cipher::Aes256Gcm];
 
-type Plain = (Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
+type PlainRecord = (Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
 
 fn target(basin: &str, stream: &str) -> Target {
     Target {
@@ -22,19 +22,19 @@ fn target(basin: &str, stream: &str) -> Target {
         basin: basin.try_into().expect("a name"),
         stream: stream.try_into().expect("a name"),
         incarnation: None,
-        ticket: model::claim::Ticket::default(),
+        create_token: model::claim::CreateToken::default(),
     }
 }
 
-fn sealer_of(cipher: Cipher, key: &str, basin: &str, stream: &str, id: u64) -> Sealer {
-    Sealer::new(cipher, key.as_bytes(), &target(basin, stream), StreamId(id)).expect("a key")
+fn new_cipher(cipher: Cipher, key: &str, basin: &str, stream: &str, id: u64) -> RecordCipher {
+    RecordCipher::new(cipher, key.as_bytes(), &target(basin, stream), StreamId(id)).expect("a key")
 }
 
-fn ours(cipher: Cipher) -> Sealer {
-    sealer_of(cipher, KEY, "basin-one", "stream", 5)
+fn default_cipher(cipher: Cipher) -> RecordCipher {
+    new_cipher(cipher, KEY, "basin-one", "stream", 5)
 }
 
-fn batch_of(records: &[Plain]) -> Batch {
+fn batch_of(records: &[PlainRecord]) -> Batch {
     let headers: Vec<Vec<(&[u8], &[u8])>> =
         records.iter().map(|(headers, _)| headers.iter().map(|(n, v)| (&n[..], &v[..])).collect()).collect();
     let records: Vec<_> = records
@@ -48,8 +48,8 @@ fn batch_of(records: &[Plain]) -> Batch {
 
 fn stored(batch: &Batch) -> ReadBatch {
     let mut run = vec![0; batch.stored_bytes_max()];
-    let taken = put_batch(&mut run, batch, 40, &[9; BATCH_RECORDS_MAX]);
-    run.truncate(taken);
+    let written_bytes = put_batch(&mut run, batch, 40, &[9; BATCH_RECORDS_MAX]);
+    run.truncate(written_bytes);
     let records_count = batch.records().len() as u64;
     let metered_bytes = batch.metered_bytes().into();
     ReadBatch {
@@ -67,7 +67,7 @@ fn code(result: Result<ReadBatch, ApiError>) -> Option<String> {
     Some(format!("{}: {message}", code.as_str()))
 }
 
-fn records() -> impl Strategy<Value = Vec<Plain>> {
+fn records() -> impl Strategy<Value = Vec<PlainRecord>> {
     let header = (prop::collection::vec(any::<u8>(), 1..9), prop::collection::vec(any::<u8>(), 0..150));
     let record = (prop::collection::vec(header, 0..4), prop::collection::vec(any::<u8>(), 0..300));
     prop::collection::vec(record, 1..6)
@@ -77,118 +77,128 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_batch_comes_back_as_it_was_and_meters_the_same(records in records()) {
-        let clear = batch_of(&records);
+    fn batch_round_trips_and_keeps_its_metered_size(records in records()) {
+        let plaintext = batch_of(&records);
         for cipher in CIPHERS {
-            let sealed = ours(cipher).seal(&clear).expect("random bytes");
-            prop_assert_eq!(sealed.cipher(), Some(cipher));
-            prop_assert_eq!(sealed.metered_bytes(), clear.metered_bytes());
-            let read = stored(&sealed);
-            prop_assert!(read.runs[0].len() <= sealed.stored_bytes_max());
+            let encrypted = default_cipher(cipher).encrypt_batch(&plaintext).expect("random bytes");
+            prop_assert_eq!(encrypted.cipher(), Some(cipher));
+            prop_assert_eq!(encrypted.metered_bytes(), plaintext.metered_bytes());
+            let read = stored(&encrypted);
+            prop_assert!(read.runs[0].len() <= encrypted.stored_bytes_max());
             let metered: u64 = StoredRecords::new(&read.runs[0]).map(|r| r.expect("a valid record").metered_bytes).sum();
-            prop_assert_eq!(metered, u64::from(clear.metered_bytes()));
+            prop_assert_eq!(metered, u64::from(plaintext.metered_bytes()));
             // The reader receives exactly the bytes that an unencrypted stream would return.
-            prop_assert_eq!(ours(cipher).open(&read), Ok(stored(&clear)));
+            prop_assert_eq!(default_cipher(cipher).decrypt_batch(&read), Ok(stored(&plaintext)));
         }
     }
 
     #[test]
     fn one_changed_bit_fails(records in records(), at in any::<prop::sample::Index>(), bit in 0..8u8) {
         for cipher in CIPHERS {
-            let read = stored(&ours(cipher).seal(&batch_of(&records)).expect("random bytes"));
+            let read = stored(&default_cipher(cipher).encrypt_batch(&batch_of(&records)).expect("random bytes"));
             let mut run = read.runs[0].to_vec();
-            let sealed = StoredRecords::new(&run).next().expect("one").expect("a valid record").sealed.expect("sealed");
-            let start = sealed.as_ptr() as usize - run.as_ptr() as usize;
-            let at = start + at.index(sealed.len());
+            let encrypted = StoredRecords::new(&run).next().expect("one").expect("a valid record").encrypted.expect("sealed");
+            let start = encrypted.as_ptr() as usize - run.as_ptr() as usize;
+            let at = start + at.index(encrypted.len());
             run[at] ^= 1 << bit;
-            let failed = code(ours(cipher).open(&ReadBatch { runs: vec![run.into()], ..read }));
+            let failed = code(default_cipher(cipher).decrypt_batch(&ReadBatch { runs: vec![run.into()], ..read }));
             prop_assert_eq!(failed.as_deref(), Some("decryption_failed: record decryption failed"));
         }
     }
 }
 
 #[test]
-fn another_key_or_stream_does_not_open_it() {
+fn decryption_fails_with_another_key_or_stream() {
     for cipher in CIPHERS {
-        let read = stored(&ours(cipher).seal(&batch_of(&[(vec![], b"secret".to_vec())])).expect("random bytes"));
-        for (other, what) in [
-            (sealer_of(cipher, OTHER_KEY, "basin-one", "stream", 5), "key"),
-            (sealer_of(cipher, KEY, "basin-two", "stream", 5), "basin"),
-            (sealer_of(cipher, KEY, "basin-one", "streams", 5), "stream"),
-            (sealer_of(cipher, KEY, "basin-one", "stream", 6), "incarnation"),
+        let read = stored(
+            &default_cipher(cipher).encrypt_batch(&batch_of(&[(vec![], b"secret".to_vec())])).expect("random bytes"),
+        );
+        for (other, case) in [
+            (new_cipher(cipher, OTHER_KEY, "basin-one", "stream", 5), "key"),
+            (new_cipher(cipher, KEY, "basin-two", "stream", 5), "basin"),
+            (new_cipher(cipher, KEY, "basin-one", "streams", 5), "stream"),
+            (new_cipher(cipher, KEY, "basin-one", "stream", 6), "incarnation"),
         ] {
-            assert!(code(other.open(&read)).is_some_and(|c| c.starts_with("decryption_failed")), "{what}");
+            assert!(code(other.decrypt_batch(&read)).is_some_and(|c| c.starts_with("decryption_failed")), "{case}");
         }
-        assert!(ours(cipher).open(&read).is_ok());
+        assert!(default_cipher(cipher).decrypt_batch(&read).is_ok());
     }
 }
 
 #[test]
-fn the_same_record_never_looks_the_same() {
+fn equal_records_get_distinct_ciphertexts() {
     for cipher in CIPHERS {
         let batch = batch_of(&[(vec![], b"same".to_vec()), (vec![], b"same".to_vec())]);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..2 {
-            let read = stored(&ours(cipher).seal(&batch).expect("random bytes"));
-            let sealed = StoredRecords::new(&read.runs[0]).map(|r| r.expect("a valid record").sealed.expect("sealed").to_vec());
-            seen.extend(sealed);
+            let read = stored(&default_cipher(cipher).encrypt_batch(&batch).expect("random bytes"));
+            let encrypted = StoredRecords::new(&read.runs[0])
+                .map(|r| r.expect("a valid record").encrypted.expect("sealed").to_vec());
+            seen.extend(encrypted);
         }
         assert_eq!(seen.len(), 4);
     }
 }
 
 #[test]
-fn commands_stay_clear_and_a_clear_record_is_refused() {
-    let fence: Plain = (vec![(vec![], b"fence".to_vec())], b"token".to_vec());
+fn commands_stay_plaintext_and_plaintext_data_is_rejected() {
+    let fence: PlainRecord = (vec![(vec![], b"fence".to_vec())], b"token".to_vec());
     for cipher in CIPHERS {
-        let clear = batch_of(&[fence.clone(), (vec![], b"secret".to_vec())]);
-        let sealed = ours(cipher).seal(&clear).expect("random bytes");
-        assert_eq!(sealed.records()[0].command(sealed.bytes()), clear.records()[0].command(clear.bytes()));
-        let read = stored(&sealed);
-        assert!(!read.runs[0].windows(6).any(|w| w == b"secret"));
-        assert_eq!(ours(cipher).open(&read), Ok(stored(&clear)));
+        let plaintext = batch_of(&[fence.clone(), (vec![], b"secret".to_vec())]);
+        let encrypted = default_cipher(cipher).encrypt_batch(&plaintext).expect("random bytes");
         assert_eq!(
-            code(ours(cipher).open(&stored(&clear))).as_deref(),
+            encrypted.records()[0].command(encrypted.bytes()),
+            plaintext.records()[0].command(plaintext.bytes())
+        );
+        let read = stored(&encrypted);
+        assert!(!read.runs[0].windows(6).any(|w| w == b"secret"));
+        assert_eq!(default_cipher(cipher).decrypt_batch(&read), Ok(stored(&plaintext)));
+        assert_eq!(
+            code(default_cipher(cipher).decrypt_batch(&stored(&plaintext))).as_deref(),
             code(Err(Failure::Corrupt(String::new()).into())).as_deref()
         );
     }
 }
 
 #[test]
-fn the_largest_batches_fit_when_sealed() {
-    let whole = vec![(vec![], vec![b'x'; (1 << 20) - 8])];
-    let many: Vec<Plain> = (0..1000).map(|_| (vec![], vec![b'x'; 1040])).collect();
+fn largest_batches_fit_when_encrypted() {
+    let one_large_record = vec![(vec![], vec![b'x'; (1 << 20) - 8])];
+    let many: Vec<PlainRecord> = (0..1000).map(|_| (vec![], vec![b'x'; 1040])).collect();
     let headers = vec![(vec![(vec![b'n'], vec![]); 349_000], vec![])];
-    for (records, what) in [(whole, "one record"), (many, "1000 records"), (headers, "tiny headers")] {
+    for (records, case) in [(one_large_record, "one record"), (many, "1000 records"), (headers, "tiny headers")] {
         for cipher in CIPHERS {
-            let sealed = ours(cipher).seal(&batch_of(&records)).expect("random bytes");
+            let encrypted = default_cipher(cipher).encrypt_batch(&batch_of(&records)).expect("random bytes");
             // The batch must fit into an extent and into an s2s frame.
-            assert!(sealed.stored_bytes_max() < 2 << 20, "{what}: {}", sealed.stored_bytes_max());
-            assert!(ours(cipher).open(&stored(&sealed)).is_ok(), "{what}");
+            assert!(encrypted.stored_bytes_max() < 2 << 20, "{case}: {}", encrypted.stored_bytes_max());
+            assert!(default_cipher(cipher).decrypt_batch(&stored(&encrypted)).is_ok(), "{case}");
         }
     }
 }
 
 #[test]
-fn what_is_no_key_is_refused_and_no_text_shows_one() {
-    let of = |text: &str| {
+fn invalid_keys_are_rejected_and_keys_are_never_printed() {
+    let key_header = |text: &str| {
         let mut headers = HeaderMap::new();
         headers.insert(HEADER.clone(), text.parse().expect("a header value"));
         headers
     };
-    let ask = |headers: &HeaderMap, cipher| sealer(headers, cipher, &target("basin-one", "stream"), StreamId(1));
+    let cipher_for =
+        |headers: &HeaderMap, cipher| record_cipher(headers, cipher, &target("basin-one", "stream"), StreamId(1));
     let cipher = Some(Cipher::Aegis256);
     for (text, ok) in
         [(KEY, true), (" AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8= ", true), ("AAEC", false), ("?", false)]
     {
-        assert_eq!(ask(&of(text), cipher).is_ok(), ok, "{text}");
-        assert!(check_header(&of(text)).is_ok());
-        assert!(ask(&of(text), None).expect("the key is ignored").is_none());
+        assert_eq!(cipher_for(&key_header(text), cipher).is_ok(), ok, "{text}");
+        assert!(check_header(&key_header(text)).is_ok());
+        assert!(cipher_for(&key_header(text), None).expect("the key is ignored").is_none());
     }
-    assert!(check_header(&of(&"A".repeat(45))).is_err() && check_header(&of("")).is_err());
-    let missing = ask(&HeaderMap::new(), cipher).expect_err("missing");
+    assert!(check_header(&key_header(&"A".repeat(45))).is_err() && check_header(&key_header("")).is_err());
+    let missing = cipher_for(&HeaderMap::new(), cipher).expect_err("missing");
     let text = "missing encryption key for stream cipher 'aegis-256'";
     assert_eq!(missing, ApiError::new(Code::BadHeader, text));
-    let shown = format!("{:?} {:?}", ours(Cipher::Aegis256), ask(&of("QUJD"), cipher));
-    assert!(!shown.contains("AAEC") && !shown.contains("QUJD") && !shown.contains("[0, 1, 2"), "{shown}");
+    let debug_output = format!("{:?} {:?}", default_cipher(Cipher::Aegis256), cipher_for(&key_header("QUJD"), cipher));
+    assert!(
+        !debug_output.contains("AAEC") && !debug_output.contains("QUJD") && !debug_output.contains("[0, 1, 2"),
+        "{debug_output}"
+    );
 }

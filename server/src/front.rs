@@ -13,45 +13,45 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use engine::driver::{Affinity, FrontPort, HostedShard};
+use engine::driver::{Affinity, HostedShard, WorkerPort};
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
 
-use crate::access::Gate;
-use crate::admission::{self, Limits};
+use crate::access::Authenticator;
+use crate::admission::{self, RateLimiter};
 use crate::clock::{self, now_ms};
-use crate::cluster::{self, ClusterSeat, PeerDoor};
-use crate::fill::FillWatch;
-use crate::grpc::foreign::Services;
+use crate::cluster::{self, PeerServer, WorkerClusterContext};
+use crate::fill::LogUsageMonitor;
+use crate::grpc::foreign::TonicServices;
 use crate::health::caught_up::CaughtUpCheck;
 use crate::health::{Health, events};
 use crate::host;
-use crate::http::Front;
+use crate::http::Worker;
 use crate::http::catch_up::CatchUpRate;
-use crate::http::ledger::Ledger;
-use crate::http::origin::Doorway;
-use crate::http::session::Sessions;
-use crate::http::watch::Watch;
-use crate::meters::FrontMeters;
-use crate::meters::keeper::{Asker, Totals};
-use crate::meters::nodes::NodesAsker;
+use crate::http::ledger::WorkerMemoryBudget;
+use crate::http::origin::OriginPolicy;
+use crate::http::session::SessionRegistry;
+use crate::http::watch::ConnectionMonitor;
+use crate::meters::WorkerMeters;
+use crate::meters::keeper::{LocalUsageClient, UsageTotals};
+use crate::meters::nodes::ClusterUsageClient;
 use crate::meters::storage;
-use crate::metrics::FrontMetrics;
-use crate::peers::{Links, Peers};
-use crate::phase::{Ending, Phase};
-use crate::process::EXIT_FRONT;
-use crate::resource::Back;
-use crate::resource::leases::Waits;
+use crate::metrics::WorkerMetrics;
+use crate::peers::{PeerConnectionPool, Peers};
+use crate::phase::{ShutdownPhase, ShutdownState};
+use crate::process::EXIT_WORKER_FAILED;
+use crate::resource::Services;
+use crate::resource::leases::LeaseWaiters;
 use crate::router::Router;
 use crate::settings::Settings;
-use crate::start::ready::Ready;
-use crate::store::Store;
+use crate::start::ready::StartupBarrier;
+use crate::store::ShardClient;
 use crate::tls::Tls;
-use listen::Door;
+use listen::ClientListener;
 
 /// The inputs from which a worker is built. Moved to the worker's thread.
-pub(crate) struct Seed {
+pub(crate) struct WorkerConfig {
     /// The worker's listening socket.
     pub(crate) listener: std::net::TcpListener,
     /// TLS configuration, or `None` for plaintext.
@@ -59,235 +59,257 @@ pub(crate) struct Seed {
     /// The shards that run on the worker's thread.
     pub(crate) shards: Vec<HostedShard>,
     /// The worker's queues to the shards.
-    pub(crate) port: FrontPort,
+    pub(crate) port: WorkerPort,
     /// Basin lookup and stream placement.
     pub(crate) router: Router,
     /// Authenticates requests.
-    pub(crate) gate: Gate,
+    pub(crate) authenticator: Authenticator,
     /// Cluster resources, or `None` on a single node.
-    pub(crate) cluster: Option<ClusterSeat>,
+    pub(crate) cluster: Option<WorkerClusterContext>,
     /// Startup barrier. The first worker releases it when clients may be accepted.
-    pub(crate) ready: Ready,
+    pub(crate) ready: StartupBarrier,
     /// The rate limiter state that all workers share, if limits are configured.
-    pub(crate) limits: Option<Arc<admission::Shared>>,
+    pub(crate) limits: Option<Arc<admission::SharedLimits>>,
     /// The worker's metrics.
-    pub(crate) metrics: Arc<FrontMetrics>,
+    pub(crate) metrics: Arc<WorkerMetrics>,
     /// Destination of the worker's usage counts.
-    pub(crate) totals: Arc<Totals>,
+    pub(crate) totals: Arc<UsageTotals>,
     /// Client for usage queries.
-    pub(crate) asker: Asker,
+    pub(crate) usage_client: LocalUsageClient,
     /// Renders the `/metrics` page.
-    pub(crate) scrape: Arc<dyn Fn() -> String + Send + Sync>,
+    pub(crate) render_metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Health of the node.
     pub(crate) health: Health,
     /// The current shutdown phase. The worker exits when the sender is dropped.
-    pub(crate) phase: watch::Receiver<Phase>,
+    pub(crate) phase: watch::Receiver<ShutdownPhase>,
 }
 
 /// Runs a worker until the process shuts it down.
 ///
 /// # Errors
 /// Fails if the runtime cannot be created or the listener cannot be registered with it.
-pub(crate) fn run(seed: Seed, settings: &Settings) -> std::io::Result<()> {
+pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<()> {
     let affinity = settings.pin_threads.then(Affinity::current).flatten();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Threads for blocking work must not compete for this thread's CPU.
         .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
         .build_local(LocalOptions::default())?;
-    runtime.block_on(serve(seed, settings, affinity))
+    runtime.block_on(serve(config, settings, affinity))
 }
 
-async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
-    let Seed {
+async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
+    let WorkerConfig {
         listener,
         tls,
         shards,
         port,
         router,
-        gate,
+        authenticator,
         cluster,
         ready,
         limits,
         metrics,
         totals,
-        asker,
-        scrape,
+        usage_client,
+        render_metrics,
         health,
         mut phase,
-    } = seed;
+    } = config;
     for shard in shards {
-        let running = shard.begin().map_err(|error| std::io::Error::other(error.to_string()))?;
-        vital("shard", host::run(running));
+        let running = shard.start().map_err(|error| std::io::Error::other(error.to_string()))?;
+        spawn_essential("shard", host::run(running));
     }
     if let Some(affinity) = affinity {
-        affinity.pin(port.front().into());
+        affinity.pin(port.worker().into());
     }
     let listener = TcpListener::from_std(listener)?;
-    let links = cluster.as_ref().map(|seat| Links::new(seat.peers.clone())).transpose()?.map(Rc::new);
-    let (is_first, stored) = (ready.is_first(), Arc::clone(&totals));
-    let ledger = Ledger::new(settings.front_bytes_max.as_usize(), Arc::clone(&metrics));
-    let services = Rc::new(Services::new().await.map_err(std::io::Error::other)?);
-    let front = Rc::new(Front {
+    let peer_connections = cluster
+        .as_ref()
+        .map(|cluster_context| PeerConnectionPool::new(cluster_context.peers.clone()))
+        .transpose()?
+        .map(Rc::new);
+    let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
+    let memory_budget = WorkerMemoryBudget::new(settings.front_bytes_max.as_usize(), Arc::clone(&metrics));
+    let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
+    let worker = Rc::new(Worker {
         catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),
-        open_metrics: settings.opens_metrics(),
-        doorway: Doorway::new(
-            gate.is_required(),
+        metrics_no_auth: settings.serves_metrics_without_auth(),
+        origin_policy: OriginPolicy::new(
+            authenticator.is_required(),
             settings.listen.ip().is_loopback(),
             !settings.no_cors,
             settings.cors_origin.clone(),
         ),
-        back: Back {
-            store: Store::new(port, links.clone(), &router),
+        services: Services {
+            shard_client: ShardClient::new(port, peer_connections.clone(), &router),
             router,
-            gate,
+            authenticator,
             location: settings.location.as_str().into(),
             storage_classes: settings.storage_classes().into(),
-            meters: FrontMeters::new(totals),
-            asker: NodesAsker::new(asker, cluster.as_ref().map(|seat| seat.peers.clone())),
-            lease_waits: Waits::default(),
-            ending: Ending::new(),
+            meters: WorkerMeters::new(totals),
+            usage_client: ClusterUsageClient::new(
+                usage_client,
+                cluster.as_ref().map(|cluster_context| cluster_context.peers.clone()),
+            ),
+            lease_waits: LeaseWaiters::default(),
+            shutdown: ShutdownState::new(),
         },
-        scrape,
+        render_metrics,
         health: health.clone(),
         caught_up: CaughtUpCheck::default(),
-        watch: Rc::new(Watch::new(ledger, Arc::clone(&metrics))),
-        sessions: Rc::new(Sessions::new(settings.sessions_max, Arc::clone(&metrics))),
-        limits: Limits::new(limits, Arc::clone(&metrics)),
+        connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
+        sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
+        rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
         metrics,
     });
-    let store = front.back.store.clone();
-    vital("shard reply pump", async move { store.pump().await });
-    if let (Some(seat), Some(links)) = (cluster, links) {
+    let shard_client = worker.services.shard_client.clone();
+    spawn_essential("shard reply pump", async move { shard_client.pump().await });
+    if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
         if is_first {
-            start_monitoring(&front, seat.peers.clone());
+            start_monitoring(&worker, cluster_context.peers.clone());
         }
-        vital("gRPC health status", report_grpc_health(Rc::clone(&front), Rc::clone(&services)));
-        begin_cluster(&front, seat, links, health, is_first)?;
+        spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
+        start_cluster_tasks(&worker, cluster_context, peer_connections, health, is_first)?;
     }
-    let sweeping = Rc::clone(&front);
-    vital("timeout scan", async move {
-        let sessions = Rc::clone(&sweeping.sessions);
-        let watch = Rc::clone(&sweeping.watch);
-        let metering = Rc::clone(&sweeping);
-        let mut fill = is_first.then(FillWatch::default);
+    let scan_worker = Rc::clone(&worker);
+    spawn_essential("timeout scan", async move {
+        let sessions = Rc::clone(&scan_worker.sessions);
+        let monitor = Rc::clone(&scan_worker.connections);
+        let tick_worker = Rc::clone(&scan_worker);
+        let mut log_usage = is_first.then(LogUsageMonitor::default);
         let every_second = move |now: u32| {
-            metering.back.meters.tick(now);
+            tick_worker.services.meters.tick(now);
             sessions.wake_expired(now_ms());
-            if let Some(fill) = &mut fill {
-                fill.look(now, &metering.health.shards()).iter().for_each(|line| tracing::warn!("{line}"));
+            if let Some(log_usage) = &mut log_usage {
+                log_usage.poll(now, &tick_worker.health.shards()).iter().for_each(|line| tracing::warn!("{line}"));
             }
-            if now.is_multiple_of(SESSIONS_SWEEP_SECS) {
-                sessions.sweep(&watch, now);
+            if now.is_multiple_of(SESSION_SCAN_INTERVAL_SECS) {
+                sessions.close_stalled(&monitor, now);
             }
         };
-        sweeping.watch.sweep(every_second).await;
+        scan_worker.connections.run_timeouts(every_second).await;
     });
-    let watch = Rc::clone(&front.watch);
-    vital("memory eviction", async move { watch.relieve().await });
-    let watch = Rc::clone(&front.watch);
-    vital("send scheduler", async move { watch.send_turns.keep().await });
-    watch_tokens(&front);
+    let monitor = Rc::clone(&worker.connections);
+    spawn_essential("memory eviction", async move { monitor.run_eviction().await });
+    let monitor = Rc::clone(&worker.connections);
+    spawn_essential("send scheduler", async move { monitor.send_scheduler.run().await });
+    watch_tokens(&worker);
     // In a cluster, startup may wait for other nodes. A shutdown during that wait follows the normal path.
     let mut stopped = phase.clone();
-    let goes_on = tokio::select! {
+    let should_serve = tokio::select! {
         biased;
         _ = stopped.changed() => true,
-        is_ready = ready.pass(&front.back.store, &front.back.gate, &front.back.router) => is_ready,
+        is_ready = ready.wait(&worker.services.shard_client, &worker.services.authenticator, &worker.services.router) => is_ready,
     };
-    if !goes_on {
+    if !should_serve {
         return Ok(());
     }
     if is_first {
-        if let Some(notice) = clock::notice(SystemTime::now()) {
+        if let Some(notice) = clock::pre_epoch_warning(SystemTime::now()) {
             tracing::warn!("{notice}");
         }
-        let (store, router) = (front.back.store.clone(), front.back.router.clone());
-        vital("storage usage recorder", storage::record_hours(store, router, stored));
-        let front = Rc::clone(&front);
-        if !front.back.store.classes().is_empty() {
-            vital(
-                "claim cleanup",
-                async move { front.back.sweep_claims(|| !front.health.classes().is_empty()).await },
-            );
+        let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
+        spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
+        let worker = Rc::clone(&worker);
+        if !worker.services.shard_client.classes().is_empty() {
+            spawn_essential("claim cleanup", async move {
+                worker.services.release_orphaned_claims(|| !worker.health.classes().is_empty()).await
+            });
         }
     }
     let (closed, port_closed) = tokio::sync::oneshot::channel();
-    let door = Door::new(&front, Rc::clone(&services), tls, settings);
-    vital("accept", async move {
-        door.accept(listener).await;
+    let listener_task = ClientListener::new(&worker, Rc::clone(&tonic_services), tls, settings);
+    spawn_essential("accept", async move {
+        listener_task.accept(listener).await;
         let _ = closed.send(());
         std::future::pending().await
     });
     while phase.changed().await.is_ok() {
         let next = *phase.borrow_and_update();
-        if next > front.back.ending.phase() {
-            front.enter(next);
-            services.wake_all();
-            services.set_serving(false).await;
+        if next > worker.services.shutdown.phase() {
+            worker.enter_phase(next);
+            tonic_services.wake_all();
+            tonic_services.set_serving(false).await;
         }
     }
-    if front.back.ending.phase() == Phase::Closing {
-        let left = async {
+    if worker.services.shutdown.phase() == ShutdownPhase::Closing {
+        let connections_closed = async {
             // The task that owns the sender never exits.
             let _ = port_closed.await;
-            front.watch.emptied().await;
+            worker.connections.wait_all_closed().await;
         };
-        if tokio::time::timeout(CLOSE_TIME_MAX, left).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIME_MAX, connections_closed).await.is_err() {
             tracing::info!(
-                connections = front.watch.len(),
+                connections = worker.connections.len(),
                 "shutdown timeout expired; closing the remaining client connections"
             );
         }
     }
-    front.back.meters.hand_over();
+    worker.services.meters.flush();
     Ok(())
 }
 
 /// Connects to the other nodes and starts accepting their connections.
-fn begin_cluster(
-    front: &Rc<Front>,
-    seat: ClusterSeat,
-    links: Rc<Links>,
+fn start_cluster_tasks(
+    worker: &Rc<Worker>,
+    cluster_context: WorkerClusterContext,
+    peer_connections: Rc<PeerConnectionPool>,
     health: Health,
     is_first: bool,
 ) -> std::io::Result<()> {
-    let (store, router) = (front.back.store.clone(), front.back.router.clone());
-    let door = PeerDoor::new(seat.peers, store.clone(), router.clone(), health, front.back.asker.here().clone());
-    let door = Rc::new(door);
-    if !seat.unsettled.is_empty() {
-        tokio::task::spawn_local(Rc::clone(&door).settle(seat.unsettled));
+    let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
+    let peer_server = PeerServer::new(
+        cluster_context.peers,
+        shard_client.clone(),
+        router.clone(),
+        health,
+        worker.services.usage_client.local().clone(),
+    );
+    let peer_server = Rc::new(peer_server);
+    if !cluster_context.recovery_markers.is_empty() {
+        tokio::task::spawn_local(
+            Rc::clone(&peer_server).clear_markers_when_caught_up(cluster_context.recovery_markers),
+        );
     }
     if is_first {
-        tokio::task::spawn_local(cluster::grow(Rc::clone(&door)));
-        tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&door)));
-        tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&door)));
-        vital("peer handshakes", Rc::clone(&links).greet());
-        let front = Rc::clone(front);
-        vital("metadata refresh", async move { front.back.hear_news().await });
+        tokio::task::spawn_local(cluster::promote_learners(Rc::clone(&peer_server)));
+        tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&peer_server)));
+        tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&peer_server)));
+        spawn_essential("peer handshakes", Rc::clone(&peer_connections).refresh_handshakes());
+        let worker = Rc::clone(worker);
+        spawn_essential("metadata refresh", async move { worker.services.run_metadata_refresh().await });
     }
-    let listener = TcpListener::from_std(seat.listener)?;
-    vital("peer connections", links.keep(move |token, outcome| store.settle(&router, token, outcome)));
-    vital("peer listener", door.accept(listener));
+    let listener = TcpListener::from_std(cluster_context.listener)?;
+    spawn_essential(
+        "peer connections",
+        peer_connections.maintain(move |token, outcome| shard_client.on_forward_outcome(&router, token, outcome)),
+    );
+    spawn_essential("peer listener", peer_server.accept(listener));
     Ok(())
 }
 
 /// Starts the readiness probes and the event log of a cluster node.
-fn start_monitoring(front: &Rc<Front>, peers: Peers) {
+fn start_monitoring(worker: &Rc<Worker>, peers: Peers) {
     let leaders = Arc::clone(&peers.leaders);
-    let (health, store, router) = (front.health.clone(), front.back.store.clone(), front.back.router.clone());
-    vital("readiness probes", async move { health.readiness.probe_groups(&store, &router, &peers).await });
-    let health = front.health.clone();
-    vital("event log", async move { events::log_events(&leaders, &health).await });
+    let (health, shard_client, router) =
+        (worker.health.clone(), worker.services.shard_client.clone(), worker.services.router.clone());
+    spawn_essential(
+        "readiness probes",
+        async move { health.readiness.probe_groups(&shard_client, &router, &peers).await },
+    );
+    let health = worker.health.clone();
+    spawn_essential("event log", async move { events::log_events(&leaders, &health).await });
 }
 
 /// Keeps the status of the gRPC health service equal to that of `/readyz`.
-async fn report_grpc_health(front: Rc<Front>, services: Rc<Services>) {
+async fn report_grpc_health(worker: Rc<Worker>, tonic_services: Rc<TonicServices>) {
     let mut was_serving = true;
     loop {
-        let is_serving = front.back.ending.phase() == Phase::Serving && front.health.readiness.check().is_ok();
+        let is_serving =
+            worker.services.shutdown.phase() == ShutdownPhase::Serving && worker.health.readiness.check().is_ok();
         if is_serving != was_serving {
-            services.set_serving(is_serving).await;
+            tonic_services.set_serving(is_serving).await;
             was_serving = is_serving;
         }
         tokio::time::sleep(GRPC_HEALTH_INTERVAL).await;
@@ -295,23 +317,23 @@ async fn report_grpc_health(front: Rc<Front>, services: Rc<Services>) {
 }
 
 /// Wakes all sessions when a token is removed, so that the sessions of that token end.
-fn watch_tokens(front: &Rc<Front>) {
-    let gone = Arc::new(tokio::sync::Notify::new());
-    let sessions = Rc::clone(&front.sessions);
-    front.back.gate.tokens().subscribe({
-        let gone = Arc::clone(&gone);
-        move || gone.notify_one()
+fn watch_tokens(worker: &Rc<Worker>) {
+    let token_removed = Arc::new(tokio::sync::Notify::new());
+    let sessions = Rc::clone(&worker.sessions);
+    worker.services.authenticator.tokens().subscribe({
+        let token_removed = Arc::clone(&token_removed);
+        move || token_removed.notify_one()
     });
-    vital("token revocation watcher", async move {
+    spawn_essential("token revocation watcher", async move {
         loop {
-            gone.notified().await;
+            token_removed.notified().await;
             sessions.wake_all();
         }
     });
 }
 
 /// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
-fn vital(name: &'static str, future: impl Future<Output = ()> + 'static) {
+fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
     tokio::task::spawn_local(async move {
         let mut future = pin!(future);
         std::future::poll_fn(|cx| {
@@ -319,7 +341,7 @@ fn vital(name: &'static str, future: impl Future<Output = ()> + 'static) {
         })
         .await;
         tracing::error!(task = name, "essential worker task stopped; exiting");
-        crate::log::exit(EXIT_FRONT);
+        crate::log::exit(EXIT_WORKER_FAILED);
     });
 }
 
@@ -328,4 +350,4 @@ const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
 /// Time between updates of the gRPC health status.
 const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between scans for sessions whose clients have stopped reading, in seconds.
-const SESSIONS_SWEEP_SECS: u32 = 5;
+const SESSION_SCAN_INTERVAL_SECS: u32 = 5;

@@ -24,7 +24,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use api::compression::Compressor;
-use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, Outgoing, only_message};
+use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, decode_single_message};
 use api::grpc::{metadata, stream_name};
 use api::{ApiError, Code, Compression};
 use bytes::Bytes;
@@ -32,27 +32,27 @@ use engine::event::BasinInfo;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
-use model::token::{On, Operation};
+use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName, Unavailable};
 use tokio::time::Instant;
 
 use crate::access::Access;
-use crate::http::Front;
-use crate::http::answer::{Answer, header};
-use crate::http::inflow::Inflow;
-use crate::http::ledger::chunk::CHUNK_BYTES;
-use crate::http::ledger::{Charge, Purpose, busy};
-use crate::http::limits::{BodyLimit, Holds, WholeBody, read_body};
-use crate::http::payload::{Kind, Payload, SMALL_BYTES_MAX};
+use crate::http::Worker;
+use crate::http::answer::{HttpResponse, header};
+use crate::http::inflow::RequestBody;
+use crate::http::ledger::chunk::CHUNK_OVERHEAD_BYTES;
+use crate::http::ledger::{Charge, MemoryCategory, memory_busy_error};
+use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
+use crate::http::payload::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
 use crate::http::read_session::ReadSession;
-use crate::http::watch::Connection;
+use crate::http::watch::ClientConnection;
 use crate::meters::Meter;
-use crate::phase::Phase;
+use crate::phase::ShutdownPhase;
 use crate::resource::Caller;
 use crate::route::GRPC_OTHER_ROW;
 use crate::router::Router;
 use body::GrpcBody;
-use refused::Refused;
+use refused::CallError;
 use rpc::Rpc;
 
 /// Returns true if the request is a gRPC call.
@@ -61,14 +61,14 @@ pub(crate) fn is_call(parts: &Parts) -> bool {
     parts.version == Version::HTTP_2
         && parts.method == Method::POST
         && header(&parts.headers, CONTENT_TYPE)
-            .and_then(|given| given.strip_prefix("application/grpc"))
+            .and_then(|content_type| content_type.strip_prefix("application/grpc"))
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(['+', ';']))
 }
 
 /// The context of one gRPC call.
-pub(crate) struct Call<'a> {
-    front: &'a Rc<Front>,
-    connection: &'a Rc<Connection>,
+pub(crate) struct GrpcCall<'a> {
+    worker: &'a Rc<Worker>,
+    connection: &'a Rc<ClientConnection>,
     parts: &'a Parts,
     access: Access,
     /// Compression for response messages that are large enough to benefit.
@@ -78,165 +78,168 @@ pub(crate) struct Call<'a> {
 }
 
 /// The result of a successful call.
-enum Reply {
+enum CallOutput {
     /// A single message, and its memory charge if it already has one.
-    Message(Outgoing, Option<Charge>),
+    Message(OutgoingMessage, Option<Charge>),
     /// A stream of messages.
     Session(Box<ReadSession>),
 }
 
-impl Reply {
-    fn of(message: &impl prost::Message) -> Self {
-        Self::Message(Outgoing::of(message), None)
+impl CallOutput {
+    fn from_message(message: &impl prost::Message) -> Self {
+        Self::Message(OutgoingMessage::encode(message), None)
     }
 }
 
 /// Handles a call. Returns its metrics row, the equivalent HTTP status, and the response.
 pub(crate) async fn serve(
-    front: &Rc<Front>,
-    services: &foreign::Services,
-    connection: &Rc<Connection>,
+    worker: &Rc<Worker>,
+    tonic_services: &foreign::TonicServices,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
-    body: Inflow,
-) -> (usize, u16, Answer) {
+    body: RequestBody,
+) -> (usize, u16, HttpResponse) {
     let path = parts.uri.path();
     let rpc = Rpc::parse(path);
-    if let Err(error) = front.doorway.admit(parts) {
-        return told(rpc.map_or(GRPC_OTHER_ROW, Rpc::row), Err(error.into()));
+    if let Err(error) = worker.origin_policy.check(parts) {
+        return with_metrics_labels(rpc.map_or(GRPC_OTHER_ROW, Rpc::metrics_row), Err(error.into()));
     }
     let Some(rpc) = rpc else {
-        let answered = foreign::serve(front, services, connection, parts, body).await;
-        return told(GRPC_OTHER_ROW, answered);
+        let result = foreign::serve(worker, tonic_services, connection, parts, body).await;
+        return with_metrics_labels(GRPC_OTHER_ROW, result);
     };
-    told(rpc.row(), answered(front, connection, parts, body, rpc).await)
+    with_metrics_labels(rpc.metrics_row(), handle_call(worker, connection, parts, body, rpc).await)
 }
 
 /// Rejects a call that the memory budget cannot admit.
-pub(crate) fn turn_away(parts: &Parts, body: Inflow, error: ApiError) -> (usize, u16, Answer) {
+pub(crate) fn reject_call(parts: &Parts, body: RequestBody, error: ApiError) -> (usize, u16, HttpResponse) {
     drop(body);
-    let row = Rpc::parse(parts.uri.path()).map_or(GRPC_OTHER_ROW, Rpc::row);
-    told(row, Err(error.into()))
+    let row = Rpc::parse(parts.uri.path()).map_or(GRPC_OTHER_ROW, Rpc::metrics_row);
+    with_metrics_labels(row, Err(error.into()))
 }
 
-fn told(row: usize, answered: Result<Answer, Refused>) -> (usize, u16, Answer) {
-    match answered {
-        Ok(answer) => (row, 200, answer),
-        Err(refused) => (row, refused.http_status, refused.answer()),
+fn with_metrics_labels(row: usize, result: Result<HttpResponse, CallError>) -> (usize, u16, HttpResponse) {
+    match result {
+        Ok(response) => (row, 200, response),
+        Err(error) => (row, error.http_status, error.to_response()),
     }
 }
 
-async fn answered(
-    front: &Rc<Front>,
-    connection: &Rc<Connection>,
+async fn handle_call(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
-    body: Inflow,
+    body: RequestBody,
     rpc: Rpc,
-) -> Result<Answer, Refused> {
+) -> Result<HttpResponse, CallError> {
     let headers = &parts.headers;
     let timeout = metadata::timeout(header(headers, "grpc-timeout"))?;
     let encoding = metadata::encoding(header(headers, "grpc-encoding"))?;
-    if front.back.ending.phase() > Phase::Serving {
+    if worker.services.shutdown.phase() > ShutdownPhase::Serving {
         return Err(Failure::from(Unavailable::Draining).into());
     }
-    let access = front.back.access(headers, &connection.shown).await?;
-    if front.back.store.has_peers() {
+    let access = worker.services.authenticate(headers, &connection.token_cache).await?;
+    if worker.services.shard_client.has_peers() {
         let basin = Router::basin_name(headers, parts.uri.authority().map(http::uri::Authority::as_str));
-        front.back.know_basin(basin.ok().as_ref()).await?;
+        worker.services.refresh_metadata(basin.ok().as_ref()).await?;
     }
-    let compression = metadata::accepted(header(headers, "grpc-accept-encoding"));
+    let compression = metadata::response_encoding(header(headers, "grpc-accept-encoding"));
     // A timeout that overflows the clock means no deadline.
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    let call = Call { front, connection, parts, access, compression, deadline };
-    let is_over = || deadline.is_some_and(|deadline| deadline <= Instant::now());
-    if is_over() {
-        return Err(Refused::too_late(false));
+    let call = GrpcCall { worker, connection, parts, access, compression, deadline };
+    let is_past_deadline = || deadline.is_some_and(|deadline| deadline <= Instant::now());
+    if is_past_deadline() {
+        return Err(CallError::deadline_exceeded(false));
     }
-    let has_begun = Cell::new(false);
-    let answering = async {
+    let has_started = Cell::new(false);
+    let handler = async {
         if rpc == Rpc::AppendSession {
-            return call.append_session(body, encoding).map(|body| call.answer(body));
+            return call.append_session(body, encoding).map(|body| call.build_response(body));
         }
-        let message = call.message(body, encoding).await?;
+        let message = call.read_message(body, encoding).await?;
         // If the deadline passed while the body arrived, do not start the operation.
-        if is_over() {
-            return Err(Refused::too_late(false));
+        if is_past_deadline() {
+            return Err(CallError::deadline_exceeded(false));
         }
         // Check the token here, because a call that is served from memory skips the check on the shard path.
         call.access.check()?;
-        has_begun.set(true);
-        call.reply(call.dispatch(rpc, message).await?).map_err(Refused::from)
+        has_started.set(true);
+        call.respond(call.dispatch(rpc, message).await?).map_err(CallError::from)
     };
-    let answered = match deadline {
-        None => answering.await,
-        Some(deadline) => match tokio::time::timeout_at(deadline, answering).await {
-            Ok(answered) => answered,
-            Err(_) => Err(Refused::too_late(has_begun.get() && rpc.changes_something())),
+    let result = match deadline {
+        None => handler.await,
+        Some(deadline) => match tokio::time::timeout_at(deadline, handler).await {
+            Ok(result) => result,
+            Err(_) => Err(CallError::deadline_exceeded(has_started.get() && rpc.is_mutating())),
         },
     };
-    answered.map_err(|mut refused| {
-        call.access.message_out(&mut refused.status.message);
-        refused
+    result.map_err(|mut error| {
+        call.access.strip_prefix_from_message(&mut error.status.message);
+        error
     })
 }
 
-impl Call<'_> {
+impl GrpcCall<'_> {
     fn headers(&self) -> &HeaderMap {
         &self.parts.headers
     }
 
     fn caller(&self) -> Caller<'_> {
-        Caller { back: &self.front.back, access: &self.access }
+        Caller { services: &self.worker.services, access: &self.access }
     }
 
     /// Reads the single request message.
-    async fn message(&self, body: Inflow, encoding: Compression) -> Result<Message, ApiError> {
-        let limit =
-            BodyLimit { bytes_max: MESSAGE_BYTES_MAX + HEAD_BYTES, code: Code::BadProto, holds: Holds::Document };
-        let party = self.connection.party(&self.access, None);
-        let body = read_body(self.front, (self.connection, &party), body, Compression::None, limit).await?;
-        let WholeBody { bytes, mut charge } = body;
-        let bytes = only_message(bytes, encoding)?;
-        if !charge.grow(bytes.len().saturating_sub(charge.bytes())) {
-            return Err(busy());
+    async fn read_message(&self, body: RequestBody, encoding: Compression) -> Result<RequestMessage, ApiError> {
+        let limit = BodyLimit {
+            bytes_max: MESSAGE_BYTES_MAX + HEAD_BYTES,
+            code: Code::BadProto,
+            content: BodyContent::Document,
+        };
+        let budget_client = self.connection.budget_client_for(&self.access, None);
+        let body = read_body(self.worker, (self.connection, &budget_client), body, Compression::None, limit).await?;
+        let BufferedBody { bytes, mut charge } = body;
+        let bytes = decode_single_message(bytes, encoding)?;
+        if !charge.try_grow(bytes.len().saturating_sub(charge.bytes())) {
+            return Err(memory_busy_error());
         }
-        Ok(Message { bytes, charge })
+        Ok(RequestMessage { bytes, charge })
     }
 
-    fn reply(&self, reply: Reply) -> Result<Answer, ApiError> {
-        let kind = match reply {
-            Reply::Message(message, charge) => {
-                let message = Bytes::from(message.framed(&mut Compressor::new(self.compression)));
+    fn respond(&self, respond: CallOutput) -> Result<HttpResponse, ApiError> {
+        let kind = match respond {
+            CallOutput::Message(message, charge) => {
+                let message = Bytes::from(message.into_frame(&mut Compressor::new(self.compression)));
                 let charge = match charge {
                     Some(mut charge) => {
-                        charge.settle(message.len());
+                        charge.resize(message.len());
                         charge
                     }
-                    None => held(self.connection, message.len())?,
+                    None => charge_response(self.connection, message.len())?,
                 };
-                body::Kind::Whole(message, Some(charge))
+                body::GrpcBodyState::Unary(message, Some(charge))
             }
-            Reply::Session(session) => body::Kind::Read(session),
+            CallOutput::Session(session) => body::GrpcBodyState::Read(session),
         };
-        Ok(self.answer(kind))
+        Ok(self.build_response(kind))
     }
 
-    fn answer(&self, kind: body::Kind) -> Answer {
+    fn build_response(&self, kind: body::GrpcBodyState) -> HttpResponse {
         let body = GrpcBody::new(kind, self.deadline, &self.access);
-        let mut answer = begun(Kind::Framed(Box::pin(body)));
+        let mut response = grpc_response(ResponseContent::Framed(Box::pin(body)));
         if let Some(coding) = self.compression.as_str() {
-            answer.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static(coding));
+            response.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static(coding));
         }
-        answer
+        response
     }
 
     /// Meters an account-level operation.
-    fn account(&self, operation: Operation) {
-        self.front.back.meters.account(Meter::operation(operation));
+    fn meter_account(&self, operation: Operation) {
+        self.worker.services.meters.record_account(Meter::operation(operation));
     }
 
     /// Parses a stream name from a message and prepends the token's prefix.
-    fn stream(&self, name: &str) -> Result<StreamName, ApiError> {
-        self.access.stream_in(stream_name(name)?).map_err(|error| ApiError::new(Code::Invalid, error.0))
+    fn full_stream_name(&self, name: &str) -> Result<StreamName, ApiError> {
+        self.access.add_stream_prefix(stream_name(name)?).map_err(|error| ApiError::new(Code::Invalid, error.0))
     }
 
     fn basin_name(&self) -> Result<BasinName, ApiError> {
@@ -245,16 +248,20 @@ impl Call<'_> {
 
     /// Returns the basin named by the metadata or the host, after checking that one of `operations` is permitted on it
     /// and on `stream`. Meters the call as the first operation.
-    fn basin(&self, operations: &[Operation], stream: Option<&StreamName>) -> Result<Arc<BasinInfo>, ApiError> {
+    fn authorize_basin(
+        &self,
+        operations: &[Operation],
+        stream: Option<&StreamName>,
+    ) -> Result<Arc<BasinInfo>, ApiError> {
         let name = self.basin_name()?;
-        self.access.permit_any(operations, On { basin: Some(&name), stream, token: None })?;
-        let basin = self.front.back.router.basin_named(&name)?;
-        self.front.back.meters.basin((basin.id, &basin.name), Meter::operation(operations[0]), 1);
+        self.access.permit_any(operations, AccessTarget { basin: Some(&name), stream, token: None })?;
+        let basin = self.worker.services.router.basin_named(&name)?;
+        self.worker.services.meters.record_basin((basin.id, &basin.name), Meter::operation(operations[0]), 1);
         Ok(basin)
     }
 
-    async fn dispatch(&self, rpc: Rpc, message: Message) -> Result<Reply, Refused> {
-        let Message { bytes, charge } = message;
+    async fn dispatch(&self, rpc: Rpc, message: RequestMessage) -> Result<CallOutput, CallError> {
+        let RequestMessage { bytes, charge } = message;
         if rpc == Rpc::Acquire {
             // Release the memory charge before a possibly long wait for the lease.
             drop(charge);
@@ -288,26 +295,26 @@ impl Call<'_> {
 }
 
 /// A complete request message and its memory charge.
-struct Message {
+struct RequestMessage {
     bytes: Bytes,
     charge: Charge,
 }
 
 /// Charges a response of `bytes` to the memory budget.
-fn held(connection: &Connection, bytes: usize) -> Result<Charge, ApiError> {
+fn charge_response(connection: &ClientConnection, bytes: usize) -> Result<Charge, ApiError> {
     if bytes <= SMALL_BYTES_MAX {
-        return Ok(connection.party.take(Purpose::Answers, bytes + CHUNK_BYTES));
+        return Ok(connection.budget_client.force_charge(MemoryCategory::Responses, bytes + CHUNK_OVERHEAD_BYTES));
     }
-    connection.party.try_charge(Purpose::Answers, bytes).ok_or_else(busy)
+    connection.budget_client.try_charge(MemoryCategory::Responses, bytes).ok_or_else(memory_busy_error)
 }
 
 /// Creates a response with the headers common to all gRPC responses.
-fn begun(kind: Kind) -> Answer {
-    let mut answer = Answer::new(Payload::new(kind));
-    let headers = answer.headers_mut();
+fn grpc_response(kind: ResponseContent) -> HttpResponse {
+    let mut response = HttpResponse::new(ResponseBody::new(kind));
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, GRPC);
     headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static(metadata::ACCEPT_ENCODING));
-    answer
+    response
 }
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");

@@ -11,8 +11,8 @@ use engine::driver::Node;
 use engine::shard::ShardStats;
 
 use self::readiness::Readiness;
-use crate::certificates::Watched;
-use crate::trouble::Trouble;
+use crate::certificates::CertificateWatcher;
+use crate::trouble::TierHealth;
 use crate::{clock, fill};
 
 /// A handle to the health state of the shards, the tier and the certificates.
@@ -21,12 +21,12 @@ pub(crate) struct Health {
     /// Weak, so that a health check in progress does not keep the shards from stopping.
     node: Weak<Node>,
     pub(crate) readiness: Arc<Readiness>,
-    tier: Arc<Trouble>,
-    pub(crate) certificates: Watched,
+    tier: Arc<TierHealth>,
+    pub(crate) certificates: CertificateWatcher,
 }
 
 impl Health {
-    pub(crate) fn new(node: &Arc<Node>, tier: Arc<Trouble>, certificates: Watched) -> Self {
+    pub(crate) fn new(node: &Arc<Node>, tier: Arc<TierHealth>, certificates: CertificateWatcher) -> Self {
         let groups: Vec<_> = node.leaders().map(|leaders| leaders.groups().collect()).unwrap_or_default();
         Self { node: Arc::downgrade(node), readiness: Arc::new(Readiness::new(groups)), tier, certificates }
     }
@@ -75,7 +75,7 @@ impl Health {
     }
 
     /// Returns the health state of the tier.
-    pub(crate) fn tier(&self) -> &Trouble {
+    pub(crate) fn tier(&self) -> &TierHealth {
         &self.tier
     }
 
@@ -83,10 +83,10 @@ impl Health {
     #[must_use]
     pub(crate) fn conditions(&self) -> Vec<String> {
         let mut lines = fill::conditions(&self.shards());
-        lines.extend(self.tier.lines());
+        lines.extend(self.tier.conditions());
         let unavailable = self.unavailable_classes().into_iter();
         lines.extend(unavailable.map(|class| format!("storage class {class} is unavailable: check its buckets")));
-        lines.extend(clock::condition());
+        lines.extend(clock::skew_condition());
         lines.extend(self.certificates.conditions());
         lines
     }

@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use engine::driver::{HostedRest, RunningShard};
+use engine::driver::{HostedIdleAction, RunningShard};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::yield_now;
@@ -15,63 +15,63 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// Runs the shard until the node stops, and then stays pending forever, because other tasks of this worker may still
 /// depend on it.
 pub(crate) async fn run(shard: RunningShard) {
-    match Host::new(shard) {
-        Ok(mut host) => poll_fn(|cx| host.poll(cx)).await,
+    match ShardTask::new(shard) {
+        Ok(mut task) => poll_fn(|cx| task.poll(cx)).await,
         Err(error) => tracing::error!(%error, "cannot register the shard's eventfd with the worker runtime"),
     }
 }
 
-struct Host {
+struct ShardTask {
     shard: RunningShard,
-    rang: AsyncFd<std::os::fd::OwnedFd>,
+    eventfd: AsyncFd<std::os::fd::OwnedFd>,
     timer: Pin<Box<Sleep>>,
     /// Deadline of the timer on the shard's clock, or `None` after it has fired.
     timer_at_us: Option<u64>,
-    asleep: bool,
+    is_asleep: bool,
 }
 
-impl Host {
+impl ShardTask {
     fn new(shard: RunningShard) -> std::io::Result<Self> {
         let fd = shard.eventfd().try_clone_to_owned()?;
         #[expect(
             deprecated,
             reason = "the replacement is unsafe because a descriptor could change, but that of an OwnedFd cannot"
         )]
-        let rang = AsyncFd::with_interest(fd, Interest::READABLE)?;
-        Ok(Self { shard, rang, timer: Box::pin(sleep_until(Instant::now())), timer_at_us: None, asleep: false })
+        let eventfd = AsyncFd::with_interest(fd, Interest::READABLE)?;
+        Ok(Self { shard, eventfd, timer: Box::pin(sleep_until(Instant::now())), timer_at_us: None, is_asleep: false })
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.asleep {
-            self.asleep = false;
-            self.shard.woken(self.take_ring(cx).is_some());
+        if self.is_asleep {
+            self.is_asleep = false;
+            self.shard.on_wake(self.take_readiness(cx).is_some());
         }
-        let mut laps = 0..LAPS_MAX;
+        let mut small_bursts = 0..SMALL_BURSTS_MAX;
         let until = loop {
-            let count = self.shard.burst();
-            if self.shard.holds_write() {
+            let count = self.shard.run_burst();
+            if self.shard.has_deferred_write() {
                 // Peer messages pass through two tasks before they are sent. A yielding task is woken when no other
                 // task is runnable, or after a few dozen have run.
                 let _ = pin!(yield_now()).poll(cx);
                 return Poll::Pending;
             }
-            if count > 1 || laps.next().is_none() {
+            if count > 1 || small_bursts.next().is_none() {
                 // Let the tasks that received replies run first, so that their next requests join the next burst.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             // A single request is usually the only one, so checking here saves a round through the runtime.
-            match self.shard.rest(cx.waker()) {
-                HostedRest::None => {}
-                HostedRest::Until(until) => break until,
-                HostedRest::Stop => return Poll::Pending,
+            match self.shard.prepare_sleep(cx.waker()) {
+                HostedIdleAction::Continue => {}
+                HostedIdleAction::SleepUntil(until) => break until,
+                HostedIdleAction::Stop => return Poll::Pending,
             }
         };
-        self.asleep = true;
+        self.is_asleep = true;
         if let Some(at_us) = until {
             if self.timer_at_us != until {
-                let left = Duration::from_micros(at_us.saturating_sub(self.shard.now_us()));
-                self.timer.as_mut().reset(Instant::now() + left);
+                let remaining = Duration::from_micros(at_us.saturating_sub(self.shard.now_us()));
+                self.timer.as_mut().reset(Instant::now() + remaining);
                 self.timer_at_us = until;
             }
             if self.timer.as_mut().poll(cx).is_ready() {
@@ -81,13 +81,13 @@ impl Host {
             }
         }
         // Clear stale readiness: the eventfd has been drained since it was signalled.
-        while self.take_ring(cx).is_some() {}
+        while self.take_readiness(cx).is_some() {}
         Poll::Pending
     }
 
     /// Consumes the readiness of the eventfd, or registers the task for it.
-    fn take_ring(&self, cx: &mut Context<'_>) -> Option<()> {
-        match self.rang.poll_read_ready(cx) {
+    fn take_readiness(&self, cx: &mut Context<'_>) -> Option<()> {
+        match self.eventfd.poll_read_ready(cx) {
             Poll::Ready(Ok(mut guard)) => {
                 guard.clear_ready();
                 Some(())
@@ -99,4 +99,4 @@ impl Host {
 }
 
 /// Maximum number of consecutive bursts with at most one event before the task yields. An append takes two.
-const LAPS_MAX: usize = 3;
+const SMALL_BURSTS_MAX: usize = 3;

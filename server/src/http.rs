@@ -31,47 +31,47 @@ pub(crate) mod watched_io;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::admission::Limits;
+use crate::admission::RateLimiter;
 use crate::health::Health;
 use crate::health::caught_up::CaughtUpCheck;
-use crate::metrics::FrontMetrics;
-use crate::phase::Phase;
-use crate::resource::Back;
-use origin::Doorway;
-use session::Sessions;
-use watch::Watch;
+use crate::metrics::WorkerMetrics;
+use crate::phase::ShutdownPhase;
+use crate::resource::Services;
+use origin::OriginPolicy;
+use session::SessionRegistry;
+use watch::ConnectionMonitor;
 
 /// The state that the connections of one worker share.
-pub(crate) struct Front {
+pub(crate) struct Worker {
     /// The protocol-independent services behind the API.
-    pub(crate) back: Back,
+    pub(crate) services: Services,
     /// If true, `/metrics` requires no token.
-    pub(crate) open_metrics: bool,
+    pub(crate) metrics_no_auth: bool,
     /// The metrics of this worker.
-    pub(crate) metrics: Arc<FrontMetrics>,
+    pub(crate) metrics: Arc<WorkerMetrics>,
     /// Renders the `/metrics` page for all workers.
-    pub(crate) scrape: Arc<dyn Fn() -> String + Send + Sync>,
+    pub(crate) render_metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Health of the node.
     pub(crate) health: Health,
     /// Runs the check behind `/caughtupz`.
     pub(crate) caught_up: CaughtUpCheck,
     /// Open connections and their timeouts.
-    pub(crate) watch: Rc<Watch>,
+    pub(crate) connections: Rc<ConnectionMonitor>,
     /// Open sessions.
-    pub(crate) sessions: Rc<Sessions>,
+    pub(crate) sessions: Rc<SessionRegistry>,
     /// Rate and session limits of tokens, basins and streams.
-    pub(crate) limits: Limits,
+    pub(crate) rate_limiter: RateLimiter,
     /// Rate limit for catch-up reads, if one is configured.
     pub(crate) catch_up_rate: Option<Rc<catch_up::CatchUpRate>>,
     /// Host and CORS policy.
-    pub(crate) doorway: Doorway,
+    pub(crate) origin_policy: OriginPolicy,
 }
 
-impl Front {
+impl Worker {
     /// Advances to a later shutdown phase and notifies connections and sessions.
-    pub(crate) fn enter(&self, phase: Phase) {
-        self.back.ending.enter(phase);
-        self.watch.enter(phase);
+    pub(crate) fn enter_phase(&self, phase: ShutdownPhase) {
+        self.services.shutdown.enter(phase);
+        self.connections.enter_phase(phase);
         self.sessions.wake_all();
     }
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use engine::driver::{Inspection, StartError, count, inspect_directory};
 use engine::shard::{SegmentReport, ShardReport};
 
-use crate::node::{EXIT_DAMAGED, EXIT_IN_USE, EXIT_SETTINGS, refuse};
+use crate::node::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
 use crate::peers::membership::Membership;
 
 /// Arguments of `millrace inspect`.
@@ -28,31 +28,31 @@ pub(crate) struct InspectArgs {
 pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
     let nodes = match Membership::load(&args.dir) {
         Ok(cluster) => cluster.map_or_else(Vec::new, |cluster| cluster.ids().collect()),
-        Err(why) => return refuse(EXIT_DAMAGED, &why),
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     let inspection = match inspect_directory(&args.dir, &nodes) {
         Ok(inspection) => inspection,
-        Err(why @ StartError::InUse { .. }) => return refuse(EXIT_IN_USE, &why.to_string()),
-        Err(why @ (StartError::Later { .. } | StartError::Damaged { .. })) => {
-            return refuse(EXIT_DAMAGED, &why.to_string());
+        Err(error @ StartError::InUse { .. }) => return exit_with_error(EXIT_IN_USE, &error.to_string()),
+        Err(error @ (StartError::NewerFormat { .. } | StartError::Corrupt { .. })) => {
+            return exit_with_error(EXIT_CORRUPT, &error.to_string());
         }
-        Err(why) => return refuse(EXIT_SETTINGS, &why.to_string()),
+        Err(error) => return exit_with_error(EXIT_SETTINGS, &error.to_string()),
     };
-    print_head(&inspection);
+    print_summary(&inspection);
     let basins: BTreeMap<u64, &str> =
         inspection.shards.iter().flat_map(|s| &s.basins).map(|b| (b.id, b.name.as_str())).collect();
-    let mut is_sound = true;
+    let mut is_recoverable = true;
     for shard in &inspection.shards {
-        is_sound &= print_shard(shard, args);
+        is_recoverable &= print_shard(shard, args);
         if args.streams {
             print_streams(shard, &basins);
         }
     }
-    if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if is_recoverable { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn print_head(inspection: &Inspection) {
-    let recorded = &inspection.recorded;
+fn print_summary(inspection: &Inspection) {
+    let recorded = &inspection.superblock;
     println!(
         "data directory {:032x}: {}, {}, segments of {} MiB",
         recorded.directory_id,
@@ -83,24 +83,26 @@ fn print_shard(report: &ShardReport, args: &InspectArgs) -> bool {
             );
             true
         }
-        Err(refusal) => {
-            println!("  recovery would FAIL: {refusal}");
+        Err(error) => {
+            println!("  recovery would FAIL: {error}");
             false
         }
     }
 }
 
-fn print_segment(report: &SegmentReport, each_extent: bool) {
-    let damaged = report.extents.iter().filter(|e| !e.is_whole).count();
+fn print_segment(report: &SegmentReport, list_extents: bool) {
+    let corrupt_count = report.extents.iter().filter(|e| !e.is_intact).count();
     let bytes: usize = report.extents.iter().map(|e| e.header.extent_bytes()).sum();
-    let state = match (report.format, damaged) {
+    let state = match (report.format, corrupt_count) {
         (None, _) => "header is corrupt or belongs to another log".to_owned(),
         (Some(format), 0) => format!("format {format}, checksums valid"),
-        (Some(format), damaged) => format!("format {format}, {} CORRUPT or torn", count(damaged as u64, "extent")),
+        (Some(format), corrupt_count) => {
+            format!("format {format}, {} CORRUPT or torn", count(corrupt_count as u64, "extent"))
+        }
     };
     let extents = count(report.extents.len() as u64, "extent");
     println!("  {:016x}.seg  {extents}, {} KiB, {state}", report.segment.0, bytes >> 10);
-    if !each_extent {
+    if !list_extents {
         return;
     }
     for extent in &report.extents {
@@ -113,7 +115,7 @@ fn print_segment(report: &SegmentReport, each_extent: bool) {
             header.frames_count,
             header.epoch,
             header.durable_lsn.0,
-            if extent.is_whole { "valid" } else { "CORRUPT or torn" }
+            if extent.is_intact { "valid" } else { "CORRUPT or torn" }
         );
     }
 }

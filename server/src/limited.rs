@@ -4,20 +4,20 @@ use api::{ApiError, Code};
 
 /// A request exceeded a limit and had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limited {
+pub(crate) struct LimitExceeded {
     /// The entity that the limit applies to.
-    pub(crate) scope: Scope,
+    pub(crate) scope: LimitScope,
     /// The limited quantity.
-    pub(crate) kind: Kind,
+    pub(crate) kind: LimitKind,
     /// The configured limit: per second for rates, concurrent for sessions.
-    pub(crate) most: u64,
+    pub(crate) limit: u64,
     /// Time to wait before a retry, in nanoseconds.
     pub(crate) retry_after_ns: u64,
 }
 
 /// The entity that a limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum LimitScope {
     /// An access token. Does not apply to requests without a token.
     Token,
     /// A basin.
@@ -28,7 +28,7 @@ pub(crate) enum Scope {
 
 /// The quantity that a limit restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum LimitKind {
     /// Batches.
     Appends,
     /// Metered bytes.
@@ -37,7 +37,7 @@ pub(crate) enum Kind {
     Sessions,
 }
 
-impl Scope {
+impl LimitScope {
     /// Returns the name used in messages and metric labels.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
@@ -49,7 +49,7 @@ impl Scope {
     }
 }
 
-impl Kind {
+impl LimitKind {
     /// Returns the name used in metric labels.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
@@ -61,17 +61,19 @@ impl Kind {
     }
 }
 
-impl From<Limited> for ApiError {
+impl From<LimitExceeded> for ApiError {
     /// Converts to 429 `rate_limited`, with the retry delay rounded up to milliseconds.
-    fn from(limited: Limited) -> Self {
-        let Limited { scope, kind, most, retry_after_ns } = limited;
+    fn from(exceeded: LimitExceeded) -> Self {
+        let LimitExceeded { scope, kind, limit, retry_after_ns } = exceeded;
         let scope = scope.as_str();
         let text = match kind {
-            Kind::Appends => format!("this {scope} exceeded its limit of {most} appends per second; retry later"),
-            Kind::Bytes => {
-                format!("this {scope} exceeded its limit of {most} metered bytes of appends per second; retry later")
+            LimitKind::Appends => format!("this {scope} exceeded its limit of {limit} appends per second; retry later"),
+            LimitKind::Bytes => {
+                format!("this {scope} exceeded its limit of {limit} metered bytes of appends per second; retry later")
             }
-            Kind::Sessions => format!("this {scope} reached its limit of {most} open sessions; close one and retry"),
+            LimitKind::Sessions => {
+                format!("this {scope} reached its limit of {limit} open sessions; close one and retry")
+            }
         };
         let retry_after_ms = u32::try_from(retry_after_ns.div_ceil(1_000_000)).unwrap_or(u32::MAX);
         Self { retry_after_ms: Some(retry_after_ms), ..Self::new(Code::RateLimited, text) }
@@ -79,6 +81,6 @@ impl From<Limited> for ApiError {
 }
 
 /// All scopes, in lock order.
-pub(crate) const SCOPES: [Scope; 3] = [Scope::Token, Scope::Basin, Scope::Stream];
+pub(crate) const SCOPES: [LimitScope; 3] = [LimitScope::Token, LimitScope::Basin, LimitScope::Stream];
 /// All limit kinds.
-pub(crate) const KINDS: [Kind; 3] = [Kind::Appends, Kind::Bytes, Kind::Sessions];
+pub(crate) const KINDS: [LimitKind; 3] = [LimitKind::Appends, LimitKind::Bytes, LimitKind::Sessions];

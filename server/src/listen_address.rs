@@ -34,7 +34,7 @@ impl TryFrom<RawListenAddress> for ListenAddress {
 
     fn try_from(raw: RawListenAddress) -> Result<Self, String> {
         match raw {
-            RawListenAddress::Port(port) => Ok(Self::of_this_machine(port)),
+            RawListenAddress::Port(port) => Ok(Self::loopback(port)),
             RawListenAddress::Text(text) => text.parse(),
         }
     }
@@ -43,7 +43,7 @@ impl TryFrom<RawListenAddress> for ListenAddress {
 impl ListenAddress {
     /// Returns the IPv4 loopback address with this port.
     #[must_use]
-    pub(crate) const fn of_this_machine(port: u16) -> Self {
+    pub(crate) const fn loopback(port: u16) -> Self {
         Self { address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port), name: None }
     }
 
@@ -70,7 +70,7 @@ impl ListenAddress {
                 log::warn_on_stderr(&format!("{error}; retrying for up to {RESOLVE_WAIT_MAX:?}"));
                 warned = Some(Instant::now());
             }
-            std::thread::sleep(RESOLVE_PAUSE);
+            std::thread::sleep(RESOLVE_RETRY_INTERVAL);
         };
         *self = Self { address, name: None };
         Ok(())
@@ -114,14 +114,14 @@ impl FromStr for ListenAddress {
             return Ok(Self { address, name: None });
         }
         if let Ok(port) = text.parse() {
-            return Ok(Self::of_this_machine(port));
+            return Ok(Self::loopback(port));
         }
-        let wrong = "expected ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
-        let (name, port) = text.rsplit_once(':').ok_or(wrong)?;
-        let port = port.parse().map_err(|_| wrong)?;
+        let usage = "expected ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
+        let (name, port) = text.rsplit_once(':').ok_or(usage)?;
+        let port = port.parse().map_err(|_| usage)?;
         // A remaining colon indicates an IPv6 address without brackets.
         if name.contains(':') {
-            return Err(format!("{wrong}; put an IPv6 address in brackets, as in [::1]:8080"));
+            return Err(format!("{usage}; put an IPv6 address in brackets, as in [::1]:8080"));
         }
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
         Ok(Self { address, name: (!name.is_empty()).then(|| name.to_owned()) })
@@ -172,13 +172,13 @@ impl FromStr for PeerListen {
 /// # Errors
 ///
 /// If the address is not local or is in use, even by a process that also uses `SO_REUSEPORT`.
-pub(crate) fn bind(address: SocketAddr, fronts_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
+pub(crate) fn bind(address: SocketAddr, workers_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
     // Bind without SO_REUSEPORT first, so that two servers cannot share a port by accident. This also picks a free port
     // if the port is 0.
     let probe = socket(address, false)?;
     let address = probe.local_addr()?;
     drop(probe);
-    let listeners = (0..fronts_count).map(|_| socket(address, true)).collect::<Result<_, _>>()?;
+    let listeners = (0..workers_count).map(|_| socket(address, true)).collect::<Result<_, _>>()?;
     Ok((address, listeners))
 }
 
@@ -196,7 +196,7 @@ fn socket(address: SocketAddr, shared: bool) -> std::io::Result<TcpListener> {
 /// Maximum number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 4096;
 const RESOLVE_WAIT_MAX: Duration = Duration::from_secs(300);
-const RESOLVE_PAUSE: Duration = Duration::from_millis(500);
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_read_as_written() {
+    fn all_address_forms_are_parsed() {
         for (text, expected) in [
             ("127.0.0.1:8080", "127.0.0.1:8080"),
             ("[::1]:80", "[::1]:80"),
@@ -231,8 +231,8 @@ mod tests {
             ("a:b", "PORT"),
             ("127.0.0.1:99999", "PORT"),
         ] {
-            let why = text.parse::<ListenAddress>().expect_err(text);
-            assert!(why.contains(hint), "{text}: {why}");
+            let error = text.parse::<ListenAddress>().expect_err(text);
+            assert!(error.contains(hint), "{text}: {error}");
         }
     }
 }

@@ -23,11 +23,11 @@ use self::queue::Queue;
 /// Log lines that have not been written yet.
 static QUEUE: Queue = Queue::new();
 /// Set once logging has started.
-static LOG: OnceLock<Log> = OnceLock::new();
+static LOG: OnceLock<Logger> = OnceLock::new();
 /// Maximum time to wait for queued lines to be written when the process exits.
-const END_TIME_MAX: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time to wait for stdout to accept the banner. After that the write continues in the background.
-const BANNER_TIME_MAX: Duration = Duration::from_millis(500);
+const BANNER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
@@ -39,7 +39,7 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-struct Log {
+struct Logger {
     format: LogFormat,
     filter: reload::Handle<EnvFilter, Registry>,
 }
@@ -49,12 +49,14 @@ struct Log {
 /// # Errors
 ///
 /// A message for the operator, if the filter is invalid.
-pub(crate) fn filter(text: &str) -> Result<EnvFilter, String> {
+pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     // The server logs a bucket outage once, whereas `object_store` logs every attempt of every request.
     let directives = if text == "info" { "info,object_store=warn" } else { text };
     EnvFilter::try_new(directives).map_err(|e| {
-        format!("invalid log-filter `{text}`: {e}. Use a level (error, warn, info, debug, trace, off) or a \
-         comma-separated list of TARGET=LEVEL")
+        format!(
+            "invalid log-filter `{text}`: {e}. Use a level (error, warn, info, debug, trace, off) or a \
+         comma-separated list of TARGET=LEVEL"
+        )
     })
 }
 
@@ -68,24 +70,24 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
     let out = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("cannot open stderr for logging: {e}"))?;
     std::thread::Builder::new()
         .name("log".to_owned())
-        .spawn(move || QUEUE.write_all(File::from(out), say_dropped))
+        .spawn(move || QUEUE.write_all(File::from(out), log_dropped_lines))
         .map_err(|e| format!("cannot start the log thread: {e}"))?;
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
     // Formatter errors would bypass the queue and go directly to stderr.
-    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(Lines);
-    let begun = match format {
+    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(QueueWriter);
+    let initialized = match format {
         LogFormat::Text => registry.with(lines.with_ansi(has_colours())).try_init(),
         LogFormat::Json => {
             let lines = lines.json().flatten_event(true).with_thread_names(true);
             registry.with(lines.with_current_span(false).with_span_list(false)).try_init()
         }
     };
-    begun.map_err(|e| format!("cannot initialize logging: {e}"))?;
-    let is_first = LOG.set(Log { format, filter: handle }).is_ok();
+    initialized.map_err(|e| format!("cannot initialize logging: {e}"))?;
+    let is_first = LOG.set(Logger { format, filter: handle }).is_ok();
     assert!(is_first, "logging is started only once");
     std::panic::set_hook(Box::new(log_panic));
-    engine::driver::before_exit(end);
+    engine::driver::before_exit(flush);
     Ok(())
 }
 
@@ -94,7 +96,7 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
 /// # Errors
 ///
 /// A message for the operator, if logging has not been started.
-pub(crate) fn refilter(filter: EnvFilter) -> Result<(), String> {
+pub(crate) fn set_filter(filter: EnvFilter) -> Result<(), String> {
     let log = LOG.get().ok_or("logging has not been started")?;
     log.filter.reload(filter).map_err(|e| e.to_string())
 }
@@ -106,14 +108,14 @@ pub(crate) fn dropped_total() -> u64 {
 }
 
 /// Reports a fatal error in the log, or directly on stderr if logging has not started.
-pub(crate) fn refuse(status: u8, why: &str) {
+pub(crate) fn report_fatal(status: u8, reason: &str) {
     match LOG.get().map(|log| log.format) {
-        Some(LogFormat::Json) => tracing::error!(status, error = %why, "exiting after a fatal error"),
-        Some(LogFormat::Text) => QUEUE.push(format!("millrace: {why}\n").as_bytes()),
+        Some(LogFormat::Json) => tracing::error!(status, error = %reason, "exiting after a fatal error"),
+        Some(LogFormat::Text) => QUEUE.push(format!("millrace: {reason}\n").as_bytes()),
         // If this write fails, the exit status still reports the failure.
-        None => warn_on_stderr(why),
+        None => warn_on_stderr(reason),
     }
-    end();
+    flush();
 }
 
 /// Prints a warning to stderr, for commands that do not start logging.
@@ -122,30 +124,30 @@ pub(crate) fn warn_on_stderr(warning: &str) {
 }
 
 /// Waits briefly for queued log lines to be written.
-pub(crate) fn end() {
+pub(crate) fn flush() {
     if LOG.get().is_some() {
-        QUEUE.flush(END_TIME_MAX);
+        QUEUE.flush(FLUSH_TIMEOUT);
     }
 }
 
 /// Flushes the log and exits the process immediately.
 pub(crate) fn exit(status: i32) -> ! {
-    end();
+    flush();
     std::process::exit(status);
 }
 
 /// Writes to stdout, and waits only briefly if the reader is slow.
 pub(crate) fn print(text: String) {
-    let (told, done) = std::sync::mpsc::channel();
+    let (sender, done) = std::sync::mpsc::channel();
     let printing = move || {
         let mut out = io::stdout().lock();
         // Ignore errors: the reader may have closed the pipe.
         let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-        let _ = told.send(());
+        let _ = sender.send(());
     };
     match std::thread::Builder::new().name("banner".to_owned()).spawn(printing) {
         Ok(_) => {
-            let _ = done.recv_timeout(BANNER_TIME_MAX);
+            let _ = done.recv_timeout(BANNER_TIMEOUT);
         }
         Err(error) => tracing::warn!(%error, "failed to start the thread that prints the banner"),
     }
@@ -157,7 +159,7 @@ fn has_colours() -> bool {
     io::stderr().is_terminal() && !unwanted
 }
 
-fn say_dropped(lines: u64) {
+fn log_dropped_lines(lines: u64) {
     tracing::warn!(lines, "log lines dropped because stderr was blocked or not writable");
 }
 
@@ -165,21 +167,21 @@ fn say_dropped(lines: u64) {
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("unnamed");
-    let place = panic.location().map(ToString::to_string).unwrap_or_default();
-    let why = panic.payload_as_str().unwrap_or("(non-string panic payload)");
+    let location = panic.location().map(ToString::to_string).unwrap_or_default();
+    let reason = panic.payload_as_str().unwrap_or("(non-string panic payload)");
     // Captures a backtrace only if RUST_BACKTRACE is set.
     let backtrace = std::backtrace::Backtrace::capture();
     if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
-        tracing::error!(thread = %name, location = %place, reason = %why, %backtrace, "thread panicked");
+        tracing::error!(thread = %name, location = %location, reason = %reason, %backtrace, "thread panicked");
     } else {
-        tracing::error!(thread = %name, location = %place, reason = %why, "thread panicked");
+        tracing::error!(thread = %name, location = %location, reason = %reason, "thread panicked");
     }
 }
 
 /// A writer that pushes each formatted line to the queue.
-struct Lines;
+struct QueueWriter;
 
-impl MakeWriter<'_> for Lines {
+impl MakeWriter<'_> for QueueWriter {
     type Writer = Self;
 
     fn make_writer(&self) -> Self {
@@ -187,7 +189,7 @@ impl MakeWriter<'_> for Lines {
     }
 }
 
-impl Write for Lines {
+impl Write for QueueWriter {
     /// Queues one line. The formatter always writes a whole line at once.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         QUEUE.push(line);

@@ -99,13 +99,13 @@ fn main() -> ExitCode {
         | Command::Bench(_)
         | Command::Cluster(_)
         | Command::Verify(_) => {
-            pipe::end_quietly_when_closed();
+            pipe::exit_on_broken_pipe();
         }
     }
     match command {
         Command::Serve(args) => match args.load().and_then(sizing::apply) {
             Ok(loaded) => node::serve(&loaded),
-            Err(why) => node::refuse(node::EXIT_SETTINGS, &why),
+            Err(error) => node::exit_with_error(node::EXIT_SETTINGS, &error),
         },
         Command::Drain(args) => drain::drain(&args),
         Command::Inspect(args) => inspect::inspect(&args),

@@ -15,6 +15,6 @@ pub(crate) mod nodes;
 pub(crate) mod query;
 pub(crate) mod storage;
 
-pub(crate) use front::FrontMeters;
-pub(crate) use keeper::Keeper;
+pub(crate) use front::WorkerMeters;
+pub(crate) use keeper::UsageAggregator;
 pub(crate) use meter::Meter;

@@ -1,6 +1,6 @@
 //! The `/metrics` page, in the Prometheus text format.
 //!
-//! Each worker is the only writer of its own [`FrontMetrics`], so updates are plain stores without locked instructions.
+//! Each worker is the only writer of its own [`WorkerMetrics`], so updates are plain stores without locked instructions.
 //! A scrape adds up the metrics of all workers.
 
 use std::fmt::Write as _;
@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::event::Appended;
-use engine::shard::{GroupLed, Latencies, ReplicationShown, ShardStats, StepKind, Waits};
+use engine::shard::{LatencyHistogram, LedGroupStatus, ReplicationLatencies, ReplicationStatus, ShardStats, StepKind};
 use tiering::bucket::REQUESTS;
 use tiering::failures::Operation;
 
-use crate::limited::{KINDS, Limited, SCOPES};
-use crate::purpose::Purpose;
+use crate::limited::{KINDS, LimitExceeded, SCOPES};
+use crate::purpose::MemoryCategory;
 use crate::route::ROUTE_NAMES;
 use crate::{log, process, version};
 
@@ -42,19 +42,19 @@ impl Counter {
 /// A [`Latencies`] histogram with a single writer thread and any number of readers.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    buckets: [Counter; Latencies::BOUNDED_COUNT + 1],
+    buckets: [Counter; LatencyHistogram::BOUNDED_COUNT + 1],
     sum_us: Counter,
 }
 
 impl Histogram {
     /// Records one duration, in microseconds.
     pub(crate) fn record(&self, us: u64) {
-        self.buckets[Latencies::bucket_of(us)].add(1);
+        self.buckets[LatencyHistogram::bucket_of(us)].add(1);
         self.sum_us.add(us);
     }
 
-    fn get(&self) -> Latencies {
-        Latencies { buckets: self.buckets.each_ref().map(Counter::get), sum_us: self.sum_us.get() }
+    fn get(&self) -> LatencyHistogram {
+        LatencyHistogram { buckets: self.buckets.each_ref().map(Counter::get), sum_us: self.sum_us.get() }
     }
 }
 
@@ -71,13 +71,13 @@ type ByLimit = [[Counter; KINDS.len()]; SCOPES.len()];
 
 /// The metrics of one worker.
 #[derive(Debug)]
-pub(crate) struct FrontMetrics {
+pub(crate) struct WorkerMetrics {
     requests: Box<[[Counter; STATUSES.len()]]>,
     /// Request latency by route.
     request_times: Box<[Histogram]>,
     append_stages: [Histogram; STAGES.len()],
     /// Rate limit counters by scope and kind.
-    limited_total: ByLimit,
+    rate_limited_total: ByLimit,
     limit_waits_total: ByLimit,
     /// Open client connections.
     pub(crate) connections: Counter,
@@ -100,16 +100,16 @@ pub(crate) struct FrontMetrics {
     /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
     pub(crate) connections_cut_for_memory_total: Counter,
     /// Bytes charged to the worker's memory budget, by category.
-    held_bytes: [Counter; Purpose::ALL.len()],
+    buffered_bytes: [Counter; MemoryCategory::ALL.len()],
 }
 
-impl Default for FrontMetrics {
+impl Default for WorkerMetrics {
     fn default() -> Self {
         Self {
             requests: ROUTE_NAMES.iter().map(|_| Default::default()).collect(),
             request_times: ROUTE_NAMES.iter().map(|_| Histogram::default()).collect(),
             append_stages: Default::default(),
-            limited_total: Default::default(),
+            rate_limited_total: Default::default(),
             limit_waits_total: Default::default(),
             connections: Counter::default(),
             connections_total: Counter::default(),
@@ -121,20 +121,20 @@ impl Default for FrontMetrics {
             requests_open: Counter::default(),
             panics_total: Counter::default(),
             connections_cut_for_memory_total: Counter::default(),
-            held_bytes: Default::default(),
+            buffered_bytes: Default::default(),
         }
     }
 }
 
-impl FrontMetrics {
+impl WorkerMetrics {
     /// Returns the gauge of the bytes that are buffered in a category.
     #[must_use]
-    pub(crate) const fn held_bytes(&self, purpose: Purpose) -> &Counter {
-        &self.held_bytes[purpose as usize]
+    pub(crate) const fn buffered_bytes(&self, purpose: MemoryCategory) -> &Counter {
+        &self.buffered_bytes[purpose as usize]
     }
 
     /// Records a request by route and response status, with its latency in microseconds.
-    pub(crate) fn request(&self, route: usize, status: u16, us: u64) {
+    pub(crate) fn record_request(&self, route: usize, status: u16, us: u64) {
         self.request_times[route].record(us);
         let column = STATUSES.iter().position(|s| *s == status).unwrap_or(STATUSES.len() - 1);
         self.requests[route][column].add(1);
@@ -142,19 +142,19 @@ impl FrontMetrics {
 
     /// Returns the counter of requests that a rate limit has rejected.
     #[must_use]
-    pub(crate) const fn limited_total(&self, limited: Limited) -> &Counter {
-        &self.limited_total[limited.scope as usize][limited.kind as usize]
+    pub(crate) const fn rate_limited_total(&self, limited: LimitExceeded) -> &Counter {
+        &self.rate_limited_total[limited.scope as usize][limited.kind as usize]
     }
 
     /// Returns the counter of batches that a rate limit has delayed.
     #[must_use]
-    pub(crate) const fn limit_waits_total(&self, limited: Limited) -> &Counter {
+    pub(crate) const fn limit_waits_total(&self, limited: LimitExceeded) -> &Counter {
         &self.limit_waits_total[limited.scope as usize][limited.kind as usize]
     }
 
     /// Records the stage latencies of an append that is acknowledged at `now_us`.
-    pub(crate) fn appended(&self, appended: &Appended, now_us: u64) {
-        let t = appended.times;
+    pub(crate) fn record_append(&self, record_append: &Appended, now_us: u64) {
+        let t = record_append.times;
         let stages = [
             t.admitted_us.saturating_sub(t.arrived_us),
             t.submitted_us.saturating_sub(t.admitted_us),
@@ -171,38 +171,42 @@ impl FrontMetrics {
 /// Renders the metrics of the process, the workers and the shards.
 #[must_use]
 pub(crate) fn render(
-    fronts: &[&FrontMetrics],
+    workers: &[&WorkerMetrics],
     (shards, classes): (&[ShardStats], &[(&str, ShardStats)]),
-    recovery_took: Duration,
+    recovery_time: Duration,
 ) -> String {
-    let mut page = Page(String::with_capacity(16 << 10));
+    let mut page = MetricsPage(String::with_capacity(16 << 10));
     page.0 += &render_build_info();
     let name = "millrace_log_lines_dropped_total";
-    page.head(name, "counter", "Server log lines dropped because stderr was blocked or not writable.");
-    page.line(name, "", log::dropped_total());
+    page.header(name, "counter", "Server log lines dropped because stderr was blocked or not writable.");
+    page.sample(name, "", log::dropped_total());
     process::render(&mut page.0);
     let name = "millrace_tier_writes_total";
-    page.head(name, "counter", "Object storage requests that create or list objects.");
-    page.line(name, "", REQUESTS.writes.load(Ordering::Relaxed));
+    page.header(name, "counter", "Object storage requests that create or list objects.");
+    page.sample(name, "", REQUESTS.writes.load(Ordering::Relaxed));
     let name = "millrace_tier_reads_total";
-    page.head(name, "counter", "Object storage requests that read objects.");
-    page.line(name, "", REQUESTS.reads.load(Ordering::Relaxed));
+    page.header(name, "counter", "Object storage requests that read objects.");
+    page.sample(name, "", REQUESTS.reads.load(Ordering::Relaxed));
     let name = "millrace_tier_failures_total";
-    page.head(name, "counter", "Object storage requests that failed after retries or could not be sent, by operation.");
+    page.header(
+        name,
+        "counter",
+        "Object storage requests that failed after retries or could not be sent, by operation.",
+    );
     for operation in Operation::ALL {
-        page.line(name, &format!("{{operation=\"{}\"}}", operation.label()), operation.failures_total());
+        page.sample(name, &format!("{{operation=\"{}\"}}", operation.label()), operation.failures_total());
     }
     let name = "millrace_tier_disk_cache_hits_total";
-    page.head(name, "counter", "Tier reads served from the local disk cache instead of object storage.");
-    page.line(name, "", REQUESTS.spared.load(Ordering::Relaxed));
+    page.header(name, "counter", "Tier reads served from the local disk cache instead of object storage.");
+    page.sample(name, "", REQUESTS.cache_hits.load(Ordering::Relaxed));
     let name = "millrace_recovery_seconds";
-    page.head(name, "gauge", "Time that the last start-up took to recover the logs of all shards, in seconds.");
-    let _ = writeln!(page.0, "{name} {:.3}", recovery_took.as_secs_f64());
-    page.requests(fronts);
-    page.request_times(fronts);
-    page.stages(fronts);
-    page.fronts(fronts);
-    page.limits(fronts);
+    page.header(name, "gauge", "Time that the last start-up took to recover the logs of all shards, in seconds.");
+    let _ = writeln!(page.0, "{name} {:.3}", recovery_time.as_secs_f64());
+    page.requests(workers);
+    page.request_times(workers);
+    page.stages(workers);
+    page.workers(workers);
+    page.limits(workers);
     page.shards(shards, classes);
     page.0
 }
@@ -210,28 +214,32 @@ pub(crate) fn render(
 /// Returns the metric that names the running version.
 #[must_use]
 pub(crate) fn render_build_info() -> String {
-    let mut page = Page(String::new());
-    page.head("millrace_build_info", "gauge", "Always 1. The labels give the version and commit of the running binary.");
+    let mut page = MetricsPage(String::new());
+    page.header(
+        "millrace_build_info",
+        "gauge",
+        "Always 1. The labels give the version and commit of the running binary.",
+    );
     let labels = format!("{{version=\"{}\",commit=\"{}\"}}", version::VERSION, version::COMMIT);
-    page.line("millrace_build_info", &labels, 1);
+    page.sample("millrace_build_info", &labels, 1);
     page.0
 }
 
 /// Renders the replication metrics, which only cluster members have.
 #[must_use]
-pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
-    type Wait = fn(&Waits) -> &Latencies;
-    type Get = fn(&GroupLed) -> String;
-    let mut page = Page(String::new());
+pub(crate) fn render_replication(shards: &[ReplicationStatus]) -> String {
+    type Wait = fn(&ReplicationLatencies) -> &LatencyHistogram;
+    type Get = fn(&LedGroupStatus) -> String;
+    let mut page = MetricsPage(String::new());
     let name = "millrace_replication_seconds";
     let help = "Replication latency on the leader in seconds, by stage: local_sync (until an entry is durable on the \
      leader's disk), quorum (until it is durable on a quorum), read_index (until a quorum has confirmed \
      leadership for a read).";
-    page.head(name, "histogram", help);
+    page.header(name, "histogram", help);
     let stages: [(&str, Wait); 3] =
-        [("own_disk", |w| &w.own_disk), ("quorum", |w| &w.quorum), ("barrier", |w| &w.barrier)];
+        [("own_disk", |w| &w.local_sync), ("quorum", |w| &w.quorum), ("barrier", |w| &w.read_index)];
     for (stage, get) in stages {
-        page.histogram(name, &format!("stage=\"{stage}\""), shards.iter().map(|shard| get(&shard.waits).clone()));
+        page.histogram(name, &format!("stage=\"{stage}\""), shards.iter().map(|shard| get(&shard.latencies).clone()));
     }
     let rows: [(&str, &str, Get); 4] = [
         ("millrace_group_term", "Current Raft term of each group that this node leads.", |g| g.term.to_string()),
@@ -249,118 +257,134 @@ pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
         (
             "millrace_group_disks",
             "Replicas that are reachable and at most 2 s behind, for each group that this node leads.",
-            |g| g.disks_count.to_string(),
+            |g| g.in_sync_count.to_string(),
         ),
     ];
     for (name, help, get) in rows {
-        page.head(name, "gauge", help);
+        page.header(name, "gauge", help);
         for group in shards.iter().flat_map(|shard| &shard.led) {
             let _ = writeln!(page.0, "{name}{{group=\"{}\"}} {}", group.id.0, get(group));
         }
     }
     let name = "millrace_groups_copying";
-    page.head(name, "gauge", "Groups for which this node is currently installing a snapshot.");
-    page.line(name, "", shards.iter().filter_map(|shard| shard.copied).count() as u64);
+    page.header(name, "gauge", "Groups for which this node is currently installing a snapshot.");
+    page.sample(name, "", shards.iter().filter_map(|shard| shard.installing).count() as u64);
     page.0
 }
 
-struct Page(String);
+struct MetricsPage(String);
 
-impl Page {
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
+impl MetricsPage {
+    fn header(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    fn line(&mut self, name: &str, labels: &str, value: u64) {
+    fn sample(&mut self, name: &str, labels: &str, value: u64) {
         let _ = writeln!(self.0, "{name}{labels} {value}");
     }
 
-    fn requests(&mut self, fronts: &[&FrontMetrics]) {
+    fn requests(&mut self, workers: &[&WorkerMetrics]) {
         let name = "millrace_requests_total";
-        self.head(name, "counter", "HTTP requests completed, by route and response status (0 stands for any other status).");
+        self.header(
+            name,
+            "counter",
+            "HTTP requests completed, by route and response status (0 stands for any other status).",
+        );
         for (row, route) in ROUTE_NAMES.iter().enumerate() {
             for (column, status) in STATUSES.iter().enumerate() {
-                let sum = fronts.iter().map(|f| f.requests[row][column].get()).sum();
+                let sum = workers.iter().map(|f| f.requests[row][column].get()).sum();
                 if sum > 0 {
-                    self.line(name, &format!("{{route=\"{route}\",status=\"{status}\"}}"), sum);
+                    self.sample(name, &format!("{{route=\"{route}\",status=\"{status}\"}}"), sum);
                 }
             }
         }
     }
 
-    fn stages(&mut self, fronts: &[&FrontMetrics]) {
+    fn stages(&mut self, workers: &[&WorkerMetrics]) {
         let name = "millrace_append_seconds";
         let help = "Append latency in seconds, by stage: queue (from the worker to the shard), commit_wait (until the \
          write is submitted to the disk), device (until it is durable), reply (back to the worker), total.";
-        self.head(name, "histogram", help);
+        self.header(name, "histogram", help);
         for (index, stage) in STAGES.iter().enumerate() {
             self.histogram(
                 name,
                 &format!("stage=\"{stage}\""),
-                fronts.iter().map(|front| front.append_stages[index].get()),
+                workers.iter().map(|worker| worker.append_stages[index].get()),
             );
         }
     }
 
-    fn request_times(&mut self, fronts: &[&FrontMetrics]) {
+    fn request_times(&mut self, workers: &[&WorkerMetrics]) {
         let name = "millrace_request_seconds";
         let help = "Time from the request headers to the start of the response in seconds, by route. A read includes its \
          wait for records. A session counts until it is open.";
-        self.head(name, "histogram", help);
+        self.header(name, "histogram", help);
         for (row, route) in ROUTE_NAMES.iter().enumerate() {
-            let of_row = |front: &FrontMetrics| front.requests[row].iter().map(Counter::get).sum::<u64>();
-            if fronts.iter().any(|front| of_row(front) > 0) {
+            let request_count = |worker: &WorkerMetrics| worker.requests[row].iter().map(Counter::get).sum::<u64>();
+            if workers.iter().any(|worker| request_count(worker) > 0) {
                 self.histogram(
                     name,
                     &format!("route=\"{route}\""),
-                    fronts.iter().map(|front| front.request_times[row].get()),
+                    workers.iter().map(|worker| worker.request_times[row].get()),
                 );
             }
         }
     }
 
     /// Writes the sum of the per-worker or per-shard parts of one histogram.
-    fn histogram(&mut self, name: &str, label: &str, parts: impl Iterator<Item = Latencies>) {
+    fn histogram(&mut self, name: &str, label: &str, parts: impl Iterator<Item = LatencyHistogram>) {
         let parts: Vec<_> = parts.collect();
-        let mut below = 0u64;
-        for bucket in 0..=Latencies::BOUNDED_COUNT {
-            below += parts.iter().map(|part| part.buckets[bucket]).sum::<u64>();
-            let bound = if bucket == Latencies::BOUNDED_COUNT { "+Inf".to_owned() } else { seconds(10 << bucket) };
-            self.line(&format!("{name}_bucket"), &format!("{{{label},le=\"{bound}\"}}"), below);
+        let mut cumulative = 0u64;
+        for bucket in 0..=LatencyHistogram::BOUNDED_COUNT {
+            cumulative += parts.iter().map(|part| part.buckets[bucket]).sum::<u64>();
+            let bound =
+                if bucket == LatencyHistogram::BOUNDED_COUNT { "+Inf".to_owned() } else { seconds(10 << bucket) };
+            self.sample(&format!("{name}_bucket"), &format!("{{{label},le=\"{bound}\"}}"), cumulative);
         }
         let sum_us: u64 = parts.iter().map(|part| part.sum_us).sum();
         let _ = writeln!(self.0, "{name}_sum{{{label}}} {}", seconds(sum_us));
-        self.line(&format!("{name}_count"), &format!("{{{label}}}"), below);
+        self.sample(&format!("{name}_count"), &format!("{{{label}}}"), cumulative);
     }
 
-    fn fronts(&mut self, fronts: &[&FrontMetrics]) {
-        type Get = fn(&FrontMetrics) -> u64;
+    fn workers(&mut self, workers: &[&WorkerMetrics]) {
+        type Get = fn(&WorkerMetrics) -> u64;
         let rows: [(&str, &str, &str, Get); 10] = [
             ("connections", "gauge", "Open client connections.", |f| f.connections.get()),
-            ("connections_total", "counter", "Client connections accepted since start-up.", |f| f.connections_total.get()),
+            ("connections_total", "counter", "Client connections accepted since start-up.", |f| {
+                f.connections_total.get()
+            }),
             (
                 "connections_refused_total",
                 "counter",
                 "Client connections rejected because the worker had reached connections-max.",
                 |f| f.connections_refused_total.get(),
             ),
-            ("accept_failures_total", "counter", "Failed attempts to accept a connection, such as for lack of file descriptors.", |f| {
-                f.accept_failures_total.get()
-            }),
+            (
+                "accept_failures_total",
+                "counter",
+                "Failed attempts to accept a connection, such as for lack of file descriptors.",
+                |f| f.accept_failures_total.get(),
+            ),
             (
                 "connections_stalled_total",
                 "counter",
                 "Client connections closed because the client neither sent nor read data for too long.",
                 |f| f.connections_stalled_total.get(),
             ),
-            ("connections_flooding_total", "counter", "Client connections closed for sending a flood of HTTP/2 control frames.", |f| {
-                f.connections_flooding_total.get()
-            }),
+            (
+                "connections_flooding_total",
+                "counter",
+                "Client connections closed for sending a flood of HTTP/2 control frames.",
+                |f| f.connections_flooding_total.get(),
+            ),
             ("sessions", "gauge", "Open append, read and SSE sessions.", |f| f.sessions.get()),
             ("requests_open", "gauge", "Requests whose response is not complete.", |f| f.requests_open.get()),
-            ("panics_total", "counter", "Panics caught in a worker, each of which closed one connection. Should be 0.", |f| {
-                f.panics_total.get()
-            }),
+            (
+                "panics_total",
+                "counter",
+                "Panics caught in a worker, each of which closed one connection. Should be 0.",
+                |f| f.panics_total.get(),
+            ),
             (
                 "connections_cut_for_memory_total",
                 "counter",
@@ -371,35 +395,39 @@ impl Page {
         ];
         for (name, kind, help, get) in rows {
             let name = format!("millrace_{name}");
-            self.head(&name, kind, help);
-            self.line(&name, "", fronts.iter().map(|f| get(f)).sum());
+            self.header(&name, kind, help);
+            self.sample(&name, "", workers.iter().map(|f| get(f)).sum());
         }
         let name = "millrace_front_buffered_bytes";
-        self.head(name, "gauge", "Memory that the workers use to buffer client data, in bytes, by purpose.");
-        for purpose in Purpose::ALL {
-            let sum = fronts.iter().map(|f| f.held_bytes(purpose).get()).sum();
-            self.line(name, &format!("{{purpose=\"{}\"}}", purpose.as_str()), sum);
+        self.header(name, "gauge", "Memory that the workers use to buffer client data, in bytes, by purpose.");
+        for purpose in MemoryCategory::ALL {
+            let sum = workers.iter().map(|f| f.buffered_bytes(purpose).get()).sum();
+            self.sample(name, &format!("{{purpose=\"{}\"}}", purpose.as_str()), sum);
         }
     }
 
-    fn limits(&mut self, fronts: &[&FrontMetrics]) {
-        type Get = fn(&FrontMetrics) -> &ByLimit;
+    fn limits(&mut self, workers: &[&WorkerMetrics]) {
+        type Get = fn(&WorkerMetrics) -> &ByLimit;
         let rows: [(&str, &str, Get); 2] = [
-            ("millrace_limited_total", "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.", |f| {
-                &f.limited_total
-            }),
-            ("millrace_limit_waits_total", "Append session batches delayed by a token, basin or stream limit, by scope and kind.", |f| {
-                &f.limit_waits_total
-            }),
+            (
+                "millrace_limited_total",
+                "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.",
+                |f| &f.rate_limited_total,
+            ),
+            (
+                "millrace_limit_waits_total",
+                "Append session batches delayed by a token, basin or stream limit, by scope and kind.",
+                |f| &f.limit_waits_total,
+            ),
         ];
         for (name, help, get) in rows {
-            self.head(name, "counter", help);
+            self.header(name, "counter", help);
             for (row, scope) in SCOPES.into_iter().enumerate() {
                 for (column, kind) in KINDS.into_iter().enumerate() {
-                    let sum = fronts.iter().map(|f| get(f)[row][column].get()).sum();
+                    let sum = workers.iter().map(|f| get(f)[row][column].get()).sum();
                     if sum > 0 {
                         let labels = format!("{{scope=\"{}\",kind=\"{}\"}}", scope.as_str(), kind.as_str());
-                        self.line(name, &labels, sum);
+                        self.sample(name, &labels, sum);
                     }
                 }
             }
@@ -410,12 +438,12 @@ impl Page {
     fn shards(&mut self, shards: &[ShardStats], classes: &[(&str, ShardStats)]) {
         for (name, kind, help, get) in SHARD_ROWS {
             let name = format!("millrace_shard_{name}");
-            self.head(&name, kind, help);
+            self.header(&name, kind, help);
             for (shard, stats) in shards.iter().enumerate() {
-                self.line(&name, &format!("{{shard=\"{shard}\"}}"), get(stats));
+                self.sample(&name, &format!("{{shard=\"{shard}\"}}"), get(stats));
             }
             for (class, stats) in classes {
-                self.line(&name, &format!("{{shard=\"{class}\"}}"), get(stats));
+                self.sample(&name, &format!("{{shard=\"{class}\"}}"), get(stats));
             }
         }
         self.longest_steps(shards);
@@ -426,12 +454,20 @@ impl Page {
             || StepKind::ALL.into_iter().flat_map(|kind| shards.iter().enumerate().map(move |shard| (kind, shard)));
         let labels = |kind: StepKind, shard: usize| format!("{{shard=\"{shard}\",kind=\"{}\"}}", kind.name());
         let name = "millrace_shard_longest_step_work";
-        self.head(name, "gauge", "Work of the shard's longest step since start-up, in units of about 100 ns, by kind of step.");
+        self.header(
+            name,
+            "gauge",
+            "Work of the shard's longest step since start-up, in units of about 100 ns, by kind of step.",
+        );
         for (kind, (shard, stats)) in kinds() {
-            self.line(name, &labels(kind, shard), stats.longest_steps.work[kind as usize]);
+            self.sample(name, &labels(kind, shard), stats.longest_steps.work[kind as usize]);
         }
         let name = "millrace_shard_longest_step_cpu_seconds";
-        self.head(name, "gauge", "CPU time of the shard's longest measured step since start-up, in seconds, by kind of step.");
+        self.header(
+            name,
+            "gauge",
+            "CPU time of the shard's longest measured step since start-up, in seconds, by kind of step.",
+        );
         for (kind, (shard, stats)) in kinds() {
             let us = stats.longest_steps.cpu_ns[kind as usize] / 1000;
             let _ = writeln!(self.0, "{name}{} {}", labels(kind, shard), seconds(us));
@@ -450,19 +486,19 @@ const SHARD_ROWS: [ShardRow; 57] = [
     ("append_metered_bytes_total", "counter", "Metered size of the acknowledged records, in bytes.", |s| {
         s.append_metered_bytes_total
     }),
-    ("read_metered_bytes_total", "counter", "Metered size of the records returned to readers, in bytes.", |s| s.read_metered_bytes_total),
-    ("extents_total", "counter", "Extents (group commits) durably written to the log.", |s| {
-        s.extents_total
+    ("read_metered_bytes_total", "counter", "Metered size of the records returned to readers, in bytes.", |s| {
+        s.read_metered_bytes_total
     }),
-    ("extent_bytes_total", "counter", "Size of the extents durably written to the log, in bytes.", |s| s.extent_bytes_total),
-    ("log_reads_total", "counter", "Log reads that missed the tail cache and went to the disk.", |s| {
-        s.log_reads_total
+    ("extents_total", "counter", "Extents (group commits) durably written to the log.", |s| s.extents_total),
+    ("extent_bytes_total", "counter", "Size of the extents durably written to the log, in bytes.", |s| {
+        s.extent_bytes_total
     }),
+    ("log_reads_total", "counter", "Log reads that missed the tail cache and went to the disk.", |s| s.log_reads_total),
     (
         "read_looks_total",
         "counter",
         "Log frames of any stream that reads have scanned, plus the searches for them. A measure of read work.",
-        |s| s.read_looks_total,
+        |s| s.read_frames_scanned_total,
     ),
     ("cache_bytes", "gauge", "Memory used by the cache of recently written records, in bytes.", |s| s.cache_bytes),
     ("index_bytes", "gauge", "Memory used by the in-memory index of the log, in bytes.", |s| s.index_bytes),
@@ -473,23 +509,33 @@ const SHARD_ROWS: [ShardRow; 57] = [
          cannot be written.",
         |s| s.index_bytes_max,
     ),
-    ("index_full", "gauge", "1 while appends are rejected because the in-memory index is full, else 0.", |s| s.index_full),
+    ("index_full", "gauge", "1 while appends are rejected because the in-memory index is full, else 0.", |s| {
+        s.index_full
+    }),
     ("tables", "gauge", "Index tables on disk, which hold the index entries flushed from memory.", |s| s.tables_count),
     ("tables_damaged", "gauge", "Corrupt index tables. The log segments that they cover cannot be reclaimed.", |s| {
-        s.tables_damaged_count
+        s.tables_corrupt_count
     }),
     ("tables_bytes", "gauge", "Memory used by index tables, excluding cached blocks, in bytes.", |s| s.tables_bytes),
     ("table_cache_bytes", "gauge", "Memory used by cached blocks of index tables, in bytes.", |s| s.table_cache_bytes),
     ("table_reads_total", "counter", "Index table reads that went to the disk.", |s| s.table_reads_total),
-    ("table_merges_total", "counter", "Index tables created by merging other tables (compactions).", |s| s.table_merges_total),
-    ("moved_bytes_total", "counter", "Live data that the log cleaner relocated to reclaim segments, in bytes.", |s| s.moved_bytes_total),
-    ("unmovable_rows_total", "counter", "Index entries whose records the log cleaner failed to relocate.", |s| s.unmovable_rows_total),
+    ("table_merges_total", "counter", "Index tables created by merging other tables (compactions).", |s| {
+        s.table_merges_total
+    }),
+    ("moved_bytes_total", "counter", "Live data that the log cleaner relocated to reclaim segments, in bytes.", |s| {
+        s.cleaner_moved_bytes_total
+    }),
+    ("unmovable_rows_total", "counter", "Index entries whose records the log cleaner failed to relocate.", |s| {
+        s.cleaner_failed_rows_total
+    }),
     ("pending_bytes", "gauge", "Appended data that is admitted but not yet durable, in bytes.", |s| s.pending_bytes),
     ("deferred_requests", "gauge", "Requests waiting for space in the extent that is being filled.", |s| {
         s.deferred_count
     }),
     ("segments", "gauge", "Log segment files on disk.", |s| s.segments_count),
-    ("segments_free", "gauge", "Log segment files that hold no live data and can be reused.", |s| s.segments_free_count),
+    ("segments_free", "gauge", "Log segment files that hold no live data and can be reused.", |s| {
+        s.segments_free_count
+    }),
     ("segments_max", "gauge", "Maximum number of log segment files.", |s| s.segments_max),
     ("log_bytes_used", "gauge", "Log space that is in use or that the file system cannot provide, in bytes.", |s| {
         s.log_bytes_used
@@ -511,18 +557,23 @@ const SHARD_ROWS: [ShardRow; 57] = [
         "trims_hastened_total",
         "counter",
         "Trims whose 10 s grace period for active readers ended early because the log was short of space.",
-        |s| s.trims_hastened_total,
+        |s| s.trim_grace_aborts_total,
     ),
     ("tier_chunks_total", "counter", "Chunks (objects of records) uploaded to the tier.", |s| s.tier_chunks_total),
     ("tier_bytes_total", "counter", "Size of the objects uploaded to the tier, in bytes.", |s| s.tier_bytes_total),
-    ("tier_merged_total", "counter", "Small chunks in the tier that compaction merged into larger ones.", |s| s.tier_merged_total),
-    ("tier_through_total", "counter", "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).", |s| {
-        s.tier_through_total
+    ("tier_merged_total", "counter", "Small chunks in the tier that compaction merged into larger ones.", |s| {
+        s.tier_merged_total
     }),
+    (
+        "tier_through_total",
+        "counter",
+        "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).",
+        |s| s.tier_write_through_total,
+    ),
     ("tier_deleted_total", "counter", "Objects deleted from the tier by garbage collection.", |s| s.tier_deleted_total),
     ("tier_reads_total", "counter", "Reads of records that exist only in the tier.", |s| s.tier_reads_total),
     ("tier_waiting_bytes", "gauge", "Log data that has not been uploaded to the tier yet, in bytes.", |s| {
-        s.tier_waiting_bytes
+        s.tier_pending_upload_bytes
     }),
     (
         "tier_only_bytes",
@@ -531,28 +582,40 @@ const SHARD_ROWS: [ShardRow; 57] = [
          while this is 0.",
         |s| s.tier_only_bytes,
     ),
-    ("tier_lag_seconds", "gauge", "Age of the oldest record that may not be in the tier yet, in seconds. A restore would lose the newer \
-     records (the current RPO).", |s| {
-        s.tier_lag_seconds
-    }),
-    ("tier_lost_rows_total", "counter", "Record ranges missing from the tier because they were corrupt on all replicas.", |s| {
-        s.tier_lost_rows_total
-    }),
-    ("tier_slowed_total", "counter", "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).", |s| {
-        s.tier_slowed_total
-    }),
+    (
+        "tier_lag_seconds",
+        "gauge",
+        "Age of the oldest record that may not be in the tier yet, in seconds. A restore would lose the newer \
+     records (the current RPO).",
+        |s| s.tier_lag_seconds,
+    ),
+    (
+        "tier_lost_rows_total",
+        "counter",
+        "Record ranges missing from the tier because they were corrupt on all replicas.",
+        |s| s.tier_lost_rows_total,
+    ),
+    (
+        "tier_slowed_total",
+        "counter",
+        "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).",
+        |s| s.tier_throttled_appends_total,
+    ),
     ("checkpoints_total", "counter", "Checkpoints written, about one for every 256 MiB of log.", |s| {
         s.checkpoints_total
     }),
-    ("groups_leading", "gauge", "Raft groups of the shard that this node leads. A standalone node leads all groups.", |s| {
-        s.groups.leading_count
-    }),
+    (
+        "groups_leading",
+        "gauge",
+        "Raft groups of the shard that this node leads. A standalone node leads all groups.",
+        |s| s.groups.leading_count,
+    ),
     (
         "replicas_unheard",
         "gauge",
         "Unreachable replicas of groups that this node leads. Each means one copy fewer of newly acknowledged \
          records.",
-        |s| s.groups.unheard_count,
+        |s| s.groups.unreachable_count,
     ),
     (
         "replica_lag_entries",
@@ -568,27 +631,29 @@ const SHARD_ROWS: [ShardRow; 57] = [
         "groups_copied_total",
         "counter",
         "Snapshots installed from another node because this replica was behind the retained log.",
-        |s| s.groups_copied_total,
+        |s| s.snapshots_installed_total,
     ),
-    (
-        "damaged_reads_total",
-        "counter",
-        "Reads that found corrupt records on the local disk.",
-        |s| s.damaged_reads_total,
-    ),
+    ("damaged_reads_total", "counter", "Reads that found corrupt records on the local disk.", |s| {
+        s.corrupt_reads_total
+    }),
     ("borrowed_reads_total", "counter", "Reads of corrupt records that were served by another replica.", |s| {
-        s.borrowed_reads_total
+        s.peer_served_reads_total
     }),
     (
         "mended_rows_total",
         "counter",
         "Corrupt record ranges rewritten with data from another replica (read repair).",
-        |s| s.mended_rows_total,
+        |s| s.repaired_rows_total,
     ),
     ("peers_refused_total", "counter", "Peer messages that were invalid and were ignored.", |s| {
-        s.peers_refused_total
+        s.invalid_peer_messages_total
     }),
-    ("steps_total", "counter", "Steps of the shard's event loop. The shard handles no other event during a step.", |s| s.steps_total),
+    (
+        "steps_total",
+        "counter",
+        "Steps of the shard's event loop. The shard handles no other event during a step.",
+        |s| s.steps_total,
+    ),
     ("steps_over_1ms_total", "counter", "Shard steps that took more than 1 ms of CPU time.", |s| {
         s.longest_steps.over_1ms_total
     }),
@@ -608,15 +673,16 @@ mod tests {
 
     #[test]
     fn buckets_double_from_ten_microseconds() {
-        for (us, bucket) in [(0, 0), (10, 0), (11, 1), (20, 1), (21, 2), (40, 2), (u64::MAX, Latencies::BOUNDED_COUNT)]
+        for (us, bucket) in
+            [(0, 0), (10, 0), (11, 1), (20, 1), (21, 2), (40, 2), (u64::MAX, LatencyHistogram::BOUNDED_COUNT)]
         {
-            assert_eq!(Latencies::bucket_of(us), bucket, "{us}");
+            assert_eq!(LatencyHistogram::bucket_of(us), bucket, "{us}");
         }
     }
 
     #[test]
-    fn every_metric_says_what_it_is() {
-        let page = render(&[&FrontMetrics::default()], (&[ShardStats::default()], &[]), Duration::ZERO);
+    fn every_metric_has_a_unique_help_text_and_a_type() {
+        let page = render(&[&WorkerMetrics::default()], (&[ShardStats::default()], &[]), Duration::ZERO);
         let mut seen = std::collections::BTreeSet::new();
         for line in page.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
             let (name, help) = line.split_once(' ').expect("a help text");
@@ -627,10 +693,10 @@ mod tests {
     }
 
     #[test]
-    fn the_page_adds_up_the_fronts() {
-        let (a, b) = (FrontMetrics::default(), FrontMetrics::default());
-        a.request(0, 200, 15);
-        b.request(0, 200, 25);
+    fn page_sums_the_metrics_of_all_workers() {
+        let (a, b) = (WorkerMetrics::default(), WorkerMetrics::default());
+        a.record_request(0, 200, 15);
+        b.record_request(0, 200, 25);
         b.append_stages[0].record(15);
         let page = render(&[&a, &b], (&[ShardStats::default()], &[]), Duration::from_millis(1234));
         assert!(
@@ -639,8 +705,8 @@ mod tests {
         );
         assert!(page.contains("millrace_append_seconds_bucket{stage=\"queue\",le=\"0.000010\"} 0\n"), "{page}");
         assert!(page.contains("millrace_append_seconds_bucket{stage=\"queue\",le=\"0.000020\"} 1\n"), "{page}");
-        let of_route = format!("{{route=\"{}\",le=\"0.000020\"}} 1\n", ROUTE_NAMES[0]);
-        assert!(page.contains(&format!("millrace_request_seconds_bucket{of_route}")), "{page}");
+        let route_bucket = format!("{{route=\"{}\",le=\"0.000020\"}} 1\n", ROUTE_NAMES[0]);
+        assert!(page.contains(&format!("millrace_request_seconds_bucket{route_bucket}")), "{page}");
         assert!(page.contains(&format!("millrace_request_seconds_sum{{route=\"{}\"}} 0.000040\n", ROUTE_NAMES[0])));
         assert!(page.contains("\nmillrace_recovery_seconds 1.234\n"), "{page}");
     }

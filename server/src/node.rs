@@ -13,38 +13,38 @@ use model::config::MeteredClass;
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
-use crate::access::Gate;
+use crate::access::Authenticator;
 use crate::admission;
-use crate::certificates::{Certificates, Watched};
-use crate::cluster::{Cluster, Part};
-use crate::descriptors::{Descriptors, Parts};
-use crate::front::{self, Seed};
+use crate::certificates::{CertificateWatcher, Certificates};
+use crate::cluster::{Cluster, ClusterMode};
+use crate::descriptors::{DescriptorLimit, DescriptorUsers};
+use crate::front::{self, WorkerConfig};
 use crate::health::Health;
 use crate::listen_address::bind;
-use crate::meters::Keeper;
-use crate::metrics::{self, FrontMetrics};
-use crate::peers::certified::Certified;
+use crate::meters::UsageAggregator;
+use crate::metrics::{self, WorkerMetrics};
+use crate::peers::certified::PeerCertificates;
 use crate::peers::traffic::{self, Traffic};
-use crate::phase::Phase;
+use crate::phase::ShutdownPhase;
 use crate::process;
-use crate::reload::Reload;
+use crate::reload::Reloader;
 use crate::router::Router;
-use crate::settings::{DriverChoice, Loaded, Settings, StorageClass};
+use crate::settings::{DriverChoice, LoadedSettings, Settings, StorageClass};
 use crate::signals::Signals;
 use crate::start::init::InitFile;
 use crate::start::listener::StartupListener;
-use crate::start::ready::{Made, Ready, ToMake, made_unless};
-use crate::start::root::{self, LogRoot};
-use crate::start::root_out::RootOut;
+use crate::start::ready::{StartupBarrier, StartupOutcome, StartupTasks, wait_for_startup};
+use crate::start::root::{self, RootTokenOutcome};
+use crate::start::root_out::RootTokenOutput;
 use crate::tier::{self, Tier};
 use crate::tls::Tls;
-use crate::trouble::Trouble;
+use crate::trouble::TierHealth;
 use crate::{log, sizing, version};
 
 /// Exit status for invalid or unsafe settings.
 pub(crate) const EXIT_SETTINGS: u8 = 2;
 /// Exit status if stored data is corrupt or unreadable.
-pub(crate) const EXIT_DAMAGED: u8 = 65;
+pub(crate) const EXIT_CORRUPT: u8 = 65;
 /// Exit status if the listen address cannot be bound.
 pub(crate) const EXIT_ADDRESS: u8 = 69;
 /// Exit status if the data directory or another system resource cannot be used.
@@ -53,163 +53,164 @@ pub(crate) const EXIT_SYSTEM: u8 = 73;
 pub(crate) const EXIT_IN_USE: u8 = 75;
 
 /// Time that sessions get to close by themselves during shutdown.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(5);
+const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Time that connected clients get to send another request and learn of the shutdown, so that a busy client does not
 /// lose its connection first.
-const TELL_TIME: Duration = Duration::from_secs(1);
+const CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Time that the remaining sessions get to finish after the server has ended them.
-const END_TIME_MAX: Duration = Duration::from_secs(3);
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that accepted writes get to become durable.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the workers are polled during shutdown.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves until SIGTERM or SIGINT.
 #[must_use]
-pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
+pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     if loaded.print_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
-        log::print(loaded.shown.iter().map(|line| format!("{line}\n")).collect());
+        log::print(loaded.resolved.iter().map(|line| format!("{line}\n")).collect());
         return ExitCode::SUCCESS;
     }
-    process::started();
+    process::record_start_time();
     let settings = &loaded.settings;
     // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
-    let Checked { filter, init, tls, certified, root_out } = match Checked::of(settings) {
+    let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } = match ValidatedInputs::load(settings) {
         Ok(checked) => checked,
-        Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
     };
     if loaded.check_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
         log::print("the settings are valid\n".to_owned());
         return ExitCode::SUCCESS;
     }
-    process::take_name();
-    process::use_small_pages();
-    let descriptors = Descriptors::raise();
-    if let Err(why) = log::start(filter, settings.log_format) {
-        return refuse(EXIT_SYSTEM, &why);
+    process::set_process_name();
+    process::disable_huge_pages();
+    let descriptors = DescriptorLimit::raise();
+    if let Err(reason) = log::start(filter, settings.log_format) {
+        return exit_with_error(EXIT_SYSTEM, &reason);
     }
-    if let Err(why) = descriptors.check(settings.fronts) {
-        return refuse(EXIT_SYSTEM, &why);
+    if let Err(reason) = descriptors.check(settings.fronts) {
+        return exit_with_error(EXIT_SYSTEM, &reason);
     }
     let signals = match Signals::listen() {
         Ok(signals) => signals,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot install signal handlers: {error}")),
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot install signal handlers: {error}")),
     };
-    say_start(loaded);
+    log_start(loaded);
     #[cfg(feature = "faults")]
-    if let Err(why) = plan_faults() {
-        return refuse(EXIT_SETTINGS, &why);
+    if let Err(reason) = install_fault_plan() {
+        return exit_with_error(EXIT_SETTINGS, &reason);
     }
     let (address, listeners) = match bind(*settings.listen, settings.fronts) {
         Ok(bound) => bound,
         Err(error) => {
-            return refuse(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
+            return exit_with_error(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
         }
     };
     let startup = match start_startup_listener(&listeners, tls.as_ref(), settings) {
         Ok(startup) => startup,
-        Err(why) => return refuse(EXIT_SYSTEM, &why),
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
     };
     let settings = &match with_peer_address(settings, &startup) {
         Ok(resolved) => resolved,
-        Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
     };
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     config.shards_default = loaded.shards_count;
-    let trouble = Arc::new(Trouble::default());
-    let tier = match Tier::open(settings, &trouble) {
+    let tier_health = Arc::new(TierHealth::default());
+    let tier = match Tier::open(settings, &tier_health) {
         Ok(tier) => tier,
-        Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
     };
-    let mut certificates = Watched::default();
-    if let Some(certified) = certified
-        && let Err(why) = certificates.add(certified)
+    let mut certificates = CertificateWatcher::default();
+    if let Some(peer_tls) = peer_tls
+        && let Err(reason) = certificates.add(peer_tls)
     {
-        return refuse(EXIT_SYSTEM, &why);
+        return exit_with_error(EXIT_SYSTEM, &reason);
     }
     startup.set_stage("waiting to join a cluster");
     // A new cluster node serves no requests until it has joined its cluster.
-    let part = match Part::take(settings, &mut config, trouble.place().as_deref()) {
-        Ok(part) => part,
-        Err(why) => return refuse(EXIT_SYSTEM, &why),
+    let mode = match ClusterMode::resolve(settings, &mut config, tier_health.bucket_identity().as_deref()) {
+        Ok(mode) => mode,
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
     };
     startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
-        let claim = match part.claim(&config) {
+        let claim = match mode.tier_claim(&config) {
             Ok(claim) => claim,
-            Err(why) => return refuse(EXIT_SYSTEM, &why),
+            Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
         };
-        match tier.desk(settings, claim, part.cluster.is_none()) {
-            Ok((desk, journals)) => (config.tier, config.journals) = (Some(desk), Some(journals)),
-            Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
+        match tier.start_service(settings, claim, mode.cluster.is_none()) {
+            Ok((handle, journals)) => (config.tier, config.journals) = (Some(handle), Some(journals)),
+            Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
         }
     }
     startup.set_stage("recovering the log");
-    let begun = Instant::now();
-    let node = match start(config, part.cluster.as_ref()) {
+    let started_at = Instant::now();
+    let node = match start_node(config, mode.cluster.as_ref()) {
         Ok(node) => Arc::new(node),
-        Err(error) => return refuse(start_status(&error), &start_text(&error)),
+        Err(error) => return exit_with_error(start_error_status(&error), &start_error_message(&error)),
     };
-    say_recovered(&node, begun.elapsed(), part.cluster.is_some());
-    let tls = match tls.map_or_else(|| Tls::sign_self(settings), |tls| Ok(Some(tls))) {
+    log_recovery(&node, started_at.elapsed(), mode.cluster.is_some());
+    let tls = match tls.map_or_else(|| Tls::load_self_signed(settings), |tls| Ok(Some(tls))) {
         Ok(tls) => tls,
-        Err(why) => return refuse(EXIT_SYSTEM, &why),
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
     };
     if let Some(tls) = &tls
-        && let Err(why) = certificates.add(tls.certificates())
+        && let Err(reason) = certificates.add(tls.certificates())
     {
-        return refuse(EXIT_SYSTEM, &why);
+        return exit_with_error(EXIT_SYSTEM, &reason);
     }
-    let carried = carry(settings, descriptors, &node);
-    let settings = &carried.settings;
-    let keeper = match Keeper::start(&settings.data) {
-        Ok(keeper) => keeper,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start the usage metering thread: {error}")),
+    let fitted = fit_to_descriptor_limit(settings, descriptors, &node);
+    let settings = &fitted.settings;
+    let aggregator = match UsageAggregator::start(&settings.data) {
+        Ok(aggregator) => aggregator,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start the usage metering thread: {error}")),
     };
-    let root = settings.root_token.get().map(root::of_settings);
-    if part.cluster.is_some() {
-        node.tokens().need_news();
+    let root = settings.root_token.get().map(root::from_settings);
+    if mode.cluster.is_some() {
+        node.tokens().require_lease();
     }
-    let gate = Gate::new(node.tokens(), settings.requires_tokens(), root);
+    let authenticator = Authenticator::new(node.tokens(), settings.requires_tokens(), root);
     startup.set_stage("storing the root token and applying the init file, which needs a quorum in a cluster");
-    let to_make = ToMake { init, root_out, root_leftover: RootOut::leftover(settings) };
-    let (ready, prepared) = Ready::of_fronts(listeners.len(), to_make, startup);
-    let doors = Doors {
-        gate: &gate,
-        keeper: &keeper,
+    let startup_tasks =
+        StartupTasks { init, root_token_output, previous_root_token_file: RootTokenOutput::default_file(settings) };
+    let (ready, prepared) = StartupBarrier::for_workers(listeners.len(), startup_tasks, startup);
+    let shared = SharedComponents {
+        authenticator: &authenticator,
+        aggregator: &aggregator,
         tls: tls.as_ref(),
         certificates: &certificates,
-        cluster: part.cluster.as_ref(),
-        trouble,
+        cluster: mode.cluster.as_ref(),
+        tier_health,
     };
-    let reload = Reload { certificates: certificates.clone(), file: loaded.file.clone() };
-    let asked = signals.serve(move || reload.run());
-    let (phases, fronts) = match start_fronts(settings, &node, &doors, listeners.into_iter().zip(ready)) {
+    let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
+    let shutdown = signals.serve(move || reload.run());
+    let (control, workers) = match start_workers(settings, &node, &shared, listeners.into_iter().zip(ready)) {
         Ok(started) => started,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start a worker: {error}")),
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start a worker: {error}")),
     };
-    let refused = match made_unless(&asked, &prepared) {
+    let failure = match wait_for_startup(&shutdown, &prepared) {
         None => None,
-        Some(Ok(made)) => {
-            print_banner(&carried, &node, address, &doors, &made);
+        Some(Ok(outcome)) => {
+            print_banner(&fitted, &node, address, &shared, &outcome);
             tracing::info!(%address, tls = tls.is_some(), "listening");
-            asked.recv().err().map(|error| format!("cannot wait for signals: {error}"))
+            shutdown.recv().err().map(|error| format!("cannot wait for signals: {error}"))
         }
-        Some(Err(why)) => Some(why),
+        Some(Err(reason)) => Some(reason),
     };
-    if let Some(why) = refused {
-        let status = refuse(EXIT_SYSTEM, &why);
-        if let Some(node) = end(phases, fronts, keeper, node) {
+    if let Some(reason) = failure {
+        let status = exit_with_error(EXIT_SYSTEM, &reason);
+        if let Some(node) = stop_workers(control, workers, aggregator, node) {
             node.stop();
         }
         return status;
     }
-    let clean = drain(&node, &phases);
-    match end(phases, fronts, keeper, node) {
+    let clean = drain(&node, &control);
+    match stop_workers(control, workers, aggregator, node) {
         Some(node) if clean => {
-            if let Err(error) = node.leave() {
+            if let Err(error) = node.shut_down() {
                 tracing::warn!(%error, "failed to record the clean shutdown");
             }
         }
@@ -221,9 +222,12 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     } else {
         tracing::error!("stopped before all accepted writes were durable");
     }
-    log::end();
-    if process::begins_again() {
-        return refuse(EXIT_SYSTEM, &format!("failed to restart: {}. Start the server manually", process::begin_again()));
+    log::flush();
+    if process::is_restart_requested() {
+        return exit_with_error(
+            EXIT_SYSTEM,
+            &format!("failed to restart: {}. Start the server manually", process::exec_self()),
+        );
     }
     if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -252,82 +256,93 @@ fn with_peer_address(settings: &Settings, startup: &StartupListener) -> Result<S
 }
 
 /// The validated contents of the files and filters that the settings refer to.
-struct Checked {
+struct ValidatedInputs {
     filter: EnvFilter,
     init: Option<InitFile>,
     /// `None` without TLS, and with a self-signed certificate.
     tls: Option<Tls>,
-    certified: Option<Arc<Certificates<Certified>>>,
-    root_out: RootOut,
+    peer_tls: Option<Arc<Certificates<PeerCertificates>>>,
+    root_token_output: RootTokenOutput,
 }
 
-impl Checked {
-    fn of(settings: &Settings) -> Result<Self, String> {
+impl ValidatedInputs {
+    fn load(settings: &Settings) -> Result<Self, String> {
         settings.check()?;
-        let root_out = RootOut::of(settings);
-        root_out.check()?;
-        let filter = log::filter(&settings.log)?;
-        let certified = Certified::load([&settings.peer_cert, &settings.peer_key, &settings.peer_ca])?;
-        Ok(Self { filter, init: InitFile::load(&settings.init_file)?, tls: Tls::load(settings)?, certified, root_out })
+        let root_token_output = RootTokenOutput::from_settings(settings);
+        root_token_output.check()?;
+        let filter = log::parse_filter(&settings.log)?;
+        let peer_tls = PeerCertificates::load([&settings.peer_cert, &settings.peer_key, &settings.peer_ca])?;
+        Ok(Self {
+            filter,
+            init: InitFile::load(&settings.init_file)?,
+            tls: Tls::load(settings)?,
+            peer_tls,
+            root_token_output,
+        })
     }
 }
 
 /// The settings, with `connections_max` lowered to fit the file descriptor limit.
-struct Carried {
+struct FittedSettings {
     settings: Settings,
     /// The banner line about the connection capacity.
-    text: String,
+    description: String,
 }
 
-fn carry(settings: &Settings, descriptors: Descriptors, node: &Node) -> Carried {
+fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, node: &Node) -> FittedSettings {
     let report = node.report();
     let shards = report.placement.shards_count;
-    let parts = Parts { fronts: settings.fronts, shards, segments_max: report.segments_max };
-    let asked = settings.connections_max;
-    let text = descriptors.text(asked, parts);
-    if descriptors.is_short_of(asked, parts) {
-        tracing::warn!(detail = %text, "file descriptor limit is too low for connections-max");
+    let users = DescriptorUsers { workers: settings.fronts, shards, segments_max: report.segments_max };
+    let requested = settings.connections_max;
+    let description = descriptors.describe(requested, users);
+    if descriptors.limits_connections(requested, users) {
+        tracing::warn!(detail = %description, "file descriptor limit is too low for connections-max");
     }
-    let connections_max = descriptors.connections_max(asked, parts);
-    Carried { settings: Settings { connections_max, ..settings.clone() }, text }
+    let connections_max = descriptors.connections_max(requested, users);
+    FittedSettings { settings: Settings { connections_max, ..settings.clone() }, description }
 }
 
 /// Stops the workers and then the usage aggregator, and returns the node.
 ///
 /// The workers stop first because they use both the aggregator and the node. The shards that they host stop with them.
-fn end(phases: Phases, fronts: Fronts, keeper: Keeper, node: Arc<Node>) -> Option<Node> {
-    drop(phases);
-    for front in fronts {
-        match front.join() {
+fn stop_workers(
+    control: ShutdownControl,
+    workers: WorkerThreads,
+    aggregator: UsageAggregator,
+    node: Arc<Node>,
+) -> Option<Node> {
+    drop(control);
+    for worker in workers {
+        match worker.join() {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "worker failed"),
             Err(_) => tracing::error!("worker panicked"),
         }
     }
-    keeper.stop();
+    aggregator.stop();
     // `None` if a metrics scrape holds the node right now. The node then ends with the process.
     Arc::into_inner(node)
 }
 
 /// Reports a fatal error, and returns `status` as the exit code.
-pub(crate) fn refuse(status: u8, why: &str) -> ExitCode {
-    log::refuse(status, why);
+pub(crate) fn exit_with_error(status: u8, reason: &str) -> ExitCode {
+    log::report_fatal(status, reason);
     ExitCode::from(status)
 }
 
 /// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
-fn start(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
+fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let started = Node::start(config.clone());
     let (Err(StartError::Recovery { error, .. }), Some(cluster)) = (&started, cluster) else { return started };
-    if !error.is_passable {
+    if !error.is_skippable {
         return started;
     }
-    match cluster.begins_damaged(&mut config) {
+    match cluster.accept_log_corruption(&mut config) {
         Ok(true) => Node::start(config),
         Ok(false) => started,
         Err(source) => {
             let (what, path) = ("write the corruption marker in".to_owned(), config.dir);
-            Err(StartError::Io { what, path, source })
+            Err(StartError::Io { operation: what, path, source })
         }
     }
 }
@@ -335,16 +350,16 @@ fn start(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, Star
 /// Returns an unrelated file in a directory that is not a data directory yet, which suggests a mistyped path.
 ///
 /// Keys and certificates are ignored, because an operator may put them there in advance.
-fn somebody_elses(data: &Path) -> Option<String> {
+fn unrelated_file(data: &Path) -> Option<String> {
     let names = std::fs::read_dir(data).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let names: Vec<String> = names.filter(|name| !name.starts_with('.') && name != "lost+found").collect();
-    let is_ours = names.iter().any(|name| name.starts_with("millrace.") || name == "log");
-    let is_secret = |name: &String| [".pem", ".crt", ".key"].iter().any(|end| name.ends_with(end));
-    names.into_iter().filter(|name| !is_ours && !is_secret(name)).min()
+    let is_data_directory = names.iter().any(|name| name.starts_with("millrace.") || name == "log");
+    let is_secret = |name: &String| [".pem", ".crt", ".key"].iter().any(|extension| name.ends_with(extension));
+    names.into_iter().filter(|name| !is_data_directory && !is_secret(name)).min()
 }
 
 /// Logs the version and any warnings about the settings.
-fn say_start(loaded: &Loaded) {
+fn log_start(loaded: &LoadedSettings) {
     let (version, commit, pid) = (version::VERSION, version::COMMIT, std::process::id());
     let settings = loaded.file.as_ref().map_or("none".into(), |file| file.path().to_string_lossy());
     let data = loaded.settings.data.display();
@@ -352,16 +367,16 @@ fn say_start(loaded: &Loaded) {
     for warning in &loaded.warnings {
         tracing::warn!(%warning, "check the settings");
     }
-    let folder = loaded.settings.data.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.exists());
-    if let Some(folder) = folder {
-        let folder = folder.display();
+    let parent = loaded.settings.data.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists());
+    if let Some(parent) = parent {
+        let parent = parent.display();
         tracing::warn!(
             %data,
-            parent = %folder,
+            parent = %parent,
             "creating a data directory whose parent does not exist; check that the intended disk is mounted"
         );
     }
-    if let Some(name) = somebody_elses(&loaded.settings.data) {
+    if let Some(name) = unrelated_file(&loaded.settings.data) {
         tracing::warn!(
             %data,
             file = %name,
@@ -371,15 +386,19 @@ fn say_start(loaded: &Loaded) {
 }
 
 /// Logs the result of recovery.
-fn say_recovered(node: &Node, took: Duration, has_others: bool) {
+fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
     let recovered = &node.report().recovered;
     let streams: u64 = recovered.iter().map(|shard| shard.streams_count).sum();
     let replayed_bytes: u64 = recovered.iter().map(|shard| shard.replayed_bytes).sum();
     let extents: u64 = recovered.iter().map(|shard| shard.extents_count).sum();
-    let (shards, milliseconds) = (recovered.len(), u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
+    let (shards, milliseconds) = (recovered.len(), u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
     tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
-    for (shard, lost) in recovered.iter().enumerate().filter_map(|(shard, of)| Some((shard, of.lost.as_ref()?))) {
-        if has_others {
+    for (shard, lost) in recovered
+        .iter()
+        .enumerate()
+        .filter_map(|(shard, recovery)| Some((shard, recovery.discarded_corruption.as_ref()?)))
+    {
+        if is_cluster_member {
             tracing::warn!(shard, detail = %lost, "log is partly corrupt; recovering the lost part from other nodes");
         } else {
             tracing::warn!(shard, detail = %lost, "DATA LOST: corrupt log truncated because of --accept-data-loss");
@@ -389,7 +408,7 @@ fn say_recovered(node: &Node, took: Duration, has_others: bool) {
 
 /// Installs the fault plan in `MILLRACE_FAULTS`, and warns that this binary is for tests only.
 #[cfg(feature = "faults")]
-fn plan_faults() -> Result<(), String> {
+fn install_fault_plan() -> Result<(), String> {
     let plan = std::env::var("MILLRACE_FAULTS").unwrap_or_default();
     engine::driver::faults::install(&plan)?;
     tracing::warn!(%plan, "fault injection is enabled; this binary is for tests only");
@@ -422,19 +441,19 @@ fn node_config(settings: &Settings) -> NodeConfig {
     config
 }
 
-const fn start_status(error: &StartError) -> u8 {
+const fn start_error_status(error: &StartError) -> u8 {
     match error {
         StartError::Settings(_) | StartError::Driver(_) => EXIT_SETTINGS,
         StartError::InUse { .. } => EXIT_IN_USE,
         StartError::Directory { .. } | StartError::Io { .. } => EXIT_SYSTEM,
         StartError::Recovery { .. }
         | StartError::Unreadable { .. }
-        | StartError::Later { .. }
-        | StartError::Damaged { .. } => EXIT_DAMAGED,
+        | StartError::NewerFormat { .. }
+        | StartError::Corrupt { .. } => EXIT_CORRUPT,
     }
 }
 
-fn start_text(error: &StartError) -> String {
+fn start_error_message(error: &StartError) -> String {
     match error {
         StartError::InUse { .. } => {
             format!(
@@ -448,104 +467,107 @@ fn start_text(error: &StartError) -> String {
         StartError::Settings(_)
         | StartError::Driver(_)
         | StartError::Directory { .. }
-        | StartError::Later { .. }
-        | StartError::Damaged { .. }
+        | StartError::NewerFormat { .. }
+        | StartError::Corrupt { .. }
         | StartError::Io { .. }
         | StartError::Unreadable { .. } => error.to_string(),
     }
 }
 
-type Fronts = Vec<JoinHandle<std::io::Result<()>>>;
+type WorkerThreads = Vec<JoinHandle<std::io::Result<()>>>;
 
 /// The components that all workers share, apart from the node.
-struct Doors<'a> {
-    gate: &'a Gate,
-    keeper: &'a Keeper,
+struct SharedComponents<'a> {
+    authenticator: &'a Authenticator,
+    aggregator: &'a UsageAggregator,
     tls: Option<&'a Tls>,
-    certificates: &'a Watched,
+    certificates: &'a CertificateWatcher,
     cluster: Option<&'a Cluster>,
-    trouble: Arc<Trouble>,
+    tier_health: Arc<TierHealth>,
 }
 
-struct Phases {
-    sender: watch::Sender<Phase>,
-    metrics: Vec<Arc<FrontMetrics>>,
+struct ShutdownControl {
+    sender: watch::Sender<ShutdownPhase>,
+    metrics: Vec<Arc<WorkerMetrics>>,
 }
 
-fn start_fronts(
+fn start_workers(
     settings: &Settings,
     node: &Arc<Node>,
-    doors: &Doors<'_>,
-    listeners: impl ExactSizeIterator<Item = (std::net::TcpListener, Ready)>,
-) -> std::io::Result<(Phases, Fronts)> {
-    let metrics: Vec<Arc<FrontMetrics>> = (0..listeners.len()).map(|_| Arc::default()).collect();
-    let (sender, receiver) = watch::channel(Phase::Serving);
-    let recovery_took = node.report().recovery_took;
-    let seats = match (doors.cluster, node.leaders()) {
-        (Some(cluster), Some(leaders)) => cluster.seats(settings.fronts, &leaders)?,
+    shared: &SharedComponents<'_>,
+    listeners: impl ExactSizeIterator<Item = (std::net::TcpListener, StartupBarrier)>,
+) -> std::io::Result<(ShutdownControl, WorkerThreads)> {
+    let metrics: Vec<Arc<WorkerMetrics>> = (0..listeners.len()).map(|_| Arc::default()).collect();
+    let (sender, receiver) = watch::channel(ShutdownPhase::Serving);
+    let recovery_time = node.report().recovery_duration;
+    let contexts = match (shared.cluster, node.leaders()) {
+        (Some(cluster), Some(leaders)) => cluster.worker_contexts(settings.fronts, &leaders)?,
         (Some(_), None) | (None, _) => Vec::new(),
     };
-    let traffic: Vec<Arc<Traffic>> = seats.iter().map(|seat| Arc::clone(&seat.peers.traffic)).collect();
-    let peers = seats.first().map(|seat| seat.peers.clone());
-    let health = Health::new(node, Arc::clone(&doors.trouble), doors.certificates.clone());
+    let traffic: Vec<Arc<Traffic>> = contexts.iter().map(|context| Arc::clone(&context.peers.traffic)).collect();
+    let peers = contexts.first().map(|context| context.peers.clone());
+    let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone());
     let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
         let (health, metrics) = (health.clone(), metrics.clone());
         Arc::new(move || {
-            let fronts: Vec<&FrontMetrics> = metrics.iter().map(|m| &**m).collect();
-            let mut page = metrics::render(&fronts, (&health.shards(), &health.classes()), recovery_took);
+            let workers: Vec<&WorkerMetrics> = metrics.iter().map(|m| &**m).collect();
+            let mut page = metrics::render(&workers, (&health.shards(), &health.classes()), recovery_time);
             health.render(&mut page);
             traffic::render(&mut page, &traffic);
             health.certificates.render(&mut page);
             if let Some(peers) = &peers {
                 peers.clocks.render(&mut page);
                 peers.connectivity.render(&mut page);
-                page += &metrics::render_replication(&peers.leaders.shown());
+                page += &metrics::render_replication(&peers.leaders.replication_statuses());
             }
             page
         })
     };
-    let limits = admission::Shared::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
-    let mut seats = seats.into_iter();
-    let mut fronts = Vec::new();
+    let limits =
+        admission::SharedLimits::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
+    let mut contexts = contexts.into_iter();
+    let mut workers = Vec::new();
     for ((index, (listener, ready)), metrics) in (0..).zip(listeners).zip(&metrics) {
-        let seed = Seed {
+        let worker_config = WorkerConfig {
             listener,
-            tls: doors.tls.cloned(),
-            port: node.front_port(index),
-            shards: node.hosted_shards(index),
+            tls: shared.tls.cloned(),
+            port: node.take_worker_port(index),
+            shards: node.take_hosted_shards(index),
             router: Router::new(node.basins(), node.routes()),
-            gate: doors.gate.clone(),
-            cluster: seats.next(),
+            authenticator: shared.authenticator.clone(),
+            cluster: contexts.next(),
             ready,
             limits: limits.clone(),
             metrics: Arc::clone(metrics),
-            totals: doors.keeper.totals(),
-            asker: doors.keeper.asker(),
-            scrape: Arc::clone(&scrape),
+            totals: shared.aggregator.totals(),
+            usage_client: shared.aggregator.client(),
+            render_metrics: Arc::clone(&scrape),
             health: health.clone(),
             phase: receiver.clone(),
         };
         let settings = settings.clone();
         let thread = std::thread::Builder::new().name(format!("front-{index}"));
-        fronts.push(thread.spawn(move || front::run(seed, &settings))?);
+        workers.push(thread.spawn(move || front::run(worker_config, &settings))?);
     }
-    Ok((Phases { sender, metrics }, fronts))
+    Ok((ShutdownControl { sender, metrics }, workers))
 }
 
 /// Prints the effective configuration and the client environment variables to stdout.
-fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, doors: &Doors<'_>, made: &Made) {
-    let settings = &carried.settings;
+fn print_banner(
+    fitted: &FittedSettings,
+    node: &Node,
+    address: std::net::SocketAddr,
+    shared: &SharedComponents<'_>,
+    outcome: &StartupOutcome,
+) {
+    let settings = &fitted.settings;
     let mut out = String::new();
     macro_rules! outln {
         ($($args:tt)*) => { writeln!(out, $($args)*).unwrap_or_default() };
     }
     outln!("millrace {}", version::FULL);
     outln!("{}", node.report());
-    outln!(
-        "workers: {}, each with up to {} of memory for client buffers",
-        settings.fronts,
-        settings.front_bytes_max
-    );
+    outln!("workers: {}, each with up to {} of memory for client buffers", settings.fronts, settings.front_bytes_max);
     let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);
     if tier_bytes > 0 {
         outln!("tier: {}, with up to {} MiB of memory", settings.tier, tier_bytes >> 20);
@@ -554,42 +576,46 @@ fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, d
         "total memory: up to {} MiB, plus up to 48 KiB per connection",
         sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
-    outln!("{}", carried.text);
-    let scheme = if doors.tls.is_some() { "https" } else { "http" };
+    outln!("{}", fitted.description);
+    let scheme = if shared.tls.is_some() { "https" } else { "http" };
     outln!("listening on {scheme}://{address}");
-    if let Some(cluster) = doors.cluster {
-        outln!("{}", cluster.text());
+    if let Some(cluster) = shared.cluster {
+        outln!("{}", cluster.describe());
     }
-    if let (Some(tls), true) = (doors.tls, settings.tls_self) {
+    if let (Some(tls), true) = (shared.tls, settings.tls_self) {
         outln!("clients must trust {}", tls.cert_path().display());
     }
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
     for (scope, limits) in admission::SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {
         outln!("limits per {}: {limits}", scope.as_str());
     }
-    outln!("access tokens: {}", if doors.gate.is_required() { "required" } else { "not required" });
-    match &made.root {
-        LogRoot::Revoked => {
+    outln!("access tokens: {}", if shared.authenticator.is_required() { "required" } else { "not required" });
+    match &outcome.root {
+        RootTokenOutcome::Revoked => {
             outln!("the previously generated root token was revoked, because the settings specify another one")
         }
-        LogRoot::NotRevoked(why) => {
+        RootTokenOutcome::NotRevoked(why) => {
             outln!("the previously generated root token is no longer accepted, but could not be revoked: {why}")
         }
-        LogRoot::AsItWas | LogRoot::Made(_) => {}
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) => {}
     }
     let host =
         if address.ip().is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() };
     outln!("export S2_ACCOUNT_ENDPOINT={scheme}://{host}");
     outln!("export S2_BASIN_ENDPOINT={scheme}://{host}");
-    if let Some(applied) = &made.applied {
+    if let Some(applied) = &outcome.init_summary {
         outln!("{applied}");
     }
-    match &made.root {
-        LogRoot::Made(kept) => out += &kept.text(),
-        LogRoot::AsItWas | LogRoot::Revoked | LogRoot::NotRevoked(_) if doors.gate.is_required() => {
+    match &outcome.root {
+        RootTokenOutcome::Generated(generated) => out += &generated.banner_lines(),
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Revoked | RootTokenOutcome::NotRevoked(_)
+            if shared.authenticator.is_required() =>
+        {
             outln!("export S2_ACCESS_TOKEN=  # the root token, or one issued with it")
         }
-        LogRoot::AsItWas | LogRoot::Revoked | LogRoot::NotRevoked(_) => outln!("export S2_ACCESS_TOKEN=any"),
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Revoked | RootTokenOutcome::NotRevoked(_) => {
+            outln!("export S2_ACCESS_TOKEN=any")
+        }
     }
     log::print(out);
 }
@@ -597,28 +623,34 @@ fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, d
 /// Gives sessions time to close, ends the remaining ones, and waits for all accepted writes to become durable.
 ///
 /// Returns false if that times out.
-fn drain(node: &Node, phases: &Phases) -> bool {
-    let is_any = |gauge: fn(&FrontMetrics) -> u64| phases.metrics.iter().any(|m| gauge(m) > 0);
-    let steps = [(Phase::Draining, TELL_TIME, LEAVE_TIME_MAX), (Phase::Ending, Duration::ZERO, END_TIME_MAX)];
-    for (phase, tell_time, time_max) in steps {
-        phases.sender.send_replace(phase);
-        let begun = Instant::now();
+fn drain(node: &Node, control: &ShutdownControl) -> bool {
+    let is_any = |gauge: fn(&WorkerMetrics) -> u64| control.metrics.iter().any(|m| gauge(m) > 0);
+    let steps = [
+        (ShutdownPhase::Draining, CONNECTION_GRACE_PERIOD, SESSION_GRACE_PERIOD),
+        (ShutdownPhase::Ending, Duration::ZERO, SESSION_END_TIMEOUT),
+    ];
+    for (phase, connection_grace, timeout) in steps {
+        control.sender.send_replace(phase);
+        let started_at = Instant::now();
         // Give the workers a moment to see the new phase before counting their open requests.
-        std::thread::sleep(LOOK);
-        let open: u64 = phases.metrics.iter().map(|metrics| metrics.requests_open.get()).sum();
+        std::thread::sleep(POLL_INTERVAL);
+        let open: u64 = control.metrics.iter().map(|metrics| metrics.requests_open.get()).sum();
         if open > 0 {
-            tracing::info!(open, timeout_secs = time_max.as_secs(), "waiting for open requests and sessions to end");
+            tracing::info!(open, timeout_secs = timeout.as_secs(), "waiting for open requests and sessions to end");
         }
-        while (is_any(|m| m.requests_open.get()) && begun.elapsed() < time_max)
-            || (is_any(|m| m.connections.get()) && begun.elapsed() < tell_time)
+        while (is_any(|m| m.requests_open.get()) && started_at.elapsed() < timeout)
+            || (is_any(|m| m.connections.get()) && started_at.elapsed() < connection_grace)
         {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
-    let clean = node.drain(DRAIN_TIME_MAX);
+    let clean = node.drain(DRAIN_TIMEOUT);
     if !clean {
-        tracing::warn!(timeout_secs = DRAIN_TIME_MAX.as_secs(), "timed out waiting for accepted writes to become durable");
+        tracing::warn!(
+            timeout_secs = DRAIN_TIMEOUT.as_secs(),
+            "timed out waiting for accepted writes to become durable"
+        );
     }
-    phases.sender.send_replace(Phase::Closing);
+    control.sender.send_replace(ShutdownPhase::Closing);
     clean
 }

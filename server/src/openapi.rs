@@ -21,21 +21,24 @@ use serde_json::{Map, Value, json};
 
 use crate::access::operation;
 use crate::route::Route;
-use parts::Operation;
+use parts::OperationSpec;
 
 /// Returns the serialized document. Each encoding is built on first use and shared by all responses.
 pub(crate) fn document(compression: Compression) -> Bytes {
-    static FORMS: [OnceLock<Bytes>; 3] = [const { OnceLock::new() }; 3];
-    let form = match compression {
-        Compression::None => return FORMS[0].get_or_init(|| build().to_string().into()).clone(),
-        Compression::Gzip => &FORMS[1],
-        Compression::Zstd => &FORMS[2],
+    static ENCODINGS: [OnceLock<Bytes>; 3] = [const { OnceLock::new() }; 3];
+    let cached = match compression {
+        Compression::None => return ENCODINGS[0].get_or_init(|| build().to_string().into()).clone(),
+        Compression::Gzip => &ENCODINGS[1],
+        Compression::Zstd => &ENCODINGS[2],
     };
     let compressed = || {
         let plain = document(Compression::None);
-        Compressor::new(compression).compress(&[&plain]).expect("the document is compressible and far below the size limits").into()
+        Compressor::new(compression)
+            .compress(&[&plain])
+            .expect("the document is compressible and far below the size limits")
+            .into()
     };
-    form.get_or_init(compressed).clone()
+    cached.get_or_init(compressed).clone()
 }
 
 fn build() -> Value {
@@ -55,7 +58,7 @@ fn build() -> Value {
             "title": "Millrace",
             "version": env!("CARGO_PKG_VERSION"),
             "summary": "A durable stream store that implements the S2 API.",
-            "description": ABOUT,
+            "description": API_DESCRIPTION,
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
         },
         "servers": [{ "url": "/", "description": "The server that provided this document." }],
@@ -75,12 +78,12 @@ fn build() -> Value {
 /// Returns the path templates of a route. Each template parses back to that route.
 const fn templates(route: &Route<'_>) -> &'static [&'static str] {
     match route {
-        Route::About => &["/"],
+        Route::Root => &["/"],
         Route::Health => &["/health", "/ping"],
         Route::Live => &["/livez"],
         Route::Ready => &["/readyz"],
         Route::CaughtUp => &["/caughtupz"],
-        Route::Scrape => &["/metrics"],
+        Route::Metrics => &["/metrics"],
         Route::OpenApi => &["/openapi.json"],
         Route::Basins => &["/v1/basins"],
         Route::Basin(_) => &["/v1/basins/{basin}"],
@@ -96,7 +99,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Usage(Some(_), Some(_)) => &["/v1/metrics/{basin}/{stream}"],
         Route::Locations => &["/v1/locations"],
         Route::DefaultLocation => &["/v1/locations/default"],
-        Route::FirstForm(..) => &["/v1/{basin}/{stream}"],
+        Route::LegacyAppend(..) => &["/v1/{basin}/{stream}"],
     }
 }
 
@@ -106,7 +109,7 @@ fn path_item(route: &Route<'_>, path: &str) -> Value {
     if !parameters.is_empty() {
         item.insert("parameters".to_owned(), parameters.into());
     }
-    for name in route.allow().split(", ") {
+    for name in route.allowed_methods().split(", ") {
         let method: Method = name.parse().expect("`allow` lists valid methods");
         let mut operation = describe(route, &method);
         if path == "/ping" {
@@ -118,14 +121,14 @@ fn path_item(route: &Route<'_>, path: &str) -> Value {
 }
 
 /// Returns the description of a route and method.
-fn describe(route: &Route<'_>, method: &Method) -> Operation {
+fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
     match route {
-        Route::About => server::about(),
+        Route::Root => server::root(),
         Route::Health => server::health(),
         Route::Live => server::live(),
         Route::Ready => server::ready(),
         Route::CaughtUp => server::caught_up(),
-        Route::Scrape => server::scrape(),
+        Route::Metrics => server::scrape(),
         Route::OpenApi => server::openapi(),
         Route::Basins => control::basins(method),
         Route::Basin(_) => control::basin(method),
@@ -140,28 +143,28 @@ fn describe(route: &Route<'_>, method: &Method) -> Operation {
         Route::Records(_) => records::read(),
         Route::Tail(_) => records::check_tail(),
         Route::Lease(_) => records::lease(method),
-        Route::FirstForm(..) => records::first_form(),
+        Route::LegacyAppend(..) => records::legacy_append(),
     }
 }
 
 /// Returns the security requirements: no token, or a token with one of the listed sets of operations.
 fn security(route: &Route<'_>, method: &Method) -> Value {
-    if matches!(route, Route::About | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
+    if matches!(route, Route::Root | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
         return json!([]);
     }
-    let mut ways = vec![json!({})];
-    for needed in operation::operations(route, method) {
-        let all: Vec<&str> = [Some(*needed), operation::also(route, method)]
+    let mut alternatives = vec![json!({})];
+    for needed in operation::required_operations(route, method) {
+        let all: Vec<&str> = [Some(*needed), operation::additional_operation(route, method)]
             .into_iter()
             .flatten()
             .map(model::Operation::as_str)
             .collect();
-        ways.push(json!({ "accessToken": all }));
+        alternatives.push(json!({ "accessToken": all }));
     }
-    ways.into()
+    alternatives.into()
 }
 
-const ABOUT: &str = "A stream is an ordered, append-only sequence of records. A basin is a namespace for streams. An \
+const API_DESCRIPTION: &str = "A stream is an ordered, append-only sequence of records. A basin is a namespace for streams. An \
     append is acknowledged once it is durable.\n\nUnits: record timestamps are in milliseconds since the Unix epoch, \
     ages and waits are in seconds, and sizes are in metered bytes (the bytes of body and headers, plus 8 per record \
     and 2 per header). Numbers are unsigned 64-bit integers unless stated otherwise; JavaScript represents them \
@@ -193,14 +196,14 @@ mod tests {
         for route in Route::all() {
             for path in templates(&route) {
                 assert_eq!(Route::parse(path), Some(route), "{path}");
-                served.extend(route.allow().split(", ").map(|method| format!("{method} {path}")));
+                served.extend(route.allowed_methods().split(", ").map(|method| format!("{method} {path}")));
             }
         }
         assert_eq!(described, served);
     }
 
     #[test]
-    fn every_operation_says_what_it_is() {
+    fn every_operation_is_described() {
         let document = build();
         let mut ids = BTreeSet::new();
         for (path, item) in document["paths"].as_object().expect("paths") {
@@ -209,8 +212,8 @@ mod tests {
                 let text = |key: &str| operation[key].as_str().unwrap_or_default().len();
                 assert!(text("summary") > 3 && text("description") > 20, "{method} {path}");
                 assert!(ids.insert(operation["operationId"].as_str().expect("an id")), "{method} {path}");
-                let answers = operation["responses"].as_object().expect("responses");
-                assert!(answers.keys().any(|status| status.starts_with('2')), "{method} {path}");
+                let responses = operation["responses"].as_object().expect("responses");
+                assert!(responses.keys().any(|status| status.starts_with('2')), "{method} {path}");
             }
         }
     }
@@ -221,8 +224,8 @@ mod tests {
         let text = document.to_string();
         let used: BTreeSet<&str> =
             text.split("\"#/components/schemas/").skip(1).filter_map(|part| part.split('"').next()).collect();
-        let there: BTreeSet<&str> =
+        let defined: BTreeSet<&str> =
             document["components"]["schemas"].as_object().expect("schemas").keys().map(String::as_str).collect();
-        assert_eq!(used, there);
+        assert_eq!(used, defined);
     }
 }

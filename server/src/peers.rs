@@ -1,7 +1,7 @@
 //! Outgoing connections to the other nodes of a cluster, and the state that they share.
 //!
 //! Each worker has two connections to every peer: one for Raft messages and one for forwarded requests, so that neither
-//! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerDoor`) only
+//! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerServer`) only
 //! responds. See docs/concepts/replication.md.
 
 pub(crate) mod asks;
@@ -30,14 +30,14 @@ use std::time::Duration;
 use engine::driver::Leaders;
 use replication::ReplicaId;
 
-use self::change::Change;
+use self::change::Reconfiguration;
 use self::channel::Channel;
-use self::clocks::Clocks;
+use self::clocks::PeerClocks;
 use self::compression::PeerCompression;
 use self::connectivity::Connectivity;
 use self::identity::Identity;
-pub(crate) use self::link::Links;
-use self::lives::{Life, Lives, Met};
+pub(crate) use self::link::PeerConnectionPool;
+use self::lives::{Incarnation, IncarnationCheck, Incarnations};
 use self::membership::{Member, Membership, NodeId};
 use self::outbox::Outbox;
 use self::traffic::Traffic;
@@ -51,13 +51,13 @@ pub(crate) struct Peers {
     pub(crate) identity: Arc<Identity>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) leaders: Arc<Leaders>,
-    pub(crate) change: Arc<Change>,
-    pub(crate) lives: Arc<Lives>,
-    pub(crate) clocks: Arc<Clocks>,
+    pub(crate) reconfiguration: Arc<Reconfiguration>,
+    pub(crate) incarnations: Arc<Incarnations>,
+    pub(crate) clocks: Arc<PeerClocks>,
     /// State of the outgoing connections of all workers.
     pub(crate) connectivity: Arc<Connectivity>,
     /// See [`identity::JoinSecret::proof`].
-    pub(crate) proof: Option<String>,
+    pub(crate) join_proof: Option<String>,
     /// This node's availability zone, or empty if none is configured.
     pub(crate) zone: Arc<str>,
     pub(crate) compression: PeerCompression,
@@ -69,7 +69,7 @@ impl Peers {
     /// Creates the outbox for a connection to or from a peer.
     #[must_use]
     pub(crate) fn outbox(&self, to: ReplicaId) -> Outbox {
-        Outbox::new(self.compression, self.traffic.of(to))
+        Outbox::new(self.compression, self.traffic.counters(to))
     }
 
     /// Opens a TLS connection to a member. Both ends are authenticated by their keys.
@@ -77,53 +77,53 @@ impl Peers {
     /// # Errors
     ///
     /// If the member is unreachable, or a different node responds at its address.
-    pub(crate) async fn reach(&self, node: &Member) -> io::Result<Channel> {
+    pub(crate) async fn connect_to(&self, node: &Member) -> io::Result<Channel> {
         channel::open_to(&node.address, node.key, Some(&self.identity)).await
     }
 
     /// Checks the incarnations in a peer's handshake. Returns an incarnation that the peer has forgotten, if any.
-    pub(crate) async fn meet(&self, node: NodeId, lives: &[Life]) -> Option<Life> {
-        match self.lives.meet(node, lives) {
-            Met::Again => {}
+    pub(crate) async fn check_incarnations(&self, node: NodeId, incarnations: &[Incarnation]) -> Option<Incarnation> {
+        match self.incarnations.check_peer(node, incarnations) {
+            IncarnationCheck::Unchanged => {}
             // The timeout prevents a stalled disk from blocking the peer's connection.
-            Met::Anew => drop(tokio::time::timeout(RECORD_TIME_MAX, self.grow_older()).await),
-            Met::Forgetful(life) => return Some(life),
+            IncarnationCheck::Restarted => drop(tokio::time::timeout(RECORD_TIMEOUT, self.advance_incarnation()).await),
+            IncarnationCheck::Stale(incarnation) => return Some(incarnation),
         }
         None
     }
 
-    /// See [`Lives::grow_older`]. After a failure, the next call records the state.
-    async fn grow_older(&self) {
-        let lives = Arc::clone(&self.lives);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || lives.grow_older()).await {
+    /// See [`Incarnations::grow_older`]. After a failure, the next call records the state.
+    async fn advance_incarnation(&self) {
+        let incarnations = Arc::clone(&self.incarnations);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || incarnations.advance()).await {
             tracing::debug!(%error, "failed to advance this node's incarnation");
         }
     }
 
     /// Handles a peer's report that this node has forgotten an incarnation. If the report is correct, the data
     /// directory is stale, and the node restarts as non-voting.
-    async fn own_up(&self, node: NodeId, forgotten: Life) -> io::Result<()> {
-        if self.lives.has_had(forgotten) {
+    async fn handle_stale_report(&self, node: NodeId, forgotten: Incarnation) -> io::Result<()> {
+        if self.incarnations.contains(forgotten) {
             return Ok(());
         }
-        if self.change.first().is_there() {
+        if self.reconfiguration.origin_marker().exists() {
             return Err(io::Error::other(
                 "this data directory is a stale copy from before the other nodes became voters. Put the current \
                  directory back, or replace the node with `millrace cluster replace`",
             ));
         }
-        let lives = Arc::clone(&self.lives);
-        if tokio::task::spawn_blocking(move || lives.own_up(forgotten)).await?? {
+        let incarnations = Arc::clone(&self.incarnations);
+        if tokio::task::spawn_blocking(move || incarnations.mark_stale(forgotten)).await?? {
             tracing::error!(
                 reported_by = %node,
                 "stale data directory: a peer has seen a later state of this node; restarting as non-voting until \
                  caught up. Start all other nodes, and check `millrace cluster status`"
             );
-            process::end_to_begin_again()?;
+            process::request_restart()?;
         }
         Ok(())
     }
 }
 
 /// Maximum time that a handshake waits for a peer's new incarnation to be written to disk.
-const RECORD_TIME_MAX: Duration = Duration::from_millis(100);
+const RECORD_TIMEOUT: Duration = Duration::from_millis(100);

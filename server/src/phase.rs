@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 /// A shutdown phase. Phases only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub(crate) enum ShutdownPhase {
     /// Normal operation.
     Serving,
     /// New requests are rejected. Sessions continue and advise their clients to reconnect.
@@ -18,36 +18,36 @@ pub(crate) enum Phase {
 }
 
 /// The current shutdown phase of one worker, which its tasks can wait on.
-pub(crate) struct Ending {
-    phase: Cell<Phase>,
+pub(crate) struct ShutdownState {
+    phase: Cell<ShutdownPhase>,
     /// Notified on each phase change.
-    entered: Notify,
+    changed: Notify,
 }
 
-impl Ending {
+impl ShutdownState {
     /// Creates the state in the `Serving` phase.
     pub(crate) fn new() -> Self {
-        Self { phase: Cell::new(Phase::Serving), entered: Notify::new() }
+        Self { phase: Cell::new(ShutdownPhase::Serving), changed: Notify::new() }
     }
 
     /// Returns the current phase.
     #[must_use]
-    pub(crate) fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> ShutdownPhase {
         self.phase.get()
     }
 
     /// Advances to a later phase and wakes the waiting tasks.
-    pub(crate) fn enter(&self, phase: Phase) {
+    pub(crate) fn enter(&self, phase: ShutdownPhase) {
         assert!(phase > self.phase.get(), "shutdown phases only advance");
         self.phase.set(phase);
-        self.entered.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Returns the output of `future`, or `None` if the worker reaches `phase` first.
-    pub(crate) async fn before<T>(&self, phase: Phase, future: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_until<T>(&self, phase: ShutdownPhase, future: impl Future<Output = T>) -> Option<T> {
         let reached = async {
             while self.phase.get() < phase {
-                self.entered.notified().await;
+                self.changed.notified().await;
             }
         };
         tokio::select! {

@@ -6,13 +6,13 @@ use std::panic;
 /// Makes a print to a closed pipe exit the process silently.
 ///
 /// A failed `println!` panics, so a panic hook covers the prints of every crate.
-pub(crate) fn end_quietly_when_closed() {
-    let otherwise = panic::take_hook();
+pub(crate) fn exit_on_broken_pipe() {
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         if is_closed_pipe(info.payload()) {
             std::process::exit(EXIT_PIPE);
         }
-        otherwise(info);
+        previous_hook(info);
     }));
 }
 

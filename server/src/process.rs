@@ -11,23 +11,23 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::process::{Resource, Signal, getpid, getrlimit, kill_process};
 
 /// Exit status if a worker loses an essential task. The engine uses 70 and 71.
-pub(crate) const EXIT_FRONT: i32 = 72;
+pub(crate) const EXIT_WORKER_FAILED: i32 = 72;
 
 /// Records the current time as the process's start time. Called when the server starts.
-pub(crate) fn started() {
+pub(crate) fn record_start_time() {
     STARTED.get_or_init(SystemTime::now);
 }
 
 /// Disables transparent huge pages.
 ///
 /// The kernel zeroes a huge page on first touch, which stalls a shard for up to 3 ms (ADR 0006).
-pub(crate) fn use_small_pages() {
+pub(crate) fn disable_huge_pages() {
     // This fails on a kernel without huge pages, where there is nothing to disable.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Sets the process name to `millrace`. After a self-restart, process listings would otherwise show `exe`.
-pub(crate) fn take_name() {
+pub(crate) fn set_process_name() {
     // A failure is only cosmetic.
     let _ = std::fs::write("/proc/self/comm", "millrace");
 }
@@ -37,41 +37,41 @@ pub(crate) fn take_name() {
 /// # Errors
 ///
 /// If the signal cannot be sent.
-pub(crate) fn end_to_begin_again() -> std::io::Result<()> {
-    if AGAIN.swap(true, Ordering::AcqRel) {
+pub(crate) fn request_restart() -> std::io::Result<()> {
+    if IS_RESTART_REQUESTED.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
-    IS_OURS.store(true, Ordering::Release);
+    IS_OWN_SIGNAL_PENDING.store(true, Ordering::Release);
     Ok(kill_process(getpid(), Signal::TERM)?)
 }
 
 /// Returns whether a restart has been requested.
 #[must_use]
-pub(crate) fn begins_again() -> bool {
-    AGAIN.load(Ordering::Acquire)
+pub(crate) fn is_restart_requested() -> bool {
+    IS_RESTART_REQUESTED.load(Ordering::Acquire)
 }
 
-/// Returns whether the stop signal just received was sent by [`end_to_begin_again`], and clears that state.
+/// Returns whether the stop signal just received was sent by [`request_restart`], and clears that state.
 pub(crate) fn take_own_signal() -> bool {
-    IS_OURS.swap(false, Ordering::AcqRel)
+    IS_OWN_SIGNAL_PENDING.swap(false, Ordering::AcqRel)
 }
 
 /// Cancels a requested restart, so that the process exits. Returns whether a restart was pending.
-pub(crate) fn end_for_good() -> bool {
-    AGAIN.swap(false, Ordering::AcqRel)
+pub(crate) fn cancel_restart() -> bool {
+    IS_RESTART_REQUESTED.swap(false, Ordering::AcqRel)
 }
 
-static AGAIN: AtomicBool = AtomicBool::new(false);
+static IS_RESTART_REQUESTED: AtomicBool = AtomicBool::new(false);
 /// True while a signal that this process sent to itself is pending.
-static IS_OURS: AtomicBool = AtomicBool::new(false);
+static IS_OWN_SIGNAL_PENDING: AtomicBool = AtomicBool::new(false);
 
 /// Re-executes the program in this process, with the same arguments. Returns only on failure.
-pub(crate) fn begin_again() -> std::io::Error {
+pub(crate) fn exec_self() -> std::io::Error {
     let mut arguments = std::env::args_os();
     // This path refers to the running binary, even if the file has since been replaced.
-    let mut again = Command::new("/proc/self/exe");
-    arguments.next().map(|name| again.arg0(name));
-    again.args(arguments).exec()
+    let mut command = Command::new("/proc/self/exe");
+    arguments.next().map(|name| command.arg0(name));
+    command.args(arguments).exec()
 }
 
 /// Appends the process metrics to a Prometheus page. Omits any that the kernel does not provide.
@@ -83,12 +83,12 @@ pub(crate) fn render(page: &mut String) {
         }
     };
     let stat = std::fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
-    let of = |value: fn(&Stat) -> String| stat.as_ref().map(value);
+    let from_stat = |value: fn(&Stat) -> String| stat.as_ref().map(value);
     line(
         "cpu_seconds_total",
         "counter",
         "Total user and system CPU time, in seconds.",
-        of(|stat| {
+        from_stat(|stat| {
             let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
             format!("{}.{:02}", stat.ticks / ticks_per_second, stat.ticks % ticks_per_second * 100 / ticks_per_second)
         }),
@@ -97,13 +97,13 @@ pub(crate) fn render(page: &mut String) {
         "resident_memory_bytes",
         "gauge",
         "Resident memory size, in bytes.",
-        of(|stat| (stat.resident_pages * rustix::param::page_size() as u64).to_string()),
+        from_stat(|stat| (stat.resident_pages * rustix::param::page_size() as u64).to_string()),
     );
     line(
         "virtual_memory_bytes",
         "gauge",
         "Virtual memory size, in bytes.",
-        of(|stat| stat.virtual_bytes.to_string()),
+        from_stat(|stat| stat.virtual_bytes.to_string()),
     );
     line("open_fds", "gauge", "Number of open file descriptors.", open_descriptors().map(|count| count.to_string()));
     let max = getrlimit(Resource::Nofile).current.map_or_else(|| "+Inf".to_owned(), |max| max.to_string());
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_spaces_is_no_trap() {
+    fn process_name_may_contain_spaces_and_parentheses() {
         let fields: Vec<String> = (4..=52).map(|n| n.to_string()).collect();
         let text = format!("7 (a) b (c) S {}", fields.join(" "));
         assert_eq!(Stat::parse(&text), Some(Stat { ticks: 14 + 15, virtual_bytes: 23, resident_pages: 24 }));
@@ -157,8 +157,8 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_them_all() {
-        started();
+    fn all_process_metrics_are_rendered() {
+        record_start_time();
         let mut page = String::new();
         render(&mut page);
         let value = |name: &str| {

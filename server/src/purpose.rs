@@ -2,7 +2,7 @@
 
 /// A category of buffered bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Purpose {
+pub(crate) enum MemoryCategory {
     /// Request heads, and received data that no handler has read yet.
     Received,
     /// Unary request bodies, both as received and decompressed.
@@ -14,7 +14,7 @@ pub(crate) enum Purpose {
     /// Acks of append sessions that the client has not read.
     Acks,
     /// Unread responses that belong to no other category.
-    Answers,
+    Responses,
     /// Unary read responses, from the reservation until the client has read them.
     Reads,
     /// Data of read sessions that is being fetched, buffered or sent.
@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
     Requests,
 }
 
-impl Purpose {
+impl MemoryCategory {
     /// All categories.
     pub(crate) const ALL: [Self; 9] = [
         Self::Received,
@@ -31,7 +31,7 @@ impl Purpose {
         Self::Inputs,
         Self::Appends,
         Self::Acks,
-        Self::Answers,
+        Self::Responses,
         Self::Reads,
         Self::Sessions,
         Self::Requests,
@@ -46,7 +46,7 @@ impl Purpose {
             Self::Inputs => "inputs",
             Self::Appends => "appends",
             Self::Acks => "acks",
-            Self::Answers => "answers",
+            Self::Responses => "answers",
             Self::Reads => "reads",
             Self::Sessions => "sessions",
             Self::Requests => "requests",

@@ -1,18 +1,18 @@
 //! Reload on SIGHUP: the certificates, and the log filter unless a flag or an environment variable sets it.
 
-use crate::certificates::Watched;
+use crate::certificates::CertificateWatcher;
 use crate::log;
 use crate::settings::SettingsFile;
 
 /// The files that SIGHUP reloads.
-pub(crate) struct Reload {
+pub(crate) struct Reloader {
     /// The TLS certificates for clients and peers.
-    pub(crate) certificates: Watched,
+    pub(crate) certificates: CertificateWatcher,
     /// The settings file, if there is one.
     pub(crate) file: Option<SettingsFile>,
 }
 
-impl Reload {
+impl Reloader {
     /// Reloads the files, and logs the result. If a file is invalid, its previous contents stay active.
     pub(crate) fn run(&self) {
         if self.certificates.is_empty() && self.file.is_none() {
@@ -24,24 +24,28 @@ impl Reload {
         }
         if let Some(file) = &self.file {
             match reload_settings(file) {
-                Ok(done) => tracing::info!(file = %file.path().display(), result = %done, "SIGHUP: settings reloaded"),
-                Err(why) => tracing::error!(error = %why, "SIGHUP: settings reload failed; keeping the previous settings"),
+                Ok(summary) => {
+                    tracing::info!(file = %file.path().display(), result = %summary, "SIGHUP: settings reloaded")
+                }
+                Err(error) => {
+                    tracing::error!(error = %error, "SIGHUP: settings reload failed; keeping the previous settings")
+                }
             }
         }
     }
 }
 
 fn reload_settings(file: &SettingsFile) -> Result<String, String> {
-    let again = file.read_again()?;
-    let mut done = match again.log {
+    let reloaded = file.reload()?;
+    let mut summary = match reloaded.log_filter {
         Some(text) => {
-            log::refilter(log::filter(&text)?)?;
+            log::set_filter(log::parse_filter(&text)?)?;
             format!("the log filter is `{text}`")
         }
         None => "the log filter is unchanged, because a flag or an environment variable sets it".to_owned(),
     };
-    if !again.changed.is_empty() {
-        done += &format!("; these changed settings require a restart: {}", again.changed.join(", "));
+    if !reloaded.changed.is_empty() {
+        summary += &format!("; these changed settings require a restart: {}", reloaded.changed.join(", "));
     }
-    Ok(done)
+    Ok(summary)
 }

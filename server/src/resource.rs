@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{ApiError, Code};
-use engine::driver::NEWS_TIME_MAX;
+use engine::driver::TOKEN_LEASE_DURATION;
 use engine::event::{Op, Reply};
 use http::HeaderMap;
 use http::HeaderValue;
@@ -19,61 +19,61 @@ use model::limits::REQUEST_TOKEN_BYTES_MAX;
 use model::{BasinName, Failure, GroupId, Unavailable};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::access::{Access, Gate, Shown};
-use crate::meters::FrontMeters;
-use crate::meters::nodes::NodesAsker;
-use crate::phase::Ending;
+use crate::access::{Access, Authenticator, TokenCache};
+use crate::meters::WorkerMeters;
+use crate::meters::nodes::ClusterUsageClient;
+use crate::phase::ShutdownState;
 use crate::router::Router;
-use crate::store::{By, Store, unexpected};
+use crate::store::{AuthorizedClient, ShardClient, unexpected_reply};
 
 /// The services of one worker, shared by all protocols.
-pub(crate) struct Back {
+pub(crate) struct Services {
     /// Client for the shards.
-    pub(crate) store: Store,
+    pub(crate) shard_client: ShardClient,
     /// Basin lookup and stream placement.
     pub(crate) router: Router,
     /// Authenticates requests.
-    pub(crate) gate: Gate,
+    pub(crate) authenticator: Authenticator,
     /// The worker's usage counters.
-    pub(crate) meters: FrontMeters,
+    pub(crate) meters: WorkerMeters,
     /// Client for usage queries over all nodes.
-    pub(crate) asker: NodesAsker,
+    pub(crate) usage_client: ClusterUsageClient,
     /// The server's only location.
     pub(crate) location: Arc<str>,
     /// The available storage classes, with the default first.
     pub(crate) storage_classes: Arc<[&'static str]>,
     /// Counts the requests that wait for a lease.
-    pub(crate) lease_waits: leases::Waits,
+    pub(crate) lease_waits: leases::LeaseWaiters,
     /// The worker's shutdown phase.
-    pub(crate) ending: Ending,
+    pub(crate) shutdown: ShutdownState,
 }
 
-impl Back {
+impl Services {
     /// Waits until this node has applied everything that has been acknowledged in `groups`, so that a local read is
     /// linearizable. Returns immediately on a single node.
     ///
     /// # Errors
     /// Fails if a group has no leader or this node lags too far behind.
     pub(crate) async fn catch_up(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
-        if !self.store.has_peers() {
+        if !self.shard_client.has_peers() {
             return Ok(());
         }
-        let parts = groups.map(|group| Box::pin(self.catch_up_with(group))).collect();
-        join_all(parts).await.into_iter().collect()
+        let futures = groups.map(|group| Box::pin(self.catch_up_with(group))).collect();
+        join_all(futures).await.into_iter().collect()
     }
 
     /// Catches up with the metadata group, unless the local metadata is fresh and contains `name` as a live basin.
     ///
     /// A basin that is being deleted needs a refresh, because it may have been recreated. Fresh metadata can be
     /// trusted, because a change is acknowledged only once every node has applied it or has stale metadata
-    /// ([`Services::propagate_metadata`]).
+    /// ([`TonicServices::propagate_metadata`]).
     ///
     /// # Errors
-    /// See [`Services::catch_up`].
-    pub(crate) async fn know_basin(&self, name: Option<&BasinName>) -> Result<(), Failure> {
+    /// See [`TonicServices::catch_up`].
+    pub(crate) async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
         match name {
             Some(name)
-                if self.gate.tokens().has_news()
+                if self.authenticator.tokens().is_fresh()
                     && self.router.basins().get(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
             {
                 Ok(())
@@ -87,36 +87,39 @@ impl Back {
     ///
     /// # Errors
     /// 401 `authn`.
-    pub(crate) async fn access(&self, headers: &HeaderMap, shown: &Shown) -> Result<Access, ApiError> {
-        match self.gate.access(headers, shown) {
-            Ok(access) if access.is_sure() => Ok(access),
-            Ok(_) | Err(_) if self.store.has_peers() => {
-                self.know_basin(None).await?;
-                self.gate.access(headers, shown)
+    pub(crate) async fn authenticate(&self, headers: &HeaderMap, token_cache: &TokenCache) -> Result<Access, ApiError> {
+        match self.authenticator.authenticate(headers, token_cache) {
+            Ok(access) if access.is_up_to_date() => Ok(access),
+            Ok(_) | Err(_) if self.shard_client.has_peers() => {
+                self.refresh_metadata(None).await?;
+                self.authenticator.authenticate(headers, token_cache)
             }
-            known => known,
+            result => result,
         }
     }
 
     /// Refreshes basins and access tokens periodically while they are in use. Never returns.
-    pub(crate) async fn hear_news(&self) {
+    pub(crate) async fn run_metadata_refresh(&self) {
         loop {
-            if self.gate.tokens().wants_news()
-                && let Err(why) = self.know_basin(None).await
+            if self.authenticator.tokens().should_renew_lease()
+                && let Err(reason) = self.refresh_metadata(None).await
             {
-                tracing::debug!(error = %why, "cannot refresh basins and access tokens from the metadata group");
+                tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata group");
             }
-            tokio::time::sleep(NEWS_PAUSE).await;
+            tokio::time::sleep(METADATA_REFRESH_INTERVAL).await;
         }
     }
 
     async fn catch_up_with(&self, group: GroupId) -> Result<(), Failure> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let index = self.applied_index(group).await?;
-        let applied = self.store.by(&Access::OURS).ask(self.router.shard(group), Op::AwaitApplied { group, index });
-        tokio::time::timeout(LAG_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeading.into()))?;
+        let applied = self
+            .shard_client
+            .authorized(&Access::INTERNAL)
+            .request(self.router.shard(group), Op::AwaitApplied { group, index });
+        tokio::time::timeout(LAG_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()))?;
         if group == GroupId::METADATA {
-            self.gate.tokens().heard_all(asked);
+            self.authenticator.tokens().renew_lease(requested_at);
         }
         Ok(())
     }
@@ -126,20 +129,20 @@ impl Back {
     ///
     /// # Errors
     /// Fails if the metadata group has no leader. The change may still have been applied.
-    pub(crate) async fn tell_all_nodes(&self) -> Result<(), Failure> {
-        let told = if self.store.has_peers() { self.bring_to_all_nodes().await } else { Ok(()) };
-        told.map_err(|_| Unavailable::Unheard.into())
+    pub(crate) async fn propagate_metadata(&self) -> Result<(), Failure> {
+        let result = if self.shard_client.has_peers() { self.await_applied_on_all_nodes().await } else { Ok(()) };
+        result.map_err(|_| Unavailable::LeaderUnreachable.into())
     }
 
-    async fn bring_to_all_nodes(&self) -> Result<(), Failure> {
+    async fn await_applied_on_all_nodes(&self) -> Result<(), Failure> {
         let (group, index) = (GroupId::METADATA, self.applied_index(GroupId::METADATA).await?);
         let since = tokio::time::Instant::now();
-        let others = self.store.ask_others(&Op::AwaitApplied { group, index });
-        let all = async {
+        let others = self.shard_client.broadcast(&Op::AwaitApplied { group, index });
+        let all_applied = async {
             let Some(others) = others else { return false };
             join_all(others).await.iter().all(|reply| matches!(reply, Reply::Done))
         };
-        if !tokio::time::timeout(LAG_MAX, all).await.unwrap_or(false) {
+        if !tokio::time::timeout(LAG_MAX, all_applied).await.unwrap_or(false) {
             tokio::time::sleep_until(since + LAG_MAX).await;
         }
         self.catch_up_with(group).await
@@ -147,8 +150,12 @@ impl Back {
 
     /// Returns the applied index of the group's leader.
     async fn applied_index(&self, group: GroupId) -> Result<u64, Failure> {
-        let reply = self.store.by(&Access::OURS).ask(self.router.shard(group), Op::AppliedIndex { group }).await?;
-        let Reply::Applied(index) = reply else { unexpected("an applied-index request", &reply) };
+        let reply = self
+            .shard_client
+            .authorized(&Access::INTERNAL)
+            .request(self.router.shard(group), Op::AppliedIndex { group })
+            .await?;
+        let Reply::Applied(index) = reply else { unexpected_reply("an applied-index request", &reply) };
         Ok(index)
     }
 }
@@ -170,23 +177,23 @@ pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::O
 
 /// Time to wait for a lagging node before giving up on it.
 const LAG_MAX: Duration = Duration::from_secs(3);
-const _: () = assert!(LAG_MAX.as_millis() > NEWS_TIME_MAX.as_millis());
+const _: () = assert!(LAG_MAX.as_millis() > TOKEN_LEASE_DURATION.as_millis());
 /// Interval between metadata refreshes. It leaves time for a leader election before the metadata becomes stale.
-const NEWS_PAUSE: Duration = Duration::from_millis(800);
+const METADATA_REFRESH_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The client of a request, bound to the services of the worker that received it.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     /// The worker's services.
-    pub(crate) back: &'a Back,
+    pub(crate) services: &'a Services,
     /// The client's permissions.
     pub(crate) access: &'a Access,
 }
 
 impl<'a> Caller<'a> {
     /// Returns a shard client with this client's permissions.
-    pub(crate) const fn store(&self) -> By<'a> {
-        self.back.store.by(self.access)
+    pub(crate) const fn shard_client(&self) -> AuthorizedClient<'a> {
+        self.services.shard_client.authorized(self.access)
     }
 }
 
@@ -197,8 +204,8 @@ impl<'a> Caller<'a> {
 pub(crate) fn request_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     match headers.get("s2-request-token").map(HeaderValue::as_bytes) {
         Some(token) if token.len() > REQUEST_TOKEN_BYTES_MAX => {
-            let why = "Invalid header `s2-request-token`: request token must not exceed 36 bytes in length";
-            Err(ApiError::new(Code::BadHeader, why))
+            let reason = "Invalid header `s2-request-token`: request token must not exceed 36 bytes in length";
+            Err(ApiError::new(Code::BadHeader, reason))
         }
         token => Ok(token),
     }

@@ -17,13 +17,14 @@ use tiering::inventory::load;
 use tiering::journal::JOURNALS;
 use tiering::{ChunkId, Sink as _, create};
 
-use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
+use crate::node::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::size::ByteSize;
 use crate::tier::contents::{
-    BucketStore, GroupListing, WHOLE, classes, for_each, has_been_left, prove, prove_journals, told,
+    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, failure_message,
+    for_each_concurrently, verify_chunk, verify_journals,
 };
-use crate::tier::{Claim, open_express};
-use crate::tier_tool::open;
+use crate::tier::{TierClaim, open_express};
+use crate::tier_tool::open_tier;
 
 /// Arguments of `millrace restore`.
 #[derive(Debug, clap::Args)]
@@ -65,37 +66,37 @@ pub(crate) struct RestoreArgs {
 /// Creates the data directory, and reports the recovery point.
 #[must_use]
 pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
-    let (bucket, runtime) = match open(&args.from) {
+    let (bucket, runtime) = match open_tier(&args.from) {
         Ok(opened) => opened,
         Err(status) => return status,
     };
     let express = match open_express(&args.from_express) {
         Ok(express) => express,
-        Err(why) => return refuse(EXIT_SETTINGS, &why),
+        Err(error) => return exit_with_error(EXIT_SETTINGS, &error),
     };
-    if let Err(why) = check_has_no_log(&args.data) {
-        return refuse_start(&why);
+    if let Err(error) = check_has_no_log(&args.data) {
+        return exit_with_start_error(&error);
     }
-    let classes = match runtime.block_on(classes(&bucket)) {
+    let classes = match runtime.block_on(class_groups(&bucket)) {
         Ok(classes) => classes,
-        Err(why) => return refuse(EXIT_DAMAGED, &why),
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     if classes.iter().any(|id| id.class() == MeteredClass::Express) && express.is_empty() && !args.without_express {
-        let why = "this tier has Express streams: pass their buckets with --from-express, or pass --without-express \
+        let error = "this tier has Express streams: pass their buckets with --from-express, or pass --without-express \
                    if those buckets are lost";
-        return refuse(EXIT_SETTINGS, why);
+        return exit_with_error(EXIT_SETTINGS, error);
     }
     let loaded = runtime.block_on(async {
         if !args.force {
-            has_been_left(&bucket).await?;
+            check_not_in_use(&bucket).await?;
         }
-        let owner = bucket.owner().await.map_err(told)?;
-        bring_home(&bucket, &express, args.force).await?;
-        load(&BucketStore(&bucket), catalog::summarize).await.map_err(told).map(|groups| (groups, owner))
+        let owner = bucket.owner().await.map_err(failure_message)?;
+        copy_express_objects(&bucket, &express, args.force).await?;
+        load(&BucketStore(&bucket), catalog::summarize).await.map_err(failure_message).map(|groups| (groups, owner))
     });
     let (groups, owner) = match loaded {
         Ok(loaded) => loaded,
-        Err(why) => return refuse(EXIT_DAMAGED, &why),
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
     let chunks = groups.iter().flat_map(|group| group.chunks.iter().map(|(chunk, _)| (group.id, chunk.id)));
     let chunks: Vec<_> = chunks.collect();
@@ -114,13 +115,16 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     config.groups_count = u32::try_from(groups.len() - 1).ok();
     let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
         Ok(streams) => streams,
-        Err(why) => return refuse_start(&why),
+        Err(error) => return exit_with_start_error(&error),
     };
     // This lets the restored node take over the tier when it starts.
     if let Some((_, owner)) = owner
-        && let Err(why) = Claim::note(&args.data, &owner)
+        && let Err(error) = TierClaim::record_predecessor(&args.data, &owner)
     {
-        return refuse(EXIT_SYSTEM, &format!("cannot record the tier's previous owner in the data directory: {why}"));
+        return exit_with_error(
+            EXIT_SYSTEM,
+            &format!("cannot record the tier's previous owner in the data directory: {error}"),
+        );
     }
     println!(
         "restored {} and {} from the tier into {}",
@@ -142,9 +146,14 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     } else if shards_count > 0 {
         println!("streams of the classes Standard and Express continue from their journals");
     }
-    let zones = if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
-    let shards = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
-    println!("start the server with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
+    let express_flag =
+        if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
+    let shards_flag = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
+    println!(
+        "start the server with `millrace serve --data {} --tier {}{express_flag}{shards_flag}`",
+        args.data.display(),
+        args.from
+    );
     println!(
         "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
         args.from
@@ -172,63 +181,71 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     });
     match verified {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The data directory can still be started")),
+        Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error}. The data directory can still be started")),
     }
 }
 
 /// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.
 async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
     println!("verifying all records; the restore is complete, and this step is safe to interrupt");
-    if prove_journals(bucket).await?.1 > 0 {
-        return Err("a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`".to_owned());
+    if verify_journals(bucket).await?.1 > 0 {
+        return Err(
+            "a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`"
+                .to_owned(),
+        );
     }
     for zone in express {
         // Corruption is printed, and an unreachable bucket is not fatal, because the other zones have the same data.
-        let _ = prove_journals(zone).await;
+        let _ = verify_journals(zone).await;
     }
     let read = |(group, id)| {
         let bucket = Arc::clone(bucket);
-        async move { prove(&bucket, group, id).await }
+        async move { verify_chunk(&bucket, group, id).await }
     };
-    match for_each(chunks, WHOLE, read).await? {
+    match for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await? {
         (_, 0) => println!("all records verified"),
-        (_, lost) => return Err(format!("verification failed for {}; reads of the affected records will fail", count(lost as u64, "chunk"))),
+        (_, lost) => {
+            return Err(format!(
+                "verification failed for {}; reads of the affected records will fail",
+                count(lost as u64, "chunk")
+            ));
+        }
     }
     Ok(())
 }
 
-fn refuse_start(why: &StartError) -> ExitCode {
-    let is_asked_for = matches!(why, StartError::Directory { .. } | StartError::Settings(_));
-    refuse(if is_asked_for { EXIT_SETTINGS } else { EXIT_SYSTEM }, &why.to_string())
+fn exit_with_start_error(error: &StartError) -> ExitCode {
+    let is_usage_error = matches!(error, StartError::Directory { .. } | StartError::Settings(_));
+    exit_with_error(if is_usage_error { EXIT_SETTINGS } else { EXIT_SYSTEM }, &error.to_string())
 }
 
 /// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.
 ///
 /// Any two of the three buckets together have every acknowledged record.
-async fn bring_home(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> Result<(), String> {
-    let (mut answered, mut silent) = (0, String::new());
+async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> Result<(), String> {
+    let (mut reachable_count, mut last_error) = (0, String::new());
     for bucket in express {
-        match bucket.all().await {
+        match bucket.list_all().await {
             Ok(mut names) => {
                 if !is_forced {
-                    has_been_left(bucket).await?;
+                    check_not_in_use(bucket).await?;
                 }
-                answered += 1;
+                reachable_count += 1;
                 names.retain(|name| !name.starts_with("probe/") && !name.starts_with(JOURNALS));
-                let bring = |name: String| {
+                let copy = |name: String| {
                     let (bucket, tier) = (bucket.clone(), Arc::clone(tier));
-                    async move { create(tier.as_ref(), &name, bucket.whole(&name).await?).await }
+                    async move { create(tier.as_ref(), &name, bucket.get_object(&name).await?).await }
                 };
-                for_each(names, WHOLE, bring).await?;
+                for_each_concurrently(names, CHUNK_READ_CONCURRENCY, copy).await?;
             }
-            Err(failure) => silent = failure.to_string(),
+            Err(failure) => last_error = failure.to_string(),
         }
     }
-    if 2 * answered > express.len() || express.is_empty() {
+    if 2 * reachable_count > express.len() || express.is_empty() {
         Ok(())
     } else {
         Err(format!(
-            "too few Express buckets are reachable, and some records may exist only in the others: {silent}"
+            "too few Express buckets are reachable, and some records may exist only in the others: {last_error}"
         ))
     }
 }

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route<'a> {
     /// `/`
-    About,
+    Root,
     /// `/health`, `/ping`
     Health,
     /// `/livez`
@@ -21,7 +21,7 @@ pub(crate) enum Route<'a> {
     /// `/caughtupz`
     CaughtUp,
     /// `/metrics`
-    Scrape,
+    Metrics,
     /// `/openapi.json`
     OpenApi,
     /// `/v1/basins`
@@ -49,7 +49,7 @@ pub(crate) enum Route<'a> {
     /// `/v1/locations/default`
     DefaultLocation,
     /// `/v1/{basin}/{stream}`: the legacy append from S2's first public documentation
-    FirstForm(&'a str, &'a str),
+    LegacyAppend(&'a str, &'a str),
 }
 
 /// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
@@ -95,12 +95,12 @@ impl<'a> Route<'a> {
     #[must_use]
     pub(crate) fn parse(path: &'a str) -> Option<Self> {
         match path {
-            "/" => return Some(Self::About),
+            "/" => return Some(Self::Root),
             "/health" | "/ping" => return Some(Self::Health),
             "/livez" => return Some(Self::Live),
             "/readyz" => return Some(Self::Ready),
             "/caughtupz" => return Some(Self::CaughtUp),
-            "/metrics" => return Some(Self::Scrape),
+            "/metrics" => return Some(Self::Metrics),
             "/openapi.json" => return Some(Self::OpenApi),
             _ => {}
         }
@@ -123,7 +123,7 @@ impl<'a> Route<'a> {
             ("locations", [None, None, None, None]) => Some(Self::Locations),
             ("locations", [Some("default"), None, None, None]) => Some(Self::DefaultLocation),
             ("basins" | "streams" | "metrics" | "access-tokens" | "locations", _) => None,
-            (basin, [Some(stream), None, None, None]) => Some(Self::FirstForm(basin, stream)),
+            (basin, [Some(stream), None, None, None]) => Some(Self::LegacyAppend(basin, stream)),
             _ => None,
         }
     }
@@ -131,9 +131,9 @@ impl<'a> Route<'a> {
     /// Returns the supported methods, in the format of the `Allow` header. HEAD is omitted, but is supported wherever
     /// GET is.
     #[must_use]
-    pub(crate) const fn allow(&self) -> &'static str {
+    pub(crate) const fn allowed_methods(&self) -> &'static str {
         match self {
-            Self::About | Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Scrape | Self::OpenApi => {
+            Self::Root | Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Metrics | Self::OpenApi => {
                 "GET"
             }
             Self::Tail(_) | Self::Usage(..) | Self::Locations => "GET",
@@ -142,32 +142,32 @@ impl<'a> Route<'a> {
             Self::Lease(_) => "GET, POST, PUT, DELETE",
             Self::AccessToken(_) => "DELETE",
             Self::DefaultLocation => "GET, PUT",
-            Self::FirstForm(..) => "POST",
+            Self::LegacyAppend(..) => "POST",
         }
     }
 
     /// Returns true if the route supports `method`, which must not be HEAD.
     pub(crate) fn allows(&self, method: &str) -> bool {
-        let allow = self.allow();
+        let methods = self.allowed_methods();
         // Fast path: nearly all requests use a route's first or last method.
-        let is_first = || allow.strip_prefix(method).is_some_and(|rest| rest.is_empty() || rest.starts_with(", "));
-        let is_last = || allow.strip_suffix(method).is_some_and(|rest| rest.ends_with(", "));
-        is_first() || is_last() || allow.split(", ").any(|allowed| allowed == method)
+        let is_first = || methods.strip_prefix(method).is_some_and(|rest| rest.is_empty() || rest.starts_with(", "));
+        let is_last = || methods.strip_suffix(method).is_some_and(|rest| rest.ends_with(", "));
+        is_first() || is_last() || methods.split(", ").any(|allowed| allowed == method)
     }
 
     /// Returns every route once, with segment names in braces. A new route must be added to the chain in `successor`.
     pub(crate) fn all() -> impl Iterator<Item = Route<'static>> {
-        std::iter::successors(Some(Route::About), Route::following)
+        std::iter::successors(Some(Route::Root), Route::successor)
     }
 
-    fn following(&self) -> Option<Route<'static>> {
+    fn successor(&self) -> Option<Route<'static>> {
         Some(match self {
-            Self::About => Route::Health,
+            Self::Root => Route::Health,
             Self::Health => Route::Live,
             Self::Live => Route::Ready,
             Self::Ready => Route::CaughtUp,
-            Self::CaughtUp => Route::Scrape,
-            Self::Scrape => Route::OpenApi,
+            Self::CaughtUp => Route::Metrics,
+            Self::Metrics => Route::OpenApi,
             Self::OpenApi => Route::Basins,
             Self::Basins => Route::Basin("{basin}"),
             Self::Basin(_) => Route::Streams,
@@ -182,8 +182,8 @@ impl<'a> Route<'a> {
             Self::Usage(Some(_), None) => Route::Usage(Some("{basin}"), Some("{stream}")),
             Self::Usage(Some(_), Some(_)) => Route::Locations,
             Self::Locations => Route::DefaultLocation,
-            Self::DefaultLocation => Route::FirstForm("{basin}", "{stream}"),
-            Self::FirstForm(..) => return None,
+            Self::DefaultLocation => Route::LegacyAppend("{basin}", "{stream}"),
+            Self::LegacyAppend(..) => return None,
         })
     }
 
@@ -192,12 +192,12 @@ impl<'a> Route<'a> {
     pub(crate) fn metrics_row(&self, method: &Method) -> usize {
         match self {
             Self::Health => 0,
-            Self::Scrape => 1,
+            Self::Metrics => 1,
             Self::Basins => 2,
             Self::Basin(_) => 3,
             Self::Streams => 4,
             Self::Stream(_) => 5,
-            Self::FirstForm(..) => 6,
+            Self::LegacyAppend(..) => 6,
             Self::Records(_) if method == Method::POST => 6,
             Self::Records(_) => 7,
             Self::Tail(_) => 8,
@@ -208,7 +208,7 @@ impl<'a> Route<'a> {
             Self::DefaultLocation => 13,
             Self::Lease(_) => 17,
             Self::OpenApi => 18,
-            Self::About => 20,
+            Self::Root => 20,
             Self::Live => 21,
             Self::Ready => 22,
             Self::CaughtUp => 23,
@@ -234,11 +234,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_allows_the_methods_that_it_tells() {
+    fn route_allows_exactly_its_listed_methods() {
         for route in Route::all() {
-            let told: Vec<_> = route.allow().split(", ").collect();
+            let listed: Vec<_> = route.allowed_methods().split(", ").collect();
             for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "", "ET", "GE", "POS", "T"] {
-                assert_eq!(route.allows(method), told.contains(&method), "{method} of {route:?}");
+                assert_eq!(route.allows(method), listed.contains(&method), "{method} of {route:?}");
             }
         }
     }
@@ -247,7 +247,7 @@ mod tests {
     fn paths_find_their_route() {
         let rows = [
             ("/ping", Some(Route::Health)),
-            ("/metrics", Some(Route::Scrape)),
+            ("/metrics", Some(Route::Metrics)),
             ("/v1/basins", Some(Route::Basins)),
             ("/v1/basins/my-basin", Some(Route::Basin("my-basin"))),
             ("/v1/streams/a%2Fb/records", Some(Route::Records("a%2Fb"))),
@@ -256,13 +256,13 @@ mod tests {
             ("/v1/metrics/my-basin/s", Some(Route::Usage(Some("my-basin"), Some("s")))),
             ("/v1/locations/default", Some(Route::DefaultLocation)),
             ("/v1/locations/other", None),
-            ("/v1/my-basin/a%2Fb", Some(Route::FirstForm("my-basin", "a%2Fb"))),
+            ("/v1/my-basin/a%2Fb", Some(Route::LegacyAppend("my-basin", "a%2Fb"))),
             ("/v1/my-basin/a/b", None),
             ("/v1/my-basin", None),
             ("/v1/streams/a/records/tail/x", None),
             ("/v1/basins/a/b", None),
             ("/v1", None),
-            ("/", Some(Route::About)),
+            ("/", Some(Route::Root)),
             ("/livez", Some(Route::Live)),
             ("/readyz/", None),
             ("", None),

@@ -6,7 +6,7 @@ use api::{ApiError, Code};
 use engine::driver::BasinDirectory;
 use engine::event::{BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
-use model::claim::Ticket;
+use model::claim::CreateToken;
 use model::{BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
 
 /// Looks up basins and places streams.
@@ -36,18 +36,18 @@ impl Router {
 
     /// Returns the shard of the metadata group, which holds basins and access tokens.
     #[must_use]
-    pub(crate) fn metadata(&self) -> ShardId {
+    pub(crate) fn metadata_shard(&self) -> ShardId {
         self.shard(GroupId::METADATA)
     }
 
     /// Returns the shard that holds this node's replica of a group.
     pub(crate) fn shard(&self, group: GroupId) -> ShardId {
-        self.shard_of(group).expect("every node has a replica of every group")
+        self.try_shard(group).expect("every node has a replica of every group")
     }
 
     /// Returns the shard of a group, or `None` for an unknown group. Use it for group IDs from other nodes.
     #[must_use]
-    pub(crate) fn shard_of(&self, group: GroupId) -> Option<ShardId> {
+    pub(crate) fn try_shard(&self, group: GroupId) -> Option<ShardId> {
         self.routes.shard(group)
     }
 
@@ -93,7 +93,7 @@ impl Router {
             basin: basin.name.clone(),
             stream,
             incarnation: None,
-            ticket: Ticket::default(),
+            create_token: CreateToken::default(),
         };
         (self.shard(group), target)
     }
@@ -113,7 +113,7 @@ pub(crate) fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpe
 ///
 /// # Errors
 /// 409 `basin_deletion_pending`.
-pub(crate) fn not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
+pub(crate) fn check_not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
     match basin.deleted_at_ms {
         None => Ok(()),
         Some(_) => Err(Rejected::BasinDeleting(basin.name.clone()).into()),
@@ -123,8 +123,8 @@ pub(crate) fn not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
 /// A static, so that the header name is not parsed for every request.
 static S2_BASIN: HeaderName = HeaderName::from_static("s2-basin");
 
-fn bad_basin_header(why: &str) -> ApiError {
-    ApiError::new(Code::BadHeader, format!("Invalid header `s2-basin`: {why}"))
+fn bad_basin_header(reason: &str) -> ApiError {
+    ApiError::new(Code::BadHeader, format!("Invalid header `s2-basin`: {reason}"))
 }
 
 /// Returns the first DNS label of a host such as `my-basin.streams.example:8080`, or `None` for `localhost` and IP

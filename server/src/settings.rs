@@ -16,7 +16,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use serde::Deserialize;
 
-pub(crate) use self::check::FRONT_BYTES_MIN;
+pub(crate) use self::check::WORKER_BYTES_MIN;
 pub(crate) use self::file::SettingsFile;
 use self::file::read_file;
 pub(crate) use self::shown::ResolvedSetting;
@@ -24,7 +24,7 @@ use self::shown::{Source, ToToml, UNSET};
 use self::written::ParseSetting;
 use crate::access::root_setting::{RootToken, RootTokenFile};
 use crate::admission::setting::NameLimits;
-use crate::http::origin::Origins;
+use crate::http::origin::AllowedOrigins;
 use crate::listen_address::{ListenAddress, PeerListen};
 use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
@@ -100,7 +100,7 @@ settings! {
     ["Network"]
     /// Address for client connections: ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses). An
     /// address other than loopback requires TLS or --insecure
-    listen: ListenAddress = ListenAddress::of_this_machine(8080), "listen", "MILLRACE_LISTEN";
+    listen: ListenAddress = ListenAddress::loopback(8080), "listen", "MILLRACE_LISTEN";
     /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode: the node waits to
     /// join a cluster through `millrace cluster init` or --join
     peer_listen: PeerListen = PeerListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
@@ -132,7 +132,7 @@ settings! {
     /// Comma-separated web origins for CORS, or `*` for any. If access tokens are not required, only these origins and
     /// pages on this machine may use the server. If they are required, only these origins may read responses, and all
     /// origins may if the list is empty
-    cors_origin: Origins = Origins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
+    cors_origin: AllowedOrigins = AllowedOrigins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
     /// Serve /metrics without an access token even on an address other than loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     open_metrics: bool = false, "open-metrics", "MILLRACE_OPEN_METRICS";
@@ -267,7 +267,7 @@ settings! {
     ["Log"]
     /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
     /// as `millrace=debug,warn`
-    log: String = LOG_DEFAULT.to_owned(), "log", "MILLRACE_LOG";
+    log: String = LOG_FILTER_DEFAULT.to_owned(), "log", "MILLRACE_LOG";
     /// Format of the server log: `text`, or `json` for one object per line
     log_format: LogFormat = LogFormat::Text, "log-format", "MILLRACE_LOG_FORMAT";
 }
@@ -324,13 +324,13 @@ pub(crate) enum TierCompression {
 #[derive(Debug)]
 pub(crate) struct ServeArgs {
     flags: Flags,
-    extra: Extra,
+    extra: ActionFlags,
     matches: ArgMatches,
 }
 
 /// Flags that are not settings.
 #[derive(Debug, Args)]
-struct Extra {
+struct ActionFlags {
     /// TOML settings file. Its keys are the flag names without the leading dashes
     #[arg(long, env = "MILLRACE_CONFIG")]
     config: Option<PathBuf>,
@@ -351,7 +351,7 @@ impl FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self {
             flags: Flags::from_arg_matches(matches)?,
-            extra: Extra::from_arg_matches(matches)?,
+            extra: ActionFlags::from_arg_matches(matches)?,
             matches: matches.clone(),
         })
     }
@@ -364,7 +364,7 @@ impl FromArgMatches for ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        let command = Extra::augment_args(Flags::augment_args(command));
+        let command = ActionFlags::augment_args(Flags::augment_args(command));
         let command = command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"));
         setting_infos().into_iter().fold(command, |command, info| command.mut_arg(info.id, |arg| info.describe(arg)))
     }
@@ -414,13 +414,13 @@ const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 
 /// The result of combining the command line, the environment and the settings file.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedSettings {
     /// The final values, once `sizing` has replaced the zeros that stand for a default.
     pub(crate) settings: Settings,
     /// Number of shards, set by `sizing`. `settings.shards` stays 0 unless the operator has set it.
     pub(crate) shards_count: u16,
     /// Each value with its source, for `--print-config`.
-    pub(crate) shown: Vec<ResolvedSetting>,
+    pub(crate) resolved: Vec<ResolvedSetting>,
     /// The settings file.
     pub(crate) file: Option<SettingsFile>,
     /// Problems that do not prevent a start.
@@ -433,19 +433,19 @@ pub(crate) struct Loaded {
     pub(crate) accept_data_loss: bool,
 }
 
-impl Loaded {
+impl LoadedSettings {
     /// Records the values that the server has chosen, for `--print-config`.
     pub(crate) fn record_effective_values(&mut self) {
-        for shown in &mut self.shown {
-            shown.effective = effective_value(&self.settings, self.shards_count, shown.name);
+        for setting in &mut self.resolved {
+            setting.effective = effective_value(&self.settings, self.shards_count, setting.name);
         }
     }
 
     /// Appends the source of a setting to an error message that begins with `<setting> is `.
     #[must_use]
-    pub(crate) fn with_source(&self, why: String) -> String {
-        let named = self.shown.iter().find(|shown| why.starts_with(&format!("{} is ", shown.name)));
-        named.map_or_else(|| why.clone(), |shown| format!("{why} (source: {})", shown.source))
+    pub(crate) fn with_source(&self, message: String) -> String {
+        let matching = self.resolved.iter().find(|setting| message.starts_with(&format!("{} is ", setting.name)));
+        matching.map_or_else(|| message.clone(), |setting| format!("{message} (source: {})", setting.source))
     }
 }
 
@@ -455,25 +455,35 @@ impl ServeArgs {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read, or a key or value is invalid.
-    pub(crate) fn load(self) -> Result<Loaded, String> {
+    pub(crate) fn load(self) -> Result<LoadedSettings, String> {
         let file = match &self.extra.config {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
         let texts = file.texts();
-        let (mut settings, shown) = resolve(self.flags, file, &self.matches)?;
+        let (mut settings, resolved) = resolve(self.flags, file, &self.matches)?;
         settings.root_token.read(&settings.root_token_file)?;
-        let Extra { config, print_config, check_config, accept_data_loss } = self.extra;
+        let ActionFlags { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.listen.resolve("listen", will_serve)?;
         if !will_serve {
             // A server waits for this name later, when it already responds to health checks.
             settings.peer_listen.resolve(false)?;
         }
-        let is_log_ours = shown.iter().any(|shown| shown.name == "log" && shown.source.is_file_or_default());
-        let file = config.map(|path| SettingsFile { path, texts, is_log_ours });
-        let warnings = warn(&settings, file.as_ref());
-        Ok(Loaded { settings, shards_count: 0, shown, file, warnings, print_config, check_config, accept_data_loss })
+        let controls_log_filter =
+            resolved.iter().any(|setting| setting.name == "log" && setting.source.is_file_or_default());
+        let file = config.map(|path| SettingsFile { path, texts, controls_log_filter });
+        let warnings = collect_warnings(&settings, file.as_ref());
+        Ok(LoadedSettings {
+            settings,
+            shards_count: 0,
+            resolved,
+            file,
+            warnings,
+            print_config,
+            check_config,
+            accept_data_loss,
+        })
     }
 }
 
@@ -490,17 +500,20 @@ impl Settings {
 
     /// Returns the chunk size and compression for tier uploads.
     #[must_use]
-    pub(crate) fn tier_packing(&self) -> tiering::Packing {
+    pub(crate) fn tier_packing(&self) -> tiering::ChunkOptions {
         let compression = match self.tier_compression {
             TierCompression::Zstd => tiering::Compression::Zstd,
             TierCompression::None => tiering::Compression::None,
         };
-        tiering::Packing { chunk_bytes: usize::try_from(self.tier_chunk_bytes.0).unwrap_or(usize::MAX), compression }
+        tiering::ChunkOptions {
+            chunk_bytes: usize::try_from(self.tier_chunk_bytes.0).unwrap_or(usize::MAX),
+            compression,
+        }
     }
 
     /// Returns the addresses in `--join`.
     #[must_use]
-    pub(crate) fn joined(&self) -> Vec<String> {
+    pub(crate) fn join_addresses(&self) -> Vec<String> {
         self.join.split_terminator(',').map(|address| address.trim().to_owned()).collect()
     }
 
@@ -516,13 +529,13 @@ impl Settings {
 
     /// Returns whether `/metrics` is served without an access token.
     #[must_use]
-    pub(crate) fn opens_metrics(&self) -> bool {
+    pub(crate) fn serves_metrics_without_auth(&self) -> bool {
         self.open_metrics || !self.requires_tokens() || self.listen.ip().is_loopback()
     }
 }
 
 /// The default log filter.
-const LOG_DEFAULT: &str = "info";
+const LOG_FILTER_DEFAULT: &str = "info";
 
 /// Returns the effective value of a setting that the server may choose itself.
 fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option<String> {
@@ -535,7 +548,7 @@ fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option
         "front-bytes-max" => Some(settings.front_bytes_max.to_string()),
         "shards" if settings.shards == 0 => Some(shards_count.to_string()),
         "auth" => Some(if settings.requires_tokens() { "required" } else { "off" }.to_owned()),
-        "open-metrics" => Some(settings.opens_metrics().to_string()),
+        "open-metrics" => Some(settings.serves_metrics_without_auth().to_string()),
         _ => None,
     }
 }
@@ -546,17 +559,17 @@ pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
 }
 
-fn warn(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
+fn collect_warnings(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
     let known: Vec<&str> = setting_infos().into_iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
     let mut warnings = warnings::unknown_variables(std::env::vars_os(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),
         ("peer-key", Some(settings.peer_key.as_path())),
         ("root-token-file", settings.root_token_file.get()),
-        ("the settings file", file.filter(|file| file.has("root-token")).map(|file| file.path())),
+        ("the settings file", file.filter(|file| file.has_key("root-token")).map(|file| file.path())),
     ];
-    let named = secrets.into_iter().filter_map(|(what, path)| Some((what, path?)));
-    warnings.extend(named.filter_map(|(what, path)| warnings::readable_by_others(what, path)));
+    let present = secrets.into_iter().filter_map(|(setting, path)| Some((setting, path?)));
+    warnings.extend(present.filter_map(|(setting, path)| warnings::readable_by_others(setting, path)));
     warnings
 }
 

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::log;
-use crate::process::{self, EXIT_FRONT};
+use crate::process::{self, EXIT_WORKER_FAILED};
 
 /// Signals within this window count as one, because `timeout` and supervisors signal both a process and its group.
-const REPEAT_TIME: Duration = Duration::from_secs(2);
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
 /// Exit status if a second signal aborts the graceful shutdown.
 const EXIT_ABORTED: i32 = 1;
 
@@ -25,7 +25,7 @@ enum Stage {
     /// No requests are served yet, so there is nothing to drain.
     Starting { is_reload_due: bool },
     /// Requests may be served. A stop signal is passed on through `shutdown`.
-    Serving { reload: Reload, told: mpsc::Sender<()> },
+    Serving { reload: Reload, shutdown: mpsc::Sender<()> },
     /// A graceful shutdown is in progress.
     Draining { since: Instant },
 }
@@ -52,20 +52,20 @@ impl Signals {
         let listening = async move {
             loop {
                 tokio::select! {
-                    _ = terminate.recv() => end(&stage, "SIGTERM"),
-                    _ = interrupt.recv() => end(&stage, "SIGINT"),
-                    _ = hangup.recv() => hang_up(&stage),
+                    _ = terminate.recv() => on_stop_signal(&stage, "SIGTERM"),
+                    _ = interrupt.recv() => on_stop_signal(&stage, "SIGINT"),
+                    _ = hangup.recv() => on_hangup(&stage),
                 }
             }
         };
-        let living = move || {
+        let run = move || {
             let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(listening)));
             // The panic has already been logged. Exit, because a server that handles no signals could only be killed.
             if ended.is_err() {
-                log::exit(EXIT_FRONT);
+                log::exit(EXIT_WORKER_FAILED);
             }
         };
-        std::thread::Builder::new().name("signals".to_owned()).spawn(living)?;
+        std::thread::Builder::new().name("signals".to_owned()).spawn(run)?;
         Ok(signals)
     }
 
@@ -73,14 +73,14 @@ impl Signals {
     ///
     /// Returns a channel that receives the shutdown request.
     pub(crate) fn serve(&self, reload: impl Fn() + Send + 'static) -> mpsc::Receiver<()> {
-        let (told, end) = mpsc::channel();
+        let (shutdown, shutdown_requests) = mpsc::channel();
         let mut stage = lock(&self.stage);
         match &*stage {
             Stage::Starting { is_reload_due: true } => reload(),
             Stage::Starting { is_reload_due: false } | Stage::Serving { .. } | Stage::Draining { .. } => {}
         }
-        *stage = Stage::Serving { reload: Box::new(reload), told };
-        end
+        *stage = Stage::Serving { reload: Box::new(reload), shutdown };
+        shutdown_requests
     }
 }
 
@@ -88,22 +88,22 @@ fn lock(stage: &Mutex<Stage>) -> MutexGuard<'_, Stage> {
     stage.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn end(stage: &Mutex<Stage>, name: &str) {
+fn on_stop_signal(stage: &Mutex<Stage>, name: &str) {
     let mut stage = lock(stage);
-    let is_ours = process::take_own_signal();
+    let is_self_sent = process::take_own_signal();
     // An external stop signal cancels a restart that another node has requested.
-    let would_begin_again = (!is_ours || matches!(*stage, Stage::Draining { .. })) && process::end_for_good();
+    let restart_cancelled = (!is_self_sent || matches!(*stage, Stage::Draining { .. })) && process::cancel_restart();
     match &*stage {
-        Stage::Draining { .. } if is_ours => {}
-        Stage::Draining { .. } if would_begin_again => {
+        Stage::Draining { .. } if is_self_sent => {}
+        Stage::Draining { .. } if restart_cancelled => {
             tracing::info!(signal = name, "already draining; pending restart cancelled");
             *stage = Stage::Draining { since: Instant::now() };
         }
-        Stage::Starting { .. } if is_ours => {
+        Stage::Starting { .. } if is_self_sent => {
             // The node joined a cluster before its start-up had finished.
             tracing::info!("restarting to apply a cluster change");
-            log::end();
-            let error = process::begin_again();
+            log::flush();
+            let error = process::exec_self();
             tracing::error!(status = EXIT_ABORTED, %error, "failed to restart; start the server manually");
             log::exit(EXIT_ABORTED);
         }
@@ -111,22 +111,22 @@ fn end(stage: &Mutex<Stage>, name: &str) {
             tracing::info!(signal = name, "stopped during start-up; no writes had been accepted");
             log::exit(0);
         }
-        Stage::Serving { told, .. } => {
-            if is_ours {
+        Stage::Serving { shutdown, .. } => {
+            if is_self_sent {
                 tracing::info!("restarting to apply a cluster change: draining");
             } else {
                 tracing::info!(
                     signal = name,
-                    repeat_after_secs = REPEAT_TIME.as_secs(),
+                    repeat_after_secs = DUPLICATE_WINDOW.as_secs(),
                     "draining; repeat the signal to stop immediately"
                 );
             }
             // If the receiver is gone, the process is already exiting.
-            let _ = told.send(());
+            let _ = shutdown.send(());
             *stage = Stage::Draining { since: Instant::now() };
         }
-        Stage::Draining { since } if since.elapsed() < REPEAT_TIME => {
-            tracing::info!(signal = name, window_secs = REPEAT_TIME.as_secs(), "duplicate signal ignored");
+        Stage::Draining { since } if since.elapsed() < DUPLICATE_WINDOW => {
+            tracing::info!(signal = name, window_secs = DUPLICATE_WINDOW.as_secs(), "duplicate signal ignored");
         }
         Stage::Draining { since } => {
             tracing::error!(
@@ -140,7 +140,7 @@ fn end(stage: &Mutex<Stage>, name: &str) {
     }
 }
 
-fn hang_up(stage: &Mutex<Stage>) {
+fn on_hangup(stage: &Mutex<Stage>) {
     match &mut *lock(stage) {
         Stage::Starting { is_reload_due } => *is_reload_due = true,
         Stage::Serving { reload, .. } => reload(),

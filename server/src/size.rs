@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_written() {
+    fn sizes_are_parsed_and_displayed_with_units() {
         for (text, bytes) in [
             ("0", 0),
             ("512", 512),
@@ -99,8 +99,8 @@ mod tests {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
         assert_eq!(ByteSize(128 << 20).to_string(), "128MiB");
-        for shown in ["1001B", "10GB", "10GiB", "1KB", "0B", "3MiB"] {
-            assert_eq!(shown.parse::<ByteSize>().expect("a size").to_string(), shown);
+        for displayed in ["1001B", "10GB", "10GiB", "1KB", "0B", "3MiB"] {
+            assert_eq!(displayed.parse::<ByteSize>().expect("a size").to_string(), displayed);
         }
     }
 }

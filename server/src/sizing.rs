@@ -8,8 +8,8 @@ use std::path::Path;
 
 use engine::driver::{MemoryBudget, NodeConfig};
 
-use crate::descriptors::Descriptors;
-use crate::settings::{DriverChoice, FRONT_BYTES_MIN, Loaded, Settings, recorded_shards_count};
+use crate::descriptors::DescriptorLimit;
+use crate::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
 use crate::size::ByteSize;
 use crate::{cluster, memory, tier};
 
@@ -18,7 +18,7 @@ use crate::{cluster, memory, tier};
 /// # Errors
 /// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
 /// operator.
-pub(crate) fn apply(mut loaded: Loaded) -> Result<Loaded, String> {
+pub(crate) fn apply(mut loaded: LoadedSettings) -> Result<LoadedSettings, String> {
     let machine = Machine::detect(&loaded.settings);
     let plan = Plan::choose(&loaded.settings, &machine);
     if !loaded.print_config {
@@ -41,7 +41,7 @@ pub(crate) fn apply(mut loaded: Loaded) -> Result<Loaded, String> {
 #[must_use]
 pub(crate) fn engine_config(settings: &Settings) -> NodeConfig {
     let mut config = NodeConfig::new(settings.data.clone());
-    config.fronts = settings.fronts;
+    config.workers = settings.fronts;
     config.cache_bytes_max = settings.cache_bytes_max.as_usize();
     config.index_bytes_max = settings.index_bytes_max.as_usize();
     config.outstanding_max = usize::from(settings.fronts) * (settings.readers_max + REQUESTS_MAX);
@@ -71,7 +71,7 @@ impl Machine {
         // This respects the affinity mask and the cgroup's CPU quota.
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         Self {
-            cores: to_count(cores.min(Descriptors::threads_max()).min(WORKERS_MAX)),
+            cores: to_count(cores.min(DescriptorLimit::threads_max()).min(WORKERS_MAX)),
             memory_bytes: or_default(settings.memory_bytes_max, memory::machine_bytes()).0,
             log_bytes: or_default(settings.log_bytes_max, free_bytes(&settings.data) / 2).0,
             recorded_shards: recorded_shards_count(&settings.data).filter(|count| *count > 0),
@@ -107,7 +107,7 @@ impl Plan {
         if given.front_bytes_max.0 == 0 {
             plan.settings.front_bytes_max = ByteSize(0);
             let share = budget_bytes.saturating_sub(plan.bytes()) / WORKER_OVERHEAD / u64::from(workers);
-            plan.settings.front_bytes_max = ByteSize(whole_mib(share).clamp(FRONT_BYTES_MIN.0, WORKER_BYTES_MAX));
+            plan.settings.front_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
         }
         plan
     }
@@ -152,7 +152,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
     let smallest = Settings {
         cache_bytes_max: unset,
         index_bytes_max: unset,
-        front_bytes_max: FRONT_BYTES_MIN,
+        front_bytes_max: WORKER_BYTES_MIN,
         ..settings.clone()
     };
     let needed_bytes = Plan::new(&smallest, machine, 1, settings.shards.max(1)).bytes();

@@ -16,21 +16,23 @@ use std::fs::{self, File};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::driver::{JournalDesk, TierDesk, TierOrder};
-use engine::event::{CatalogPart, Listing, Looked, Merge, Proved, TierDone, TierJob, WriteThrough};
+use engine::driver::{JournalHandle, TierHandle, TierRequest};
+use engine::event::{
+    CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
+};
 use model::config::MeteredClass;
 use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
-use tiering::bucket::{Bucket, BufWriter, Unfit};
+use tiering::bucket::{Bucket, BucketCheckError, BufWriter};
 use tiering::disk_cache::DiskCache;
 use tiering::failures::Operation;
 use tiering::inventory::superseded_catalogs;
-use tiering::journal::{FETCH_BYTES_MAX, Place};
+use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::lineage::{awaits_confirmation, restores_between};
 use tiering::progress::{self, Progress};
-use tiering::shelf::Shelf;
-use tiering::zones::{LATE_MIB_MAX, Zones};
-use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, name};
+use tiering::shelf::ReadCache;
+use tiering::zones::{STRAGGLER_MIB_MAX, Zones};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -38,31 +40,30 @@ use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::settings::Settings;
-use crate::tier::behind::{Sender, aside};
+use crate::tier::behind::{ChunkUploader, run_at_low_priority};
 use crate::tier::check::BucketCheck;
-pub(crate) use crate::tier::claim::Claim;
-use crate::tier::contents::{PARTS, for_each};
+pub(crate) use crate::tier::claim::TierClaim;
+use crate::tier::contents::{SMALL_READ_CONCURRENCY, for_each_concurrently};
 use crate::tier::health_probe::LastProbe;
-use crate::tier::store::Cutting;
-use crate::tier::turns::Turns;
-use crate::trouble::{Trouble, Way};
+use crate::tier::store::ChunkMemory;
+use crate::tier::turns::ConcurrencyLimiter;
+use crate::trouble::{TierHealth, TierOperation};
 
 /// The catalog upload in progress for each shard, with its term.
 ///
 /// The term identifies late parts from an earlier incarnation of a storage-class shard.
-type Writers = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
+type CatalogWriters = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
 /// A runtime that shuts down without waiting for requests to an unresponsive bucket.
-struct Threads(Option<Runtime>);
+struct TierRuntime(Option<Runtime>);
 
-impl Threads {
+impl TierRuntime {
     /// Starts the runtime. Each thread first calls `on_thread_start`.
-    fn start(name: &str, begin: fn()) -> Result<Self, String> {
+    fn start(name: &str, on_thread_start: fn()) -> Result<Self, String> {
         let mut threads = Builder::new_multi_thread();
-        let started = threads.worker_threads(THREADS).thread_name(name).on_thread_start(begin).enable_all().build();
-        started
-            .map(|runtime| Self(Some(runtime)))
-            .map_err(|error| format!("cannot start the tier threads: {error}"))
+        let started =
+            threads.worker_threads(THREADS).thread_name(name).on_thread_start(on_thread_start).enable_all().build();
+        started.map(|runtime| Self(Some(runtime))).map_err(|error| format!("cannot start the tier threads: {error}"))
     }
 
     const fn runtime(&self) -> &Runtime {
@@ -70,7 +71,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for TierRuntime {
     fn drop(&mut self) {
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
@@ -80,9 +81,9 @@ impl Drop for Threads {
 pub(crate) struct Tier {
     tier: Arc<BucketCheck>,
     express: Vec<Arc<BucketCheck>>,
-    threads: Threads,
-    sender: Sender,
-    trouble: Arc<Trouble>,
+    threads: TierRuntime,
+    uploader: ChunkUploader,
+    health: Arc<TierHealth>,
 }
 
 impl Tier {
@@ -94,15 +95,15 @@ impl Tier {
     /// # Errors
     ///
     /// A setting is invalid, or a bucket is unsafe to use.
-    pub(crate) fn open(settings: &Settings, trouble: &Arc<Trouble>) -> Result<Option<Self>, String> {
+    pub(crate) fn open(settings: &Settings, health: &Arc<TierHealth>) -> Result<Option<Self>, String> {
         if settings.tier.is_empty() {
-            trouble.set_place(String::new());
+            health.set_bucket_identity(String::new());
             return Ok(None);
         }
         // This fails if the provider is already installed, which is harmless because the program has only one.
         let _ = default_provider().install_default();
-        let refused = |why: String| format!("tier is `{}`: {why}", settings.tier);
-        let bucket = Bucket::open(&settings.tier).map_err(refused)?;
+        let invalid = |reason: String| format!("tier is `{}`: {reason}", settings.tier);
+        let bucket = Bucket::open(&settings.tier).map_err(invalid)?;
         let express = open_express(&settings.tier_express)?;
         if express.iter().enumerate().any(|(at, zone)| express[..at].iter().any(|other| zone.is_same_as(other))) {
             return Err(format!(
@@ -111,9 +112,10 @@ impl Tier {
                 settings.tier_express
             ));
         }
-        let tier = BucketCheck::new(bucket, trouble);
-        let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, trouble)).collect();
-        let (threads, sender) = (Threads::start("tier", || ())?, Sender::open(&tier.gated()).map_err(refused)?);
+        let tier = BucketCheck::new(bucket, health);
+        let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, health)).collect();
+        let (threads, uploader) =
+            (TierRuntime::start("tier", || ())?, ChunkUploader::open(&tier.gated()).map_err(invalid)?);
         let zones = express.iter().map(|zone| (zone, "tier-express", None));
         let checks: Vec<_> = zones.chain([(&tier, "tier", Some(settings.class_shards))]).collect();
         let (runtime, probes) = (threads.runtime(), Progress::default());
@@ -129,30 +131,38 @@ impl Tier {
             let bucket = check.bucket.monitor().url();
             let error = match check.probe_result() {
                 Some(Ok(())) => continue,
-                Some(Err(Unfit::Lies(why))) => return Err(format!("{setting} is `{bucket}`: {why}")),
-                Some(Err(Unfit::Unreachable(why))) => why,
+                Some(Err(BucketCheckError::Incompatible(reason))) => {
+                    return Err(format!("{setting} is `{bucket}`: {reason}"));
+                }
+                Some(Err(BucketCheckError::Unreachable(reason))) => reason,
                 None => format!("no response for {START_STALL_LIMIT:?}"),
             };
             tracing::warn!(%bucket, %error, "tier bucket unreachable; starting without it and retrying");
         }
-        Ok(Some(Self { tier, express, threads, sender, trouble: Arc::clone(trouble) }))
+        Ok(Some(Self { tier, express, threads, uploader, health: Arc::clone(health) }))
     }
 
     /// Refuses the start if the tier is reachable and is the wrong one. Every later write repeats the check.
-    async fn check_owner(&self, claim: &Claim, is_alone: bool) -> Result<(), String> {
+    async fn check_owner(&self, claim: &TierClaim, is_standalone: bool) -> Result<(), String> {
         let bucket = &self.tier.bucket;
         // A cluster claims an unowned bucket later, after its nodes have compared their buckets.
-        let must_compare = !is_alone && !claim.is_used() && !matches!(bucket.owner().await, Ok(Some(_)));
+        let must_compare = !is_standalone && !claim.is_used() && !matches!(bucket.owner().await, Ok(Some(_)));
         if must_compare {
             return Ok(());
         }
         // Only the origin of a cluster can take a tier over, because only its directory can come from a restore.
-        let is_final = is_alone || !claim.has_predecessor();
+        let is_final = is_standalone || !claim.has_predecessor();
         match claim.check(bucket).await {
-            Err(Failure::Lost(why)) if is_final || claim.was_ours(bucket).await.unwrap_or(false) => return Err(why),
-            Err(Failure::Lost(why)) => tracing::warn!(reason = %why, "tier uploads are blocked until this cluster owns the tier"),
-            Err(Failure::NotNow(why)) if claim.is_elsewhere(bucket).await.unwrap_or(false) => return Err(why),
-            Ok(()) | Err(Failure::NotNow(_)) => {}
+            Err(TierError::Lost(reason)) if is_final || claim.was_owner(bucket).await.unwrap_or(false) => {
+                return Err(reason);
+            }
+            Err(TierError::Lost(reason)) => {
+                tracing::warn!(reason = %reason, "tier uploads are blocked until this cluster owns the tier")
+            }
+            Err(TierError::Unavailable(reason)) if claim.is_wrong_bucket(bucket).await.unwrap_or(false) => {
+                return Err(reason);
+            }
+            Ok(()) | Err(TierError::Unavailable(_)) => {}
         }
         Ok(())
     }
@@ -163,217 +173,236 @@ impl Tier {
     ///
     /// If the tier has another owner, and either this node is standalone or that owner took the tier over from this
     /// cluster. Otherwise another node of the cluster may still be about to take it over.
-    pub(crate) fn desk(
+    pub(crate) fn start_service(
         self,
         settings: &Settings,
-        claim: Claim,
-        is_alone: bool,
-    ) -> Result<(TierDesk, JournalDesk), String> {
+        claim: TierClaim,
+        is_standalone: bool,
+    ) -> Result<(TierHandle, JournalHandle), String> {
         if self.tier.probe_result() == Some(Ok(())) {
-            let checked = progress::timeout(START_STALL_LIMIT, self.check_owner(&claim, is_alone));
+            let checked = progress::timeout(START_STALL_LIMIT, self.check_owner(&claim, is_standalone));
             let checked = self.threads.runtime().block_on(checked).unwrap_or(Ok(()));
-            checked.map_err(|why| format!("tier is `{}`: {why}", settings.tier))?;
+            checked.map_err(|reason| format!("tier is `{}`: {reason}", settings.tier))?;
         }
-        let Self { tier, express: zones, threads, sender, trouble } = self;
-        if is_alone {
-            trouble.confirm_place();
+        let Self { tier, express: zones, threads, uploader, health } = self;
+        if is_standalone {
+            health.confirm_bucket();
         }
         let (bucket, express) = (tier.gated(), zones.iter().map(|zone| zone.gated()).collect::<Vec<_>>());
-        let room = Arc::new(Room {
-            journals: journal::places(&bucket, &express, settings.class_shards),
+        let context = Arc::new(TierContext {
+            journals: journal::journal_locations(&bucket, &express, settings.class_shards),
             standard: Zones::new(vec![bucket.clone()]),
-            shelf: Arc::new(Shelf::new(bucket, settings.tier_cache_bytes_max.0, disk_cache(settings))),
+            read_cache: Arc::new(ReadCache::new(bucket, settings.tier_cache_bytes_max.0, disk_cache(settings))),
             express: Zones::new(express),
             packing: settings.tier_packing(),
             claim,
-            trouble,
-            strays_age: Duration::from_secs(settings.tier_strays_age_secs),
+            health,
+            orphan_age: Duration::from_secs(settings.tier_strays_age_secs),
             notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
-            readers: Semaphore::new(READS_MIB_MAX),
-            sender,
-            stores: Turns::new(STORES_MAX),
-            cutting: Cutting::default(),
-            writers: Writers::default(),
+            read_permits: Semaphore::new(READS_MIB_MAX),
+            uploader,
+            upload_limiter: ConcurrencyLimiter::new(UPLOADS_MAX),
+            chunk_memory: ChunkMemory::default(),
+            catalog_writers: CatalogWriters::default(),
             last_probe: LastProbe::default(),
         });
         drop(threads.runtime().spawn(tier.admit_tier()));
         for zone in zones {
-            let room = Arc::clone(&room);
-            drop(threads.runtime().spawn(async move { zone.admit_express(&room.claim, room.shelf.bucket()).await }));
+            let context = Arc::clone(&context);
+            drop(
+                threads
+                    .runtime()
+                    .spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await }),
+            );
         }
         let threads = Arc::new(threads);
-        let journals = JournalDesk::new(room.journals.keys().copied().collect(), {
-            let (room, threads) = (Arc::clone(&room), Arc::clone(&threads));
-            move |group, begin, dir| room.open_journal(threads.runtime(), (group, begin), dir)
+        let journals = JournalHandle::new(context.journals.keys().copied().collect(), {
+            let (context, threads) = (Arc::clone(&context), Arc::clone(&threads));
+            move |group, begin, dir| context.open_journal(threads.runtime(), (group, begin), dir)
         });
-        let desk = TierDesk::new(move |order| {
-            let (runtime, room) = (threads.runtime(), Arc::clone(&room));
-            match order.job.clone() {
-                TierJob::Know(group, change) => {
+        let handle = TierHandle::new(move |request| {
+            let (runtime, context) = (threads.runtime(), Arc::clone(&context));
+            match request.job.clone() {
+                TierJob::UpdateChunks(group, change) => {
                     let has_records = match &change {
-                        Change::All(all) => !all.is_empty(),
-                        Change::Put(_) => true,
-                        Change::Dropped(_) => false,
+                        ChunkListUpdate::Replace(all) => !all.is_empty(),
+                        ChunkListUpdate::Add(_) => true,
+                        ChunkListUpdate::Remove(_) => false,
                     };
-                    if has_records && !room.claim.is_used() {
-                        let room = Arc::clone(&room);
-                        drop(runtime.spawn_blocking(move || room.claim.use_it()));
+                    if has_records && !context.claim.is_used() {
+                        let context = Arc::clone(&context);
+                        drop(runtime.spawn_blocking(move || context.claim.mark_used()));
                     }
-                    room.shelf.apply(group, change);
+                    context.read_cache.apply(group, change);
                 }
-                TierJob::Probe => drop(runtime.spawn(room.probe_health(order))),
-                TierJob::Store(cut) => drop(runtime.spawn(room.store(cut, order))),
-                TierJob::Read(id, wanted) => drop(runtime.spawn(room.read(id, wanted, order))),
-                TierJob::Look(group, chunk, after) => drop(runtime.spawn(room.look(group, chunk, after, order))),
-                TierJob::List(group) => drop(runtime.spawn(room.list(group, order))),
-                TierJob::Catalog(part) => drop(runtime.spawn(room.catalog(part, order))),
-                TierJob::Merge(merge) => drop(runtime.spawn(room.merge(merge, order))),
-                TierJob::WriteThrough(job) => drop(runtime.spawn(room.write_through(job, order))),
-                TierJob::Delete(group, chunks) => drop(runtime.spawn(room.delete(group, chunks))),
+                TierJob::Probe => drop(runtime.spawn(context.probe_health(request))),
+                TierJob::Upload(upload) => drop(runtime.spawn(context.upload_segment(upload, request))),
+                TierJob::Read(id, wanted) => drop(runtime.spawn(context.read(id, wanted, request))),
+                TierJob::ListStreams(group, chunk, after) => {
+                    drop(runtime.spawn(context.list_chunk_streams(group, chunk, after, request)))
+                }
+                TierJob::ListGcCandidates(group) => drop(runtime.spawn(context.list(group, request))),
+                TierJob::Catalog(part) => drop(runtime.spawn(context.catalog(part, request))),
+                TierJob::Merge(merge) => drop(runtime.spawn(context.merge(merge, request))),
+                TierJob::WriteThrough(job) => drop(runtime.spawn(context.write_through(job, request))),
+                TierJob::Delete(group, chunks) => drop(runtime.spawn(context.delete(group, chunks))),
             }
         });
-        Ok((desk, journals))
+        Ok((handle, journals))
     }
 }
 
 /// The state that all tier jobs share.
-struct Room {
-    shelf: Arc<Shelf>,
-    journals: BTreeMap<GroupId, Arc<Place>>,
+struct TierContext {
+    read_cache: Arc<ReadCache>,
+    journals: BTreeMap<GroupId, Arc<JournalLocation>>,
     /// The destination of write-through uploads for the Native and Standard classes.
     standard: Zones,
     express: Zones,
-    packing: Packing,
-    claim: Claim,
-    trouble: Arc<Trouble>,
-    strays_age: Duration,
+    packing: ChunkOptions,
+    claim: TierClaim,
+    health: Arc<TierHealth>,
+    orphan_age: Duration,
     /// Minimum age at which a group's notes may be deleted. By then the metadata group has written a later catalog.
     notes_age: Duration,
     /// Bounds the memory of concurrent reads, with one permit for each MiB.
-    readers: Semaphore,
-    sender: Sender,
+    read_permits: Semaphore,
+    uploader: ChunkUploader,
     /// Limits the number of concurrent chunk uploads, which are large.
-    stores: Turns,
-    cutting: Cutting,
-    writers: Writers,
+    upload_limiter: ConcurrencyLimiter,
+    chunk_memory: ChunkMemory,
+    catalog_writers: CatalogWriters,
     last_probe: LastProbe,
 }
 
-impl Room {
+impl TierContext {
     /// Runs an upload if this server owns the tier, and records the result in the tier's health.
-    async fn storing<T>(&self, store: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        if self.trouble.is_elsewhere() {
-            return Err(Failure::NotNow("other nodes of the cluster use a different tier bucket".to_owned()));
+    async fn checked_upload<T>(&self, store: impl Future<Output = Result<T, TierError>>) -> Result<T, TierError> {
+        if self.health.has_bucket_mismatch() {
+            return Err(TierError::Unavailable("other nodes of the cluster use a different tier bucket".to_owned()));
         }
-        let stored = self.claim.storing(self.shelf.bucket(), store).await;
-        self.trouble.note(Way::In, &stored);
+        let stored = self.claim.guard_upload(self.read_cache.bucket(), store).await;
+        self.health.record_result(TierOperation::Upload, &stored);
         stored
     }
 
-    async fn merge(self: Arc<Self>, merge: Merge, order: TierOrder) {
+    async fn merge(self: Arc<Self>, merge: ChunkMergeJob, request: TierRequest) {
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
-        let merged = self.claim.storing(self.shelf.bucket(), self.make_one(merge, &order)).await;
-        order.done(TierDone::Merged(merged.map_err(|failure| failure.to_string())));
+        let merged = self.claim.guard_upload(self.read_cache.bucket(), self.merge_chunks(merge, &request)).await;
+        request.complete(TierDone::Merged(merged.map_err(|failure| failure.to_string())));
     }
 
-    async fn make_one(&self, merge: Merge, order: &TierOrder) -> Result<Chunk, Failure> {
-        let (group, id, bucket) = (merge.group, merge.id, self.shelf.bucket());
+    async fn merge_chunks(&self, merge: ChunkMergeJob, request: &TierRequest) -> Result<Chunk, TierError> {
+        let (group, id, bucket) = (merge.group, merge.id, self.read_cache.bucket());
         let mut objects = Vec::new();
         for chunk in &merge.chunks {
-            objects.push(bucket.whole(&name(group, chunk.id)).await?);
+            objects.push(bucket.get_object(&chunk_name(group, chunk.id)).await?);
         }
         let compression = self.packing.compression;
-        let made = aside(move || merge.perform(compression, objects)).await;
-        let (chunk, object) = made.ok_or_else(|| Failure::NotNow("the chunk merge thread failed".to_owned()))?.map_err(Failure::Lost)?;
-        self.stores.take(self.sender.create(name(group, id), object.into(), order.throttle.clone())).await?;
+        let merged = run_at_low_priority(move || merge.perform(compression, objects)).await;
+        let (chunk, object) = merged
+            .ok_or_else(|| TierError::Unavailable("the chunk merge thread failed".to_owned()))?
+            .map_err(TierError::Lost)?;
+        self.upload_limiter
+            .run(self.uploader.create(chunk_name(group, id), object.into(), request.throttle.clone()))
+            .await?;
         Ok(chunk)
     }
 
-    async fn read(self: Arc<Self>, id: u64, wanted: Wanted, order: TierOrder) {
+    async fn read(self: Arc<Self>, id: u64, wanted: TierQuery, request: TierRequest) {
         let reading = async {
-            let _turn = self.readers.acquire_many(1 + (wanted.bytes_max >> 20)).await;
-            self.shelf.read(wanted, Proved::of).await
+            let _permit = self.read_permits.acquire_many(1 + (wanted.bytes_max >> 20)).await;
+            self.read_cache.read(wanted, VerifiedFrames::verify).await
         };
         // A read that waits for another reader's download starts its own download if that one is abandoned.
-        let late = || Err(Failure::NotNow("the tier read timed out".to_owned()));
-        let mut read = self.shelf.progress().timeout(READ_STALL_LIMIT, reading).await.unwrap_or_else(late);
+        let timed_out = || Err(TierError::Unavailable("the tier read timed out".to_owned()));
+        let mut read = self.read_cache.progress().timeout(READ_STALL_LIMIT, reading).await.unwrap_or_else(timed_out);
         // If this bucket is not the real tier, as with an unmounted directory, a missing object is not lost.
-        if let Err(Failure::Lost(why)) = &read
-            && self.claim.is_elsewhere(self.shelf.bucket()).await.unwrap_or(true)
+        if let Err(TierError::Lost(reason)) = &read
+            && self.claim.is_wrong_bucket(self.read_cache.bucket()).await.unwrap_or(true)
         {
-            read = Err(Failure::NotNow(format!("the tier is unavailable: {why}")));
+            read = Err(TierError::Unavailable(format!("the tier is unavailable: {reason}")));
         }
-        self.trouble.note(Way::Out, &read);
+        self.health.record_result(TierOperation::Read, &read);
         if let Err(failure) = &read {
             tracing::info!(error = %failure, "tier read failed");
         }
-        order.done(TierDone::Read(id, read));
+        request.complete(TierDone::Read(id, read));
     }
 
-    async fn look(self: Arc<Self>, group: GroupId, chunk: Chunk, after: Option<StreamId>, order: TierOrder) {
-        let looked = self.shelf.streams_of((group, &chunk), after, LOOKED_MAX).await;
-        let looked = looked.map(|(streams, has_more)| Looked { streams, has_more });
-        order.done(TierDone::Looked(looked.map_err(|failure| failure.to_string())));
+    async fn list_chunk_streams(
+        self: Arc<Self>,
+        group: GroupId,
+        chunk: Chunk,
+        after: Option<StreamId>,
+        request: TierRequest,
+    ) {
+        let listing = self.read_cache.list_streams((group, &chunk), after, LISTED_STREAMS_MAX).await;
+        let listing = listing.map(|(streams, has_more)| ChunkStreams { streams, has_more });
+        request.complete(TierDone::StreamsListed(listing.map_err(|failure| failure.to_string())));
     }
 
-    async fn list(self: Arc<Self>, group: GroupId, order: TierOrder) {
-        let mut listed = self.shelf.bucket().chunks(group, self.strays_age).await;
+    async fn list(self: Arc<Self>, group: GroupId, request: TierRequest) {
+        let mut listed = self.read_cache.bucket().list_chunks_older_than(group, self.orphan_age).await;
         if let Ok(chunks) = &mut listed {
             for zone in self.express.buckets() {
                 // The chunks of an unreachable zone are found by a later listing.
-                chunks.extend(zone.chunks(group, self.strays_age).await.unwrap_or_default());
+                chunks.extend(zone.list_chunks_older_than(group, self.orphan_age).await.unwrap_or_default());
             }
             chunks.sort_unstable();
             chunks.dedup();
         }
-        let confirmed_term = self.shelf.bucket().confirmed_term(group).await;
+        let confirmed_term = self.read_cache.bucket().confirmed_term(group).await;
         let listed = listed.and_then(|chunks| Ok(Listing { chunks, confirmed_term: confirmed_term? }));
-        order.done(TierDone::Listed(listed.map_err(|failure| failure.to_string())));
+        request.complete(TierDone::GcCandidatesListed(listed.map_err(|failure| failure.to_string())));
     }
 
-    async fn catalog(self: Arc<Self>, part: CatalogPart, order: TierOrder) {
+    async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
         let CatalogPart { group, index, term, is_last, .. } = part;
-        let written = self.storing(self.write_catalog(order.shard, part)).await;
-        let is_there = is_last && written.is_ok();
-        order.done(TierDone::Written(written.map_err(|failure| failure.to_string())));
-        if is_there {
+        let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
+        let is_complete = is_last && written.is_ok();
+        request.complete(TierDone::CatalogWritten(written.map_err(|failure| failure.to_string())));
+        if is_complete {
             // If this fails, the clean-up after the next catalog deletes the objects.
-            let _ = self.claim.storing(self.shelf.bucket(), self.tidy(group, index, term)).await;
+            let _ =
+                self.claim.guard_upload(self.read_cache.bucket(), self.delete_old_catalogs(group, index, term)).await;
         }
     }
 
     /// Uploads the next part of a catalog. The last part completes the upload.
-    async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<(), Failure> {
+    async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<(), TierError> {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
-        let bucket = self.shelf.bucket();
-        let begun = self.writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
-        let mut writer = match begun.filter(|(of, _)| !is_first && *of == term) {
+        let bucket = self.read_cache.bucket();
+        let in_progress = self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
+        let mut writer = match in_progress.filter(|(writer_term, _)| !is_first && *writer_term == term) {
             Some((_, writer)) => writer,
             None if is_first => bucket.write_catalog(group, index, term),
-            None => return Err(Failure::NotNow("the earlier parts of the catalog upload are missing".to_owned())),
+            None => {
+                return Err(TierError::Unavailable("the earlier parts of the catalog upload are missing".to_owned()));
+            }
         };
         let put = writer.put(bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
-        put.map_err(|error| Failure::NotNow(error.to_string()))?;
+        put.map_err(|error| TierError::Unavailable(error.to_string()))?;
         if !is_last {
-            self.writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, (term, writer));
+            self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, (term, writer));
             return Ok(());
         }
         bucket
             .monitor()
             .record(Operation::Put, writer.shutdown().await)
-            .map_err(|error| Failure::NotNow(error.to_string()))
+            .map_err(|error| TierError::Unavailable(error.to_string()))
     }
 
     /// Deletes a group's superseded catalogs, and the notes that the newest catalog covers.
     ///
     /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
     /// yet.
-    async fn tidy(&self, group: GroupId, index: u64, term: u64) -> Result<(), Failure> {
+    async fn delete_old_catalogs(&self, group: GroupId, index: u64, term: u64) -> Result<(), TierError> {
         for bucket in self.buckets() {
             // Skip a zone that is unreachable.
-            let Ok((catalogs, notes)) = bucket.catalogs(group).await else { continue };
+            let Ok((catalogs, notes)) = bucket.list_catalogs(group).await else { continue };
             let was_restored = catalogs.iter().chain(&notes).any(|old| restores_between(old.term, term) > 0);
-            let confirmed_term = if was_restored { self.shelf.bucket().confirmed_term(group).await? } else { 0 };
+            let confirmed_term = if was_restored { self.read_cache.bucket().confirmed_term(group).await? } else { 0 };
             let notes = notes.into_iter().filter(|note| {
                 note.index <= index
                     && note.age >= self.notes_age
@@ -385,7 +414,7 @@ impl Room {
                 // Ignore a failed deletion, because a leftover object is harmless.
                 async move { bucket.delete(&name).await.or(Ok(())) }
             };
-            for_each(old, PARTS, delete).await.map_err(Failure::NotNow)?;
+            for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await.map_err(TierError::Unavailable)?;
         }
         Ok(())
     }
@@ -394,31 +423,31 @@ impl Room {
         self.standard.buckets().iter().chain(self.express.buckets())
     }
 
-    async fn write_through(self: Arc<Self>, job: WriteThrough, order: TierOrder) {
+    async fn write_through(self: Arc<Self>, job: WriteThrough, request: TierRequest) {
         let (group, id) = (job.group, job.id);
-        let written = self.storing(self.put_through(job)).await;
+        let written = self.checked_upload(self.upload_write_through(job)).await;
         if written.is_ok() {
-            self.claim.use_it();
+            self.claim.mark_used();
         }
         let written = written.map_err(|failure| failure.to_string());
-        if let Err(why) = &written {
-            tracing::info!(error = %why, "write-through to the tier failed; retrying");
+        if let Err(reason) = &written {
+            tracing::info!(error = %reason, "write-through to the tier failed; retrying");
         }
-        order.done(TierDone::WrittenThrough(group, id, written));
+        request.complete(TierDone::WrittenThrough(group, id, written));
     }
 
-    async fn put_through(&self, job: WriteThrough) -> Result<(), Failure> {
+    async fn upload_write_through(&self, job: WriteThrough) -> Result<(), TierError> {
         let zones = match job.class {
             MeteredClass::Native | MeteredClass::Standard => &self.standard,
             MeteredClass::Express => &self.express,
         };
-        zones.create(&job.perform(self.packing.compression).map_err(Failure::Lost)?).await
+        zones.create(&job.perform(self.packing.compression).map_err(TierError::Lost)?).await
     }
 
     /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
     async fn delete(self: Arc<Self>, group: GroupId, chunks: Vec<ChunkId>) {
-        tokio::time::sleep(DELETE_PAUSE).await;
-        let bucket = self.shelf.bucket();
+        tokio::time::sleep(DELETE_DELAY).await;
+        let bucket = self.read_cache.bucket();
         if let Err(failure) = self.claim.check(bucket).await {
             return tracing::info!(error = %failure, "skipped deleting tier objects: ownership check failed");
         }
@@ -428,7 +457,7 @@ impl Room {
             async move {
                 let mut failures_left = FAILURES_MAX;
                 for chunk in chunks {
-                    if bucket.delete(&name(group, chunk)).await.is_err() {
+                    if bucket.delete(&chunk_name(group, chunk)).await.is_err() {
                         failures_left -= 1;
                     }
                     if failures_left == 0 {
@@ -467,7 +496,9 @@ pub(crate) fn open_express(urls: &str) -> Result<Vec<Bucket>, String> {
             urls.len()
         ));
     }
-    urls.into_iter().map(|url| Bucket::open(url).map_err(|why| format!("invalid bucket `{url}` in tier-express: {why}"))).collect()
+    urls.into_iter()
+        .map(|url| Bucket::open(url).map_err(|reason| format!("invalid bucket `{url}` in tier-express: {reason}")))
+        .collect()
 }
 
 /// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads in progress, and each
@@ -477,9 +508,9 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
         return 0;
     }
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
-    let late = if settings.tier_express.is_empty() { 0 } else { (2 * LATE_MIB_MAX as u64) << 20 };
+    let late = if settings.tier_express.is_empty() { 0 } else { (2 * STRAGGLER_MIB_MAX as u64) << 20 };
     let classes = (1 + u64::from(!settings.tier_express.is_empty())) * u64::from(settings.class_shards);
-    let chunks = Cutting::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
+    let chunks = ChunkMemory::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
     settings.tier_cache_bytes_max.0
         + disk_cache
         + late
@@ -497,15 +528,15 @@ const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
 /// Start-up continues without a bucket that has not responded for this long.
 const START_STALL_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent chunk uploads across all shards.
-const STORES_MAX: usize = 32;
+const UPLOADS_MAX: usize = 32;
 /// Allows for a large catalog, which takes several minutes to write.
 const NOTES_AGE_MIN: Duration = Duration::from_secs(600);
 /// A shard's memory in addition to the chunks built from its log: a merged chunk with its inputs, and write-through
 /// data.
 const OTHER_CHUNKS_BYTES: u64 = (64 + 64) << 20;
 /// Maximum number of a chunk's streams in one reply.
-const LOOKED_MAX: usize = 4096;
+const LISTED_STREAMS_MAX: usize = 4096;
 /// Delay before an unreferenced object is deleted. By then, all reads that had started on it have ended.
-const DELETE_PAUSE: Duration = Duration::from_secs(60);
+const DELETE_DELAY: Duration = Duration::from_secs(60);
 /// Number of failed deletions after which the remaining objects are left to be found as orphans.
 const FAILURES_MAX: usize = 8;

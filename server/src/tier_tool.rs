@@ -12,12 +12,15 @@ use engine::shard::SKIPPED_MAX;
 use model::GroupId;
 use tiering::bucket::Bucket;
 use tiering::lineage::{awaits_confirmation, restores_between};
-use tiering::{ChunkId, Failure, name};
+use tiering::{ChunkId, TierError, chunk_name};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
-use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
-use crate::tier::contents::{GroupListing, WHOLE, classes, for_each, journals, prove, prove_journals, told};
+use crate::node::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::tier::contents::{
+    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, failure_message, for_each_concurrently, journal_objects,
+    verify_chunk, verify_journals,
+};
 use crate::tier::open_express;
 use crate::tier::rebuild::rebuild;
 
@@ -25,15 +28,15 @@ use crate::tier::rebuild::rebuild;
 #[derive(Debug, clap::Args)]
 pub(crate) struct TierArgs {
     #[command(subcommand)]
-    command: What,
+    command: TierCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum TierCommand {
     /// List the objects, size and age of each group's data
-    Ls(Of),
+    Ls(TierUrl),
     /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
-    Verify(Of),
+    Verify(TierUrl),
     /// List orphaned objects, which running servers delete automatically
     Gc(GcArgs),
     /// Estimate the daily cost from the stored objects and the metrics of all nodes on stdin
@@ -45,11 +48,11 @@ enum What {
     /// Stop all servers first
     Rebuild(RebuildArgs),
     /// Allow a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
-    ConfirmRestore(Of),
+    ConfirmRestore(TierUrl),
 }
 
 #[derive(Debug, clap::Args)]
-struct Of {
+struct TierUrl {
     /// URL of the tier, as given to `millrace serve --tier`
     #[arg(value_name = "URL")]
     url: String,
@@ -58,7 +61,7 @@ struct Of {
 #[derive(Debug, clap::Args)]
 struct GcArgs {
     #[command(flatten)]
-    tier_url: Of,
+    tier_url: TierUrl,
     /// Only list the objects. Required, because only the servers know which uploads are still in progress
     #[arg(long, required = true)]
     dry_run: bool,
@@ -67,10 +70,10 @@ struct GcArgs {
 #[derive(Debug, clap::Args)]
 struct RebuildArgs {
     #[command(flatten)]
-    tier_url: Of,
+    tier_url: TierUrl,
     /// Storage class to rebuild: standard or express. With --class-shards above 1, rebuild each further shard
     /// separately as standard-1, standard-2 and so on
-    #[arg(long, value_name = "NAME", value_parser = |name: &str| GroupId::named(name).ok_or("expected standard, express, or a shard name such as standard-1"))]
+    #[arg(long, value_name = "NAME", value_parser = |name: &str| GroupId::from_class_name(name).ok_or("expected standard, express, or a shard name such as standard-1"))]
     class: GroupId,
     /// Comma-separated URLs of the Express buckets to use from now on, as given to `millrace serve --tier-express`
     #[arg(long, value_name = "URLS", default_value = "")]
@@ -88,7 +91,7 @@ struct RebuildArgs {
 #[derive(Debug, clap::Args)]
 struct CostArgs {
     #[command(flatten)]
-    tier_url: Of,
+    tier_url: TierUrl,
     /// Storage price per GiB and month, in US dollars
     #[arg(long, default_value_t = 0.023)]
     gib_month: f64,
@@ -103,34 +106,34 @@ struct CostArgs {
 /// Runs a `millrace tier` subcommand.
 #[must_use]
 pub(crate) fn tier(args: &TierArgs) -> ExitCode {
-    let (What::Ls(tier_url)
-    | What::Verify(tier_url)
-    | What::ConfirmRestore(tier_url)
-    | What::Gc(GcArgs { tier_url, .. })
-    | What::Cost(CostArgs { tier_url, .. })
-    | What::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
-    let (bucket, runtime) = match open(&tier_url.url) {
+    let (TierCommand::Ls(tier_url)
+    | TierCommand::Verify(tier_url)
+    | TierCommand::ConfirmRestore(tier_url)
+    | TierCommand::Gc(GcArgs { tier_url, .. })
+    | TierCommand::Cost(CostArgs { tier_url, .. })
+    | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
+    let (bucket, runtime) = match open_tier(&tier_url.url) {
         Ok(opened) => opened,
         Err(status) => return status,
     };
-    let done = runtime.block_on(async {
-        if bucket.groups().await.map_err(told)?.is_empty() {
+    let result = runtime.block_on(async {
+        if bucket.list_groups().await.map_err(failure_message)?.is_empty() {
             return Err("this tier is empty. Pass the same URL as `millrace serve --tier`".to_owned());
         }
         match &args.command {
-            What::Ls(_) => list(&bucket).await,
-            What::Verify(_) => verify(&bucket).await,
-            What::ConfirmRestore(_) => confirm_restore(&bucket).await,
-            What::Gc(_) => show_garbage(&bucket).await,
-            What::Cost(args) => estimate(&bucket, args).await,
-            What::Rebuild(RebuildArgs { class, express, skip_seq_nums, .. }) => {
+            TierCommand::Ls(_) => list(&bucket).await,
+            TierCommand::Verify(_) => verify(&bucket).await,
+            TierCommand::ConfirmRestore(_) => confirm_restore(&bucket).await,
+            TierCommand::Gc(_) => list_orphans(&bucket).await,
+            TierCommand::Cost(args) => estimate_cost(&bucket, args).await,
+            TierCommand::Rebuild(RebuildArgs { class, express, skip_seq_nums, .. }) => {
                 rebuild(&bucket, &open_express(express)?, *class, *skip_seq_nums).await
             }
         }
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => refuse(EXIT_DAMAGED, &why),
+        Err(reason) => exit_with_error(EXIT_CORRUPT, &reason),
     }
 }
 
@@ -139,66 +142,68 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
 /// # Errors
 ///
 /// Prints the reason, and returns the status with which the process should exit.
-pub(crate) fn open(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
+pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     let _ = default_provider().install_default();
     if let Some(dir) = Bucket::directory(url).filter(|dir| !dir.is_dir()) {
-        return Err(refuse(EXIT_SETTINGS, &format!("tier directory {} does not exist", dir.display())));
+        return Err(exit_with_error(EXIT_SETTINGS, &format!("tier directory {} does not exist", dir.display())));
     }
-    let bucket = Bucket::open(url).map_err(|why| refuse(EXIT_SETTINGS, &why))?;
+    let bucket = Bucket::open(url).map_err(|reason| exit_with_error(EXIT_SETTINGS, &reason))?;
     let runtime = Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| refuse(EXIT_SYSTEM, &format!("cannot start threads: {error}")))?;
+    let runtime = runtime.map_err(|error| exit_with_error(EXIT_SYSTEM, &format!("cannot start threads: {error}")))?;
     Ok((Arc::new(bucket), runtime))
 }
 
 async fn list(bucket: &Bucket) -> Result<(), String> {
-    if let Some((_, owner)) = bucket.owner().await.map_err(told)? {
+    if let Some((_, owner)) = bucket.owner().await.map_err(failure_message)? {
         println!("owner: {owner}");
     }
     println!("{:>8} {:>8} {:>12} {:>22} {:>11}", "group", "objects", "bytes", "record age", "catalog age");
     let (mut count, mut bytes) = (0, 0);
-    for id in bucket.groups().await.map_err(told)? {
+    for id in bucket.list_groups().await.map_err(failure_message)? {
         let group = GroupListing::read(bucket, id).await?;
-        let (listed, objects, age) = (group.listed(), &group.objects, group.catalog.as_ref().map(|(it, _)| it.age));
+        let (listed, objects, age) =
+            (group.listed(), &group.objects, group.catalog.as_ref().map(|(dated, _)| dated.age));
         let group_bytes: u64 = objects.iter().map(|(_, bytes)| bytes).sum();
         let first = listed.iter().map(|chunk| chunk.arrived_s.0).min();
         let last = listed.iter().map(|chunk| chunk.arrived_s.1).max();
-        let span = first.zip(last).map(|(first, last)| format!("{} to {}", since(first), since(last)));
+        let span =
+            first.zip(last).map(|(first, last)| format!("{} to {}", format_age_since(first), format_age_since(last)));
         println!(
             "{:>8} {:>8} {:>12} {:>22} {:>11}",
             id.class_name().map_or_else(|| id.0.to_string(), str::to_owned),
             objects.len(),
-            mib(group_bytes),
+            format_mib(group_bytes),
             span.as_deref().unwrap_or("-"),
-            age.map_or_else(|| "none".to_owned(), short)
+            age.map_or_else(|| "none".to_owned(), format_age)
         );
         (count, bytes) = (count + objects.len(), bytes + group_bytes);
     }
-    println!("{count} objects, {}", mib(bytes));
-    let journals = journals(bucket).await?;
+    println!("{count} objects, {}", format_mib(bytes));
+    let journals = journal_objects(bucket).await?;
     if !journals.is_empty() {
         let bytes = journals.iter().map(|(_, bytes)| bytes).sum();
-        println!("{} storage-class journal objects, {}", journals.len(), mib(bytes));
+        println!("{} storage-class journal objects, {}", journals.len(), format_mib(bytes));
     }
     Ok(())
 }
 
 async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
-    let (mut count, mut lost) = prove_journals(bucket).await?;
+    let (mut count, mut lost) = verify_journals(bucket).await?;
     for id in expected_groups(bucket).await? {
         let group = GroupListing::read(bucket, id).await?;
         lost += group.report_missing();
         let read = |(chunk, _)| {
             let bucket = Arc::clone(bucket);
             async move {
-                match prove(&bucket, id, chunk).await {
+                match verify_chunk(&bucket, id, chunk).await {
                     // A running server may have deleted the chunk because it is no longer needed.
-                    Err(Failure::Lost(_)) if is_gone(&bucket, id, chunk).await => Ok(0),
-                    proved => proved.map(|()| 1),
+                    Err(TierError::Lost(_)) if was_deleted(&bucket, id, chunk).await => Ok(0),
+                    verified => verified.map(|()| 1),
                 }
             }
         };
-        let (whole, damaged) = for_each(group.objects, WHOLE, read).await?;
-        (count, lost) = (count + whole.iter().sum::<usize>(), lost + damaged);
+        let (valid, corrupt) = for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?;
+        (count, lost) = (count + valid.iter().sum::<usize>(), lost + corrupt);
     }
     println!("{count} objects verified");
     if lost == 0 { Ok(()) } else { Err(format!("{lost} objects are corrupt or missing")) }
@@ -206,45 +211,49 @@ async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
 
 /// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
 async fn expected_groups(bucket: &Bucket) -> Result<BTreeSet<GroupId>, String> {
-    let mut groups: BTreeSet<_> = bucket.groups().await.map_err(told)?.into_iter().collect();
+    let mut groups: BTreeSet<_> = bucket.list_groups().await.map_err(failure_message)?.into_iter().collect();
     let mut groups_count = 0;
-    for id in groups.iter().filter(|id| !id.is_of_class()) {
+    for id in groups.iter().filter(|id| !id.is_class_group()) {
         if let Some((_, summary)) = GroupListing::read(bucket, *id).await?.catalog {
             groups_count = summary.groups_count;
             break;
         }
     }
-    groups.extend((0..=groups_count).map(GroupId).chain(classes(bucket).await?));
+    groups.extend((0..=groups_count).map(GroupId).chain(class_groups(bucket).await?));
     Ok(groups)
 }
 
 /// Returns whether a chunk is neither in the bucket nor in the group's catalog.
-async fn is_gone(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
-    GroupListing::read(bucket, group).await.is_ok_and(|now| {
-        !now.listed().iter().any(|chunk| chunk.id == id) && !now.objects.iter().any(|(there, _)| *there == id)
+async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
+    GroupListing::read(bucket, group).await.is_ok_and(|listing| {
+        !listing.listed().iter().any(|chunk| chunk.id == id)
+            && !listing.objects.iter().any(|(existing, _)| *existing == id)
     })
 }
 
-async fn show_garbage(bucket: &Bucket) -> Result<(), String> {
+async fn list_orphans(bucket: &Bucket) -> Result<(), String> {
     let (mut count, mut held_count) = (0, 0);
-    for id in bucket.groups().await.map_err(told)? {
+    for id in bucket.list_groups().await.map_err(failure_message)? {
         let group = GroupListing::read(bucket, id).await?;
         let Some((catalog, summary)) = group.catalog else { continue };
         let listed: BTreeSet<_> = summary.chunks.iter().map(|chunk| chunk.id).collect();
-        let confirmed_term = bucket.confirmed_term(id).await.map_err(told)?;
-        let old: BTreeSet<_> = bucket.chunks(id, STRAY).await.map_err(told)?.into_iter().collect();
+        let confirmed_term = bucket.confirmed_term(id).await.map_err(failure_message)?;
+        let old: BTreeSet<_> =
+            bucket.list_chunks_older_than(id, ORPHAN_AGE).await.map_err(failure_message)?.into_iter().collect();
         for (chunk, _) in group.objects.into_iter().filter(|(chunk, _)| !listed.contains(chunk)) {
             if awaits_confirmation(chunk.term, catalog.term, confirmed_term) {
-                println!("{} (not adopted by a restore)", name(id, chunk));
+                println!("{} (not adopted by a restore)", chunk_name(id, chunk));
                 held_count += 1;
             } else if old.contains(&chunk) {
-                println!("{}", name(id, chunk));
+                println!("{}", chunk_name(id, chunk));
                 count += 1;
             }
         }
     }
-    println!("{count} orphaned objects are older than a day and in no catalog. A server deletes them within an hour of \
-     its start");
+    println!(
+        "{count} orphaned objects are older than a day and in no catalog. A server deletes them within an hour of \
+     its start"
+    );
     if held_count > 0 {
         println!("{held_count} objects predate a restore and are kept until `millrace tier confirm-restore` is run");
     }
@@ -254,10 +263,10 @@ async fn show_garbage(bucket: &Bucket) -> Result<(), String> {
 /// Releases the objects from before the restore that each group's newest catalog descends from.
 async fn confirm_restore(bucket: &Bucket) -> Result<(), String> {
     let mut restored_count = 0;
-    for id in bucket.groups().await.map_err(told)? {
-        let (catalogs, _) = bucket.catalogs(id).await.map_err(told)?;
+    for id in bucket.list_groups().await.map_err(failure_message)? {
+        let (catalogs, _) = bucket.list_catalogs(id).await.map_err(failure_message)?;
         if let Some(newest) = catalogs.first().filter(|newest| restores_between(0, newest.term) > 0) {
-            bucket.confirm_restore(id, newest.term).await.map_err(told)?;
+            bucket.confirm_restore(id, newest.term).await.map_err(failure_message)?;
             restored_count += 1;
         }
     }
@@ -268,21 +277,20 @@ async fn confirm_restore(bucket: &Bucket) -> Result<(), String> {
     Ok(())
 }
 
-async fn estimate(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
+async fn estimate_cost(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
     let mut metrics = String::new();
     if std::io::stdin().is_terminal() {
-        return Err(
-            "no metrics on stdin. Run `curl -s SERVER/metrics | millrace tier cost URL`".to_owned()
-        );
+        return Err("no metrics on stdin. Run `curl -s SERVER/metrics | millrace tier cost URL`".to_owned());
     }
     std::io::stdin().read_to_string(&mut metrics).map_err(|error| error.to_string())?;
-    let mut bytes: u64 = journals(bucket).await?.iter().map(|(_, bytes)| bytes).sum();
-    for id in bucket.groups().await.map_err(told)? {
-        bytes += bucket.objects(id).await.map_err(told)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
+    let mut bytes: u64 = journal_objects(bucket).await?.iter().map(|(_, bytes)| bytes).sum();
+    for id in bucket.list_groups().await.map_err(failure_message)? {
+        bytes +=
+            bucket.list_chunk_objects(id).await.map_err(failure_message)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }
     let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let (writes, reads) =
-        requests_a_day(&metrics, now_s).ok_or("the input contains no metrics of a server with a tier")?;
+        requests_per_day(&metrics, now_s).ok_or("the input contains no metrics of a server with a tier")?;
     let gib = bytes as f64 / f64::from(1 << 30);
     let costs =
         [gib * prices.gib_month / 30., writes / 1000. * prices.thousand_writes, reads / 1000. * prices.thousand_reads];
@@ -294,8 +302,8 @@ async fn estimate(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
 }
 
 /// Extrapolates the write (create or list) and read requests per day from the concatenated metrics of all servers.
-fn requests_a_day(metrics: &str, now_s: f64) -> Option<(f64, f64)> {
-    let (mut up_s, mut a_day) = (None, None);
+fn requests_per_day(metrics: &str, now_s: f64) -> Option<(f64, f64)> {
+    let (mut up_s, mut per_day) = (None, None);
     for line in metrics.lines() {
         let Some((name, value)) = line.rsplit_once(' ') else { continue };
         let Ok(value) = value.parse::<f64>() else { continue };
@@ -305,23 +313,23 @@ fn requests_a_day(metrics: &str, now_s: f64) -> Option<(f64, f64)> {
         }
         let is_write = name == "millrace_tier_writes_total";
         if is_write || name == "millrace_tier_reads_total" {
-            let (writes, reads) = a_day.get_or_insert((0., 0.));
+            let (writes, reads) = per_day.get_or_insert((0., 0.));
             *(if is_write { writes } else { reads }) += value * DAY_S / up_s?;
         }
     }
-    a_day
+    per_day
 }
 
-fn mib(bytes: u64) -> String {
+fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
-fn since(arrived_s: u32) -> String {
+fn format_age_since(arrived_s: u32) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    short(now.saturating_sub(Duration::from_secs(arrived_s.into())))
+    format_age(now.saturating_sub(Duration::from_secs(arrived_s.into())))
 }
 
-fn short(age: Duration) -> String {
+fn format_age(age: Duration) -> String {
     match age.as_secs() {
         s @ 0..120 => format!("{s} s"),
         s @ 120..7200 => format!("{} min", s / 60),
@@ -331,7 +339,7 @@ fn short(age: Duration) -> String {
 }
 
 /// The default of `--tier-orphan-age-secs`.
-const STRAY: Duration = Duration::from_secs(86_400);
+const ORPHAN_AGE: Duration = Duration::from_secs(86_400);
 const DAY_S: f64 = 86_400.;
 
 #[cfg(test)]
@@ -339,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_of_several_servers_are_counted_by_the_time_they_run() {
+    fn request_rates_use_the_uptime_of_each_server() {
         let page = |start: u32, writes: u32| {
             format!(
                 "# TYPE x\nprocess_start_time_seconds {start}\nother{{a=\"b\"}} 7\n\
@@ -347,7 +355,7 @@ mod tests {
             )
         };
         let metrics = page(900, 5) + &page(0, 100);
-        assert_eq!(requests_a_day(&metrics, 1000.), Some((864. * 5. + 86.4 * 100., 864. + 86.4)));
-        assert_eq!(requests_a_day("process_start_time_seconds 7\n", 1000.), None);
+        assert_eq!(requests_per_day(&metrics, 1000.), Some((864. * 5. + 86.4 * 100., 864. + 86.4)));
+        assert_eq!(requests_per_day("process_start_time_seconds 7\n", 1000.), None);
     }
 }

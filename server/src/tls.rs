@@ -14,7 +14,9 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{CipherSuite, ServerConfig};
 
-use crate::certificates::{Certificates, Contents, Files, Renewed, named, roots};
+use crate::certificates::{
+    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots, optional_path,
+};
 use crate::settings::Settings;
 
 /// The TLS configuration for new client connections.
@@ -27,11 +29,11 @@ impl Tls {
     /// # Errors
     /// Fails if a file is unreadable or invalid.
     pub(crate) fn load(settings: &Settings) -> Result<Option<Self>, String> {
-        let ca = named(&settings.tls_client_ca);
-        let Some(cert) = named(&settings.tls_cert) else {
-            return ca.map_or(Ok(None), |path| roots(&path).map(|_| None));
+        let ca = optional_path(&settings.tls_client_ca);
+        let Some(cert) = optional_path(&settings.tls_cert) else {
+            return ca.map_or(Ok(None), |path| load_roots(&path).map(|_| None));
         };
-        Self::of(Files { setting: "tls-cert", cert, key: settings.tls_key.clone(), ca }).map(Some)
+        Self::from_files(CertificateFiles { setting: "tls-cert", cert, key: settings.tls_key.clone(), ca }).map(Some)
     }
 
     /// Loads the self-signed certificate if `tls-self-signed` is set, and generates it on first use. The data directory
@@ -39,12 +41,18 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the certificate cannot be generated or read.
-    pub(crate) fn sign_self(settings: &Settings) -> Result<Option<Self>, String> {
+    pub(crate) fn load_self_signed(settings: &Settings) -> Result<Option<Self>, String> {
         if !settings.tls_self {
             return Ok(None);
         }
-        let (cert, key) = self_signed(settings)?;
-        Self::of(Files { setting: "tls-self-signed", cert, key, ca: named(&settings.tls_client_ca) }).map(Some)
+        let (cert, key) = ensure_self_signed(settings)?;
+        Self::from_files(CertificateFiles {
+            setting: "tls-self-signed",
+            cert,
+            key,
+            ca: optional_path(&settings.tls_client_ca),
+        })
+        .map(Some)
     }
 
     /// Returns the acceptor for the startup server if `tls-self-signed` is set.
@@ -58,26 +66,27 @@ impl Tls {
             return Ok(None);
         }
         let (cert, key) = self_signed_paths(settings);
-        let files = Files { setting: "tls-self-signed", cert, key, ca: named(&settings.tls_client_ca) };
+        let files =
+            CertificateFiles { setting: "tls-self-signed", cert, key, ca: optional_path(&settings.tls_client_ca) };
         if files.cert.exists() && files.key.exists() {
-            return Ok(Some(Self::of(files)?.acceptor()));
+            return Ok(Some(Self::from_files(files)?.acceptor()));
         }
         let generated = generate(settings)?;
-        let contents = Contents {
+        let contents = CertificateContents {
             chain: vec![generated.cert.der().clone()],
             key: PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
-            roots: files.ca.as_deref().map(roots).transpose()?,
+            roots: files.ca.as_deref().map(load_roots).transpose()?,
         };
         Ok(Some(Arc::new(config(&files, contents)?).into()))
     }
 
-    fn of(files: Files) -> Result<Self, String> {
+    fn from_files(files: CertificateFiles) -> Result<Self, String> {
         Certificates::read(files, config).map(Self)
     }
 
     /// Returns an acceptor with the active certificate.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.in_force())
+        TlsAcceptor::from(self.0.active())
     }
 
     /// Returns the path of the certificate that a client must trust.
@@ -86,7 +95,7 @@ impl Tls {
     }
 
     /// Returns the certificates for the certificate watcher.
-    pub(crate) fn certificates(&self) -> Arc<dyn Renewed> {
+    pub(crate) fn certificates(&self) -> Arc<dyn ReloadableCertificates> {
         self.0.clone()
     }
 }
@@ -108,7 +117,10 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-fn config(files: &Files, Contents { chain, key, roots }: Contents) -> Result<ServerConfig, String> {
+fn config(
+    files: &CertificateFiles,
+    CertificateContents { chain, key, roots }: CertificateContents,
+) -> Result<ServerConfig, String> {
     let provider = Arc::new(provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -120,7 +132,7 @@ fn config(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Ser
             builder.with_client_cert_verifier(verifier.map_err(|e| format!("tls-client-ca: {e}"))?)
         }
     };
-    let mut config = builder.with_single_cert(chain, key).map_err(|e| files.mismatch(e))?;
+    let mut config = builder.with_single_cert(chain, key).map_err(|e| files.mismatch_error(e))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.ignore_client_order = true;
     Ok(config)
@@ -128,13 +140,13 @@ fn config(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Ser
 
 /// Returns the paths of the self-signed certificate and key. Generates them only if they are missing, so that clients
 /// can keep trusting the certificate across restarts.
-fn self_signed(settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
+fn ensure_self_signed(settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
     let (cert, key) = self_signed_paths(settings);
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
-    let made = generate(settings)?;
-    for (path, text) in [(&key, made.signing_key.serialize_pem()), (&cert, made.cert.pem())] {
+    let generated = generate(settings)?;
+    for (path, text) in [(&key, generated.signing_key.serialize_pem()), (&cert, generated.cert.pem())] {
         write_private(path, &text).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
     }
     Ok((cert, key))

@@ -11,54 +11,54 @@ use tokio::sync::watch;
 
 /// The kind of a tier operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Way {
+pub(crate) enum TierOperation {
     /// An upload.
-    In,
+    Upload,
     /// A read.
-    Out,
+    Read,
 }
 
 /// The tier's current failures and the identity of its bucket.
 #[derive(Debug, Default)]
-pub(crate) struct Trouble {
+pub(crate) struct TierHealth {
     /// Time of the last failure of each kind of operation, unless one has succeeded since.
-    failed: Mutex<[Option<Instant>; 2]>,
+    failed_at: Mutex<[Option<Instant>; 2]>,
     /// The identity of the bucket, once known. Empty if there is no tier.
-    place: OnceLock<String>,
-    is_place_confirmed: watch::Sender<bool>,
+    bucket_identity: OnceLock<String>,
+    is_bucket_confirmed: watch::Sender<bool>,
     has_rejected_bucket: AtomicBool,
     /// Set while another node of the cluster has a different tier, or none.
-    difference: Mutex<Option<Difference>>,
+    mismatch: Mutex<Option<TierMismatch>>,
 }
 
 /// A mismatch between the tiers of two nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct TierMismatch {
     /// A description for the operator.
     pub(crate) text: String,
     /// True if the nodes use different buckets. False if one of them has no tier.
-    pub(crate) are_two_places: bool,
+    pub(crate) are_different_buckets: bool,
 }
 
-impl Trouble {
+impl TierHealth {
     /// Records the identity of the tier bucket, or an empty string if there is no tier.
-    pub(crate) fn set_place(&self, place: String) {
-        self.place.get_or_init(|| place);
+    pub(crate) fn set_bucket_identity(&self, bucket_identity: String) {
+        self.bucket_identity.get_or_init(|| bucket_identity);
     }
 
     /// Returns the identity of the tier bucket, if it is known.
-    pub(crate) fn place(&self) -> Option<String> {
-        self.place.get().cloned()
+    pub(crate) fn bucket_identity(&self) -> Option<String> {
+        self.bucket_identity.get().cloned()
     }
 
     /// Records that no other node uses a different bucket, so that this node may claim an unowned one.
-    pub(crate) fn confirm_place(&self) {
-        self.is_place_confirmed.send_replace(true);
+    pub(crate) fn confirm_bucket(&self) {
+        self.is_bucket_confirmed.send_replace(true);
     }
 
-    /// Waits for [`Trouble::confirm_place`].
-    pub(crate) async fn place_confirmed(&self) {
-        let _ = self.is_place_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
+    /// Waits for [`TierHealth::confirm_bucket`].
+    pub(crate) async fn bucket_confirmed(&self) {
+        let _ = self.is_bucket_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
     }
 
     /// Records that a bucket failed a check and stays unused until the next restart.
@@ -67,59 +67,60 @@ impl Trouble {
     }
 
     /// Records the result of comparing the nodes' tiers. Returns true if the result has changed.
-    pub(crate) fn differs(&self, found: Option<Difference>) -> bool {
-        let mut difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = *difference != found;
-        *difference = found;
+    pub(crate) fn set_mismatch(&self, found: Option<TierMismatch>) -> bool {
+        let mut mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = *mismatch != found;
+        *mismatch = found;
         is_new
     }
 
     /// Returns whether another node uses a different bucket, and so could not read this node's uploads.
-    pub(crate) fn is_elsewhere(&self) -> bool {
-        let difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner);
-        difference.as_ref().is_some_and(|difference| difference.are_two_places)
+    pub(crate) fn has_bucket_mismatch(&self) -> bool {
+        let mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner);
+        mismatch.as_ref().is_some_and(|mismatch| mismatch.are_different_buckets)
     }
 
     /// Records the result of a tier operation.
-    pub(crate) fn note<T, E>(&self, way: Way, result: &Result<T, E>) {
-        let failed = result.is_err().then(Instant::now);
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)[way as usize] = failed;
+    pub(crate) fn record_result<T, E>(&self, operation: TierOperation, result: &Result<T, E>) {
+        let failed_at = result.is_err().then(Instant::now);
+        self.failed_at.lock().unwrap_or_else(PoisonError::into_inner)[operation as usize] = failed_at;
     }
 
     /// Returns false if the latest upload failed.
-    pub(crate) fn takes(&self) -> bool {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)[Way::In as usize].is_none()
+    pub(crate) fn accepts_uploads(&self) -> bool {
+        self.failed_at.lock().unwrap_or_else(PoisonError::into_inner)[TierOperation::Upload as usize].is_none()
     }
 
     /// Returns the tier's health conditions. A failure expires if the operation is not attempted again for a while.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = String> + use<> {
-        let failed = *self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        let difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let blocked = failed.into_iter().zip(["uploads", "reads"]);
-        let blocked = blocked.filter(|(at, _)| at.is_some_and(|at| at.elapsed() < TOLD));
-        let blocked = blocked.map(|(_, what)| format!("tier {what} are failing: see the server log for the error"));
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = String> + use<> {
+        let failed_at = *self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failing = failed_at.into_iter().zip(["uploads", "reads"]);
+        let failing = failing.filter(|(at, _)| at.is_some_and(|at| at.elapsed() < FAILURE_REPORT_DURATION));
+        let failing =
+            failing.map(|(_, operations)| format!("tier {operations} are failing: see the server log for the error"));
         let rejected = "a bucket was rejected and is not used: see `bucket rejected` in the server's log";
         let rejected = self.has_rejected_bucket.load(Ordering::Relaxed).then(|| rejected.to_owned());
-        difference.map(|difference| difference.text).into_iter().chain(rejected).chain(blocked)
+        mismatch.map(|mismatch| mismatch.text).into_iter().chain(rejected).chain(failing)
     }
 }
 
 /// Time for which a failure is reported. Matters only for reads, because failed uploads are retried every second.
-const TOLD: Duration = Duration::from_secs(60);
+const FAILURE_REPORT_DURATION: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_way_that_is_blocked_is_named_until_something_comes_through() {
-        let trouble = Trouble::default();
-        let told = || trouble.lines().collect::<Vec<_>>().concat();
-        assert_eq!(told(), "");
-        trouble.note(Way::In, &Err::<(), _>(()));
-        trouble.note(Way::Out, &Ok::<_, ()>(()));
-        assert_eq!(told(), "tier uploads are failing: see the server log for the error");
-        trouble.note(Way::In, &Ok::<_, ()>(()));
-        assert_eq!(told(), "");
+    fn failure_is_reported_until_an_operation_succeeds() {
+        let health = TierHealth::default();
+        let reported = || health.conditions().collect::<Vec<_>>().concat();
+        assert_eq!(reported(), "");
+        health.record_result(TierOperation::Upload, &Err::<(), _>(()));
+        health.record_result(TierOperation::Read, &Ok::<_, ()>(()));
+        assert_eq!(reported(), "tier uploads are failing: see the server log for the error");
+        health.record_result(TierOperation::Upload, &Ok::<_, ()>(()));
+        assert_eq!(reported(), "");
     }
 }

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use benches::Endpoint;
 use sim::history::{History, write_jsonl};
 
-use crate::node::{EXIT_SETTINGS, EXIT_SYSTEM, refuse};
-use crew::Crew;
-use wire::{Access, Wire};
+use crate::node::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crew::VerifyWorkload;
+use wire::{VerifyClient, VerifyTarget};
 
 /// The flags of `verify`.
 #[derive(Debug, Clone, clap::Args)]
@@ -69,8 +69,8 @@ pub(crate) struct VerifyArgs {
 
 /// The resolved configuration of a run.
 #[derive(Debug)]
-struct Settings {
-    access: Rc<Access>,
+struct VerifySettings {
+    target: Rc<VerifyTarget>,
     /// True if this run creates the basin and deletes it afterwards.
     owns_basin: bool,
     streams: Vec<String>,
@@ -78,7 +78,7 @@ struct Settings {
     args: VerifyArgs,
 }
 
-impl Settings {
+impl VerifySettings {
     fn resolve(args: VerifyArgs) -> Result<Self, String> {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let run = format!("verify-{:x}-{:x}", since_epoch.as_secs(), std::process::id());
@@ -92,7 +92,11 @@ impl Settings {
         }
         let seed = args.seed.unwrap_or_else(|| since_epoch.as_secs() ^ u64::from(since_epoch.subsec_nanos()) << 20);
         Ok(Self {
-            access: Rc::new(Access { endpoint: Endpoint::trusting(&args.endpoint, args.ca.as_deref())?, basin, token }),
+            target: Rc::new(VerifyTarget {
+                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref())?,
+                basin,
+                token,
+            }),
             owns_basin: args.basin.is_none(),
             streams: (0..args.streams).map(|number| format!("{run}-{number}")).collect(),
             seed,
@@ -107,21 +111,21 @@ impl Settings {
 /// the start or end or rejected the setup, and 73 if the history cannot be written.
 #[must_use]
 pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
-    let settings = match Settings::resolve(args) {
+    let settings = match VerifySettings::resolve(args) {
         Ok(settings) => settings,
-        Err(why) => return refuse(EXIT_SETTINGS, &why),
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &reason),
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start a runtime: {error}")),
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start a runtime: {error}")),
     };
     tokio::task::LocalSet::new().block_on(&runtime, run(settings))
 }
 
-async fn run(settings: Settings) -> ExitCode {
-    let mut wire = Wire::new(Rc::clone(&settings.access));
-    if let Err(why) = prepare(&settings, &mut wire).await {
-        return refuse(EXIT_SERVER, &format!("cannot set up the run on {}: {why}", settings.args.endpoint));
+async fn run(settings: VerifySettings) -> ExitCode {
+    let mut client = VerifyClient::new(Rc::clone(&settings.target));
+    if let Err(reason) = prepare(&settings, &mut client).await {
+        return exit_with_error(EXIT_SERVER, &format!("cannot set up the run on {}: {reason}", settings.args.endpoint));
     }
     println!(
         "verifying {} for {:?}: {} clients on {} streams of basin {}, seed {}",
@@ -129,101 +133,106 @@ async fn run(settings: Settings) -> ExitCode {
         settings.args.duration,
         settings.args.clients,
         settings.streams.len(),
-        settings.access.basin,
+        settings.target.basin,
         settings.seed
     );
-    let began = Instant::now();
-    let crew = Crew::new(&settings.streams, settings.args.operations_max);
-    crew.work(&settings.access, settings.args.clients, settings.seed, settings.args.duration).await;
-    let lost = crew.read_everything(&settings.access, settings.args.clients).await;
+    let started = Instant::now();
+    let workload = VerifyWorkload::new(&settings.streams, settings.args.operations_max);
+    workload.run(&settings.target, settings.args.clients, settings.seed, settings.args.duration).await;
+    let final_read = workload.read_everything(&settings.target, settings.args.clients).await;
 
-    let ran = began.elapsed();
-    let (history, notes) = crew.finish();
+    let elapsed = started.elapsed();
+    let (history, observations) = workload.finish();
     if let Some(path) = &settings.args.history
         && let Err(error) = write_history(&history, path)
     {
-        return refuse(EXIT_SYSTEM, &format!("cannot write {}: {error}", path.display()));
+        return exit_with_error(EXIT_SYSTEM, &format!("cannot write {}: {error}", path.display()));
     }
     let verdict = history.check();
-    print!("{}", report::report(&history, &notes, &verdict, ran));
-    if verdict.is_err() || !notes.breaches.is_empty() {
-        println!("the streams are kept for inspection in basin {}", settings.access.basin);
+    print!("{}", report::report(&history, &observations, &verdict, elapsed));
+    if verdict.is_err() || !observations.violations.is_empty() {
+        println!("the streams are kept for inspection in basin {}", settings.target.basin);
         return ExitCode::FAILURE;
     }
-    if let Err(why) = lost {
-        return refuse(EXIT_SERVER, &format!("the final read failed, so the verification is incomplete: {why}"));
+    if let Err(reason) = final_read {
+        return exit_with_error(
+            EXIT_SERVER,
+            &format!("the final read failed, so the verification is incomplete: {reason}"),
+        );
     }
     if !settings.args.keep {
-        clean_up(&settings, &mut wire).await;
+        clean_up(&settings, &mut client).await;
     }
     ExitCode::SUCCESS
 }
 
 /// Creates the basin and the streams.
-async fn prepare(settings: &Settings, wire: &mut Wire) -> Result<(), String> {
-    let deadline = Instant::now() + REACH_MAX;
+async fn prepare(settings: &VerifySettings, client: &mut VerifyClient) -> Result<(), String> {
+    let deadline = Instant::now() + CONNECT_TIME_MAX;
     if settings.owns_basin {
-        let body = serde_json::json!({ "basin": settings.access.basin }).to_string();
+        let body = serde_json::json!({ "basin": settings.target.basin }).to_string();
         // Accept 409, because an earlier attempt may have succeeded and lost its response.
-        control(wire, "POST", "/v1/basins", &body, &[200, 201, 409], deadline).await?;
+        control_request(client, "POST", "/v1/basins", &body, &[200, 201, 409], deadline).await?;
     }
     for stream in &settings.streams {
         let path = format!("/v1/streams/{stream}");
-        control(wire, "PUT", &path, STREAM_CONFIG, &[200, 201], deadline).await?;
+        control_request(client, "PUT", &path, STREAM_CONFIG, &[200, 201], deadline).await?;
     }
     Ok(())
 }
 
-async fn clean_up(settings: &Settings, wire: &mut Wire) {
-    let deadline = Instant::now() + REACH_MAX;
+async fn clean_up(settings: &VerifySettings, client: &mut VerifyClient) {
+    let deadline = Instant::now() + CONNECT_TIME_MAX;
     for stream in &settings.streams {
-        if let Err(why) = control(wire, "DELETE", &format!("/v1/streams/{stream}"), "", &[202, 404], deadline).await {
-            eprintln!("millrace verify: cannot delete stream {stream}: {why}");
+        if let Err(reason) =
+            control_request(client, "DELETE", &format!("/v1/streams/{stream}"), "", &[202, 404], deadline).await
+        {
+            eprintln!("millrace verify: cannot delete stream {stream}: {reason}");
         }
     }
     if settings.owns_basin {
-        let path = format!("/v1/basins/{}", settings.access.basin);
-        if let Err(why) = control(wire, "DELETE", &path, "", &[202, 404], deadline).await {
-            eprintln!("millrace verify: cannot delete basin {}: {why}", settings.access.basin);
+        let path = format!("/v1/basins/{}", settings.target.basin);
+        if let Err(reason) = control_request(client, "DELETE", &path, "", &[202, 404], deadline).await {
+            eprintln!("millrace verify: cannot delete basin {}: {reason}", settings.target.basin);
         }
     }
 }
 
 /// Retries a control-plane request until it returns one of the `expected` statuses or the deadline passes. Stops early
 /// on a permanent error.
-async fn control(
-    wire: &mut Wire,
+async fn control_request(
+    client: &mut VerifyClient,
     method: &str,
     path: &str,
     body: &str,
-    wanted: &[u16],
+    expected: &[u16],
     deadline: Instant,
 ) -> Result<(), String> {
     loop {
-        let why = match wire.ask(method, path, "application/json", body.as_bytes()).await {
-            Ok((status, _)) if wanted.contains(&status) => return Ok(()),
+        let reason = match client.request(method, path, "application/json", body.as_bytes()).await {
+            Ok((status, _)) if expected.contains(&status) => return Ok(()),
             Ok((status, body)) => {
-                let why = format!("{method} {path}: status {status}: {}", String::from_utf8_lossy(&body));
+                let reason = format!("{method} {path}: status {status}: {}", String::from_utf8_lossy(&body));
                 let is_final = (400..500).contains(&status) && ![408, 409, 429].contains(&status);
                 if is_final {
-                    return Err(why);
+                    return Err(reason);
                 }
-                why
+                reason
             }
             Err(error) => error.to_string(),
         };
         if Instant::now() >= deadline {
-            return Err(why);
+            return Err(reason);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 fn write_history(history: &History, path: &Path) -> std::io::Result<()> {
-    let is_alone = history.streams().count() == 1;
+    let is_single_stream = history.streams().count() == 1;
     for (stream, history) in history.streams() {
         let mut name = path.as_os_str().to_owned();
-        if !is_alone {
+        if !is_single_stream {
             name.push(".");
             name.push(stream);
         }
@@ -238,7 +247,7 @@ fn write_history(history: &History, path: &Path) -> std::io::Result<()> {
 const STREAM_CONFIG: &str = r#"{"retention_policy":{"age":604800}}"#;
 
 /// Time for which the server may be unreachable during setup and cleanup.
-const REACH_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Exit status if the server is unreachable or rejects the setup.
 const EXIT_SERVER: u8 = 3;

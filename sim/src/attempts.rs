@@ -8,12 +8,12 @@ use engine::event::SessionId;
 use model::{BasinId, Command, StreamId, StreamName};
 
 use crate::payload::Attempt;
-use crate::violation::{Rule, Violation, broken};
-pub(crate) use leases::{LeaseAsk, LeaseSent, Leases};
+use crate::violation::{Rule, Violation, violated};
+pub(crate) use leases::{LeaseOperation, LeaseRequests, SentLeaseRequest};
 
 /// An in-flight append.
 #[derive(Debug, Clone)]
-pub(crate) struct Sent {
+pub(crate) struct SentAppend {
     /// Number of records in the batch.
     pub records_count: u32,
     /// Set if the batch is a single command, and so has no body that identifies the attempt.
@@ -29,21 +29,21 @@ pub(crate) struct Sent {
     /// Session and index within the session.
     pub session: Option<(SessionId, u64)>,
     /// Stream and first sequence number at which the batch was found in the log.
-    pub found: Option<(StreamId, u64)>,
+    pub log_position: Option<(StreamId, u64)>,
 }
 
 /// All appends that may still appear in a log, and the progress of their sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
-    sent: BTreeMap<Attempt, Sent>,
+    in_flight: BTreeMap<Attempt, SentAppend>,
     /// In-flight lease requests. Requests that also fence appear in `in_flight` as well.
-    pub(crate) leases: Leases,
-    sessions: BTreeMap<SessionId, Progress>,
+    pub(crate) leases: LeaseRequests,
+    sessions: BTreeMap<SessionId, SessionProgress>,
 }
 
 /// Progress of an append session.
 #[derive(Debug, Default)]
-struct Progress {
+struct SessionProgress {
     /// Lowest input index that may still appear in the log.
     next: u64,
     /// Index of the first input that failed.
@@ -52,73 +52,76 @@ struct Progress {
 
 impl Attempts {
     /// Records that a client sent an append.
-    pub(crate) fn send(&mut self, attempt: Attempt, sent: Sent) {
+    pub(crate) fn send(&mut self, attempt: Attempt, sent: SentAppend) {
         if let Some((session, _)) = sent.session {
             self.sessions.entry(session).or_default();
         }
-        self.sent.insert(attempt, sent);
+        self.in_flight.insert(attempt, sent);
     }
 
     /// Returns an unsettled append.
     #[must_use]
-    pub(crate) fn get(&self, attempt: Attempt) -> Option<&Sent> {
-        self.sent.get(&attempt)
+    pub(crate) fn get(&self, attempt: Attempt) -> Option<&SentAppend> {
+        self.in_flight.get(&attempt)
     }
 
     /// Finds the append to this stream that consists of only `command`. All lease releases set the empty token, so an
     /// append whose condition matches the current `token` is preferred.
     #[must_use]
-    pub(crate) fn of_command(
+    pub(crate) fn find_by_command(
         &self,
         basin: BasinId,
         stream: &StreamName,
         token: &str,
         command: &Command,
     ) -> Option<Attempt> {
-        let is_it = |s: &Sent| {
-            s.found.is_none() && s.basin == basin && s.stream == *stream && s.lone_command.as_ref() == Some(command)
+        let matches_command = |s: &SentAppend| {
+            s.log_position.is_none()
+                && s.basin == basin
+                && s.stream == *stream
+                && s.lone_command.as_ref() == Some(command)
         };
-        let is_barred = |s: &Sent| s.fencing_token.as_ref().is_some_and(|given| given != token);
-        let all = self.sent.iter().filter(|(_, s)| is_it(s));
-        all.min_by_key(|(attempt, s)| (is_barred(s), **attempt)).map(|(attempt, _)| *attempt)
+        let is_fenced = |s: &SentAppend| s.fencing_token.as_ref().is_some_and(|given| given != token);
+        let all = self.in_flight.iter().filter(|(_, s)| matches_command(s));
+        all.min_by_key(|(attempt, s)| (is_fenced(s), **attempt)).map(|(attempt, _)| *attempt)
     }
 
     /// Records that the batch was found in a log, and checks uniqueness and session order.
-    pub(crate) fn found(&mut self, attempt: Attempt, stream: StreamId, first: u64) -> Result<(), Violation> {
-        let Some(sent) = self.sent.get_mut(&attempt) else {
-            return broken(
+    pub(crate) fn record_logged(&mut self, attempt: Attempt, stream: StreamId, first: u64) -> Result<(), Violation> {
+        let Some(sent) = self.in_flight.get_mut(&attempt) else {
+            return violated(
                 Rule::SentOnce,
                 format!("batch {attempt} at {first} was never sent, or was already rejected or settled"),
             );
         };
-        if let Some((_, before)) = sent.found.replace((stream, first)) {
-            return broken(Rule::SentOnce, format!("batch {attempt} is at {before} and again at {first}"));
+        if let Some((_, before)) = sent.log_position.replace((stream, first)) {
+            return violated(Rule::SentOnce, format!("batch {attempt} is at {before} and again at {first}"));
         }
-        let Some((session, place)) = sent.session else { return Ok(()) };
+        let Some((session, input_index)) = sent.session else { return Ok(()) };
         let progress = self.sessions.entry(session).or_default();
-        if place < progress.next || progress.failed.is_some_and(|failed| failed < place) {
-            let what = format!(
-                "input {place} of session {} (append {attempt}) is in the log, but the next expected input is \
+        if input_index < progress.next || progress.failed.is_some_and(|failed| failed < input_index) {
+            let message = format!(
+                "input {input_index} of session {} (append {attempt}) is in the log, but the next expected input is \
                  {} and the first failed input is {:?}",
                 session.number, progress.next, progress.failed
             );
-            return broken(Rule::SessionOrder, what);
+            return violated(Rule::SessionOrder, message);
         }
-        progress.next = place + 1;
+        progress.next = input_index + 1;
         Ok(())
     }
 
     /// Removes an append that got its reply. It must not appear in a log after this.
-    pub(crate) fn settle(&mut self, attempt: Attempt) -> Option<Sent> {
-        self.sent.remove(&attempt)
+    pub(crate) fn settle(&mut self, attempt: Attempt) -> Option<SentAppend> {
+        self.in_flight.remove(&attempt)
     }
 
     /// Removes an append that was rejected for any reason, and marks its session as failed.
-    pub(crate) fn refuse(&mut self, attempt: Attempt) -> Option<Sent> {
-        let sent = self.sent.remove(&attempt)?;
-        if let Some((session, place)) = sent.session {
-            let failed = self.sessions.entry(session).or_default().failed.get_or_insert(place);
-            *failed = place.min(*failed);
+    pub(crate) fn reject(&mut self, attempt: Attempt) -> Option<SentAppend> {
+        let sent = self.in_flight.remove(&attempt)?;
+        if let Some((session, input_index)) = sent.session {
+            let failed = self.sessions.entry(session).or_default().failed.get_or_insert(input_index);
+            *failed = input_index.min(*failed);
         }
         Some(sent)
     }
@@ -129,8 +132,8 @@ impl Attempts {
         let (mut found, mut vanished) = (0, 0);
         for attempt in lost {
             self.leases.settle(attempt);
-            match self.sent.remove(&attempt) {
-                Some(Sent { found: Some(_), .. }) => found += 1,
+            match self.in_flight.remove(&attempt) {
+                Some(SentAppend { log_position: Some(_), .. }) => found += 1,
                 Some(_) => vanished += 1,
                 None => {}
             }

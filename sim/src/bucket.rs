@@ -11,20 +11,20 @@ use engine::shard::TieredGroup;
 use model::GroupId;
 use model::config::MeteredClass;
 use table::Row;
-use tiering::inventory::{Dated, Store, catalogs_and_notes, load_group, superseded_catalogs};
-use tiering::{Chunk, ChunkId, Compression, Failure, Memory, Packing, at_once, name};
+use tiering::inventory::{CatalogObject, InventoryStore, load_group, split_catalogs_and_notes, superseded_catalogs};
+use tiering::{Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, chunk_name, expect_ready};
 
 use crate::rng::Rng;
-use crate::zones::{self, Weather};
+use crate::zones::{self, FaultSeverity};
 
 /// The objects that shards have stored.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Bucket {
-    pub(crate) chunks: Memory,
+    pub(crate) chunks: MemoryChunkStore,
     /// Complete catalogs, by group and object name.
     catalogs: BTreeMap<(GroupId, String), Bytes>,
     /// Catalogs whose last part has not been written yet.
-    begun: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
+    partial_catalogs: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
     /// Notes written through after a catalog. They are kept even once a newer catalog covers them.
     notes: BTreeMap<(GroupId, String), Bytes>,
     /// The term of each group when an operator last confirmed a restore.
@@ -45,12 +45,12 @@ pub(crate) struct TierCounts {
 /// One zonal bucket of the Express class.
 #[derive(Debug, Default, Clone)]
 struct Zone {
-    chunks: Memory,
+    chunks: MemoryChunkStore,
     notes: BTreeMap<(GroupId, String), Bytes>,
 }
 
 /// Chunks are small enough that streams count as large and a segment yields several chunks.
-pub(crate) const PACKING: Packing = Packing { chunk_bytes: 2 << 20, compression: Compression::Zstd };
+pub(crate) const PACKING: ChunkOptions = ChunkOptions { chunk_bytes: 2 << 20, compression: Compression::Zstd };
 
 /// The error that an overloaded bucket returns.
 pub(crate) const SLOW_DOWN: &str = "503 slow down (simulated)";
@@ -59,11 +59,11 @@ impl Bucket {
     /// Appends one part to a catalog, and publishes the catalog after its last part.
     pub(crate) fn write_catalog(&mut self, part: CatalogPart) {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
-        let begun = self.begun.remove(&(group, index, term)).filter(|_| !is_first);
-        let mut catalog = begun.unwrap_or_default();
+        let partial = self.partial_catalogs.remove(&(group, index, term)).filter(|_| !is_first);
+        let mut catalog = partial.unwrap_or_default();
         catalog.extend_from_slice(&bytes);
         if !is_last {
-            self.begun.insert((group, index, term), catalog);
+            self.partial_catalogs.insert((group, index, term), catalog);
             return;
         }
         self.catalogs.insert((group, format!("catalog/{:08x}/{index:016x}-{term:016x}", group.0)), catalog.into());
@@ -73,7 +73,7 @@ impl Bucket {
     }
 
     /// Stores the objects of a write-through job.
-    pub(crate) fn write_through(&mut self, job: &WriteThrough, weather: Weather) -> Result<(), String> {
+    pub(crate) fn write_through(&mut self, job: &WriteThrough, faults: FaultSeverity) -> Result<(), String> {
         let objects = job.perform(PACKING.compression)?;
         let mut buckets: Vec<_> = match job.class {
             MeteredClass::Native | MeteredClass::Standard => vec![(&mut self.chunks, &mut self.notes)],
@@ -81,18 +81,21 @@ impl Bucket {
         };
         // Use a separate generator so that bucket faults do not consume random numbers from the rest of the run.
         let mut rng = Rng::new(job.id.term << 40 | u64::from(job.group.0) << 32 | u64::from(job.id.number));
-        let written = zones::write(&objects, buckets.len(), weather, &mut rng);
-        for ((chunks, notes), mut came) in buckets.iter_mut().zip(written.buckets) {
-            came.remove(&name(job.group, job.id)).into_iter().for_each(|chunk| chunks.put(job.group, job.id, chunk));
-            notes.extend(came.into_iter().map(|(name, note)| ((job.group, name), note)));
+        let written = zones::write(&objects, buckets.len(), faults, &mut rng);
+        for ((chunks, notes), mut stored) in buckets.iter_mut().zip(written.buckets) {
+            stored
+                .remove(&chunk_name(job.group, job.id))
+                .into_iter()
+                .for_each(|chunk| chunks.put(job.group, job.id, chunk));
+            notes.extend(stored.into_iter().map(|(name, note)| ((job.group, name), note)));
         }
-        if written.is_told { Ok(()) } else { Err(SLOW_DOWN.into()) }
+        if written.is_acked { Ok(()) } else { Err(SLOW_DOWN.into()) }
     }
 
     /// Lists a group's chunks in all buckets, including chunks that no replica references.
     pub(crate) fn list(&self, group: GroupId) -> Listing {
         let all = self.zones.iter().map(|zone| &zone.chunks).chain([&self.chunks]);
-        let chunks: BTreeSet<_> = all.flat_map(|chunks| chunks.names_of(group)).collect();
+        let chunks: BTreeSet<_> = all.flat_map(|chunks| chunks.chunk_ids(group)).collect();
         Listing { chunks: chunks.into_iter().collect(), confirmed_term: self.confirmed_term(group) }
     }
 
@@ -109,7 +112,7 @@ impl Bucket {
         let mut tier = Self { zones: Default::default(), ..self.clone() };
         for (_, zone) in (0..).zip(&self.zones).filter(|(at, _)| *at != number % 3) {
             for (group, id, object) in zone.chunks.objects() {
-                if !tier.chunks.has(group, id) {
+                if !tier.chunks.contains(group, id) {
                     tier.chunks.put(group, id, object.clone());
                 }
             }
@@ -120,13 +123,13 @@ impl Bucket {
 
     /// Returns true if the group has a catalog.
     pub(crate) fn has_catalog(&self, group: GroupId) -> bool {
-        self.catalogs.keys().any(|(of, ..)| *of == group)
+        self.catalogs.keys().any(|(owner, ..)| *owner == group)
     }
 
     /// Loads everything that the tier holds for a group.
     pub(crate) fn group(&self, id: GroupId) -> TieredGroup {
-        let view = View { bucket: self, omissions: None };
-        at_once(load_group(&view, id, catalog::summarize)).expect("a simulated bucket is always available")
+        let view = RestoreView { bucket: self, omissions: None };
+        expect_ready(load_group(&view, id, catalog::summarize)).expect("a simulated bucket is always available")
     }
 
     /// Returns the term of the newest catalog of a group, or 0.
@@ -142,32 +145,32 @@ impl Bucket {
 
     /// Deletes all catalogs of a group.
     pub(crate) fn delete_catalogs(&mut self, group: GroupId) {
-        self.catalogs.retain(|(of, _), _| *of != group);
+        self.catalogs.retain(|(owner, _), _| *owner != group);
     }
 
     fn confirmed_term(&self, group: GroupId) -> u64 {
         self.confirmed_terms.get(&group).copied().unwrap_or(0)
     }
 
-    fn catalogs_of(&self, group: GroupId) -> (Vec<Dated>, Vec<Dated>) {
-        let names = self.catalogs.keys().chain(self.notes.keys()).filter(|(of, _)| *of == group);
-        catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, Duration::ZERO))))
+    fn catalogs_of(&self, group: GroupId) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
+        let names = self.catalogs.keys().chain(self.notes.keys()).filter(|(owner, _)| *owner == group);
+        split_catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, Duration::ZERO))))
     }
 }
 
 /// A bucket as a restore reads it.
-pub(crate) struct View<'a> {
+pub(crate) struct RestoreView<'a> {
     pub(crate) bucket: &'a Bucket,
     /// If set, listings of groups and chunks silently lose entries, chosen by this seed.
     pub(crate) omissions: Option<u64>,
 }
 
-impl View<'_> {
+impl RestoreView<'_> {
     /// Truncates a listing, or removes single entries from it.
     fn omit<T>(&self, mut entries: Vec<T>) -> Vec<T> {
         if let Some(mut rng) = self.omissions.map(|seed| Rng::new(seed ^ entries.len() as u64)) {
             if rng.one_in(2) {
-                entries.truncate(rng.at(entries.len() + 1));
+                entries.truncate(rng.index(entries.len() + 1));
             } else {
                 entries.retain(|_| rng.percent(70));
             }
@@ -176,22 +179,22 @@ impl View<'_> {
     }
 }
 
-impl Store for View<'_> {
-    async fn list_groups(&self) -> Result<Vec<GroupId>, Failure> {
+impl InventoryStore for RestoreView<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
         let groups: BTreeSet<_> = self.bucket.catalogs.keys().map(|(group, _)| *group).collect();
         Ok(self.omit(groups.into_iter().collect()))
     }
 
-    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
         Ok(self.bucket.catalogs_of(group))
     }
 
-    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, Failure> {
-        let objects = self.bucket.chunks.objects().filter(|(of, ..)| *of == group);
+    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+        let objects = self.bucket.chunks.objects().filter(|(owner, ..)| *owner == group);
         Ok(self.omit(objects.map(|(_, id, object)| (id, object.len() as u64)).collect()))
     }
 
-    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, Failure> {
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
         let names: BTreeSet<_> = names.into_iter().collect();
         let objects =
             self.bucket.catalogs.iter().chain(&self.bucket.notes).filter(|((_, name), _)| names.contains(name));
@@ -202,8 +205,8 @@ impl Store for View<'_> {
         &self,
         group: GroupId,
         chunks: Vec<(ChunkId, u64)>,
-    ) -> Result<Vec<(Chunk, Vec<Row>)>, Failure> {
+    ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
         let wanted: BTreeSet<_> = chunks.into_iter().map(|(id, _)| id).collect();
-        Ok(self.bucket.chunks.chunks_of(group)?.into_iter().filter(|(chunk, _)| wanted.contains(&chunk.id)).collect())
+        Ok(self.bucket.chunks.load_chunks(group)?.into_iter().filter(|(chunk, _)| wanted.contains(&chunk.id)).collect())
     }
 }

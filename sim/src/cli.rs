@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use crate::cluster::operator::Procedure;
-use crate::cluster::{Seeds, run_seeds};
+use crate::cluster::{SeedRange, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::history::write_jsonl;
 use crate::plan::Plan;
-use crate::run::{Outcome, catch_panics, run};
-use crate::trace::Sink;
-use crate::world::Counts;
+use crate::run::{RunResult, catch_panics, run};
+use crate::trace::TraceSink;
+use crate::world::RunCounts;
 
 /// Settings of `millrace sim`.
 #[derive(Debug, Clone, Args)]
@@ -93,19 +93,19 @@ fn parse_seeds(text: &str) -> Result<(u64, u64), String> {
 pub fn run_command(args: &SimArgs) -> ExitCode {
     match run_all(args) {
         Ok(code) => code,
-        Err(why) => {
-            eprintln!("millrace sim: {why}");
+        Err(error) => {
+            eprintln!("millrace sim: {error}");
             ExitCode::from(EXIT_SETTINGS)
         }
     }
 }
 
 fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
-    let Some(faults) = faults_of(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
+    let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
     if args.nodes > 1 || args.classes || args.multi_shard || args.lasting || args.restore {
         let seed = args.seed.unwrap_or(1);
-        let seeds = Seeds {
+        let seeds = SeedRange {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
             nodes: args.nodes,
             minutes: args.minutes,
@@ -126,7 +126,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     }
     let started = Instant::now();
     let plans: Box<dyn Iterator<Item = Plan> + Send> = match &args.list {
-        Some(path) => Box::new(plans_in(path)?.into_iter()),
+        Some(path) => Box::new(read_plans(path)?.into_iter()),
         None => {
             let seed = args.seed.unwrap_or(1);
             let (from, to) = args.seeds.unwrap_or((seed, seed + 1));
@@ -135,16 +135,16 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
             Box::new((from..to).map(plan))
         }
     };
-    let (plans, total) = (Mutex::new(plans), Mutex::new(Total::default()));
-    let is_over = AtomicBool::new(false);
+    let (plans, total) = (Mutex::new(plans), Mutex::new(CampaignTotals::default()));
+    let should_stop = AtomicBool::new(false);
     let work = || -> Result<(), String> {
         #[cfg(feature = "mutations")]
         crate::mutants::plant();
         while args.within.is_none_or(|within| started.elapsed() < Duration::from_secs(within)) {
             let next = plans.lock().expect("lock is not poisoned").next();
-            let Some(plan) = next.filter(|_| !is_over.load(Ordering::Relaxed)) else { break };
+            let Some(plan) = next.filter(|_| !should_stop.load(Ordering::Relaxed)) else { break };
             if !run_one(args, &plan, &total)? {
-                is_over.store(true, Ordering::Relaxed);
+                should_stop.store(true, Ordering::Relaxed);
             }
         }
         Ok(())
@@ -157,8 +157,8 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     results.into_iter().collect::<Result<(), String>>()?;
     let total = total.into_inner().expect("lock is not poisoned");
     total.print(started.elapsed(), args.jobs.max(1));
-    let is_short = args.need_coverage && !total.coverage.summary().2.is_empty();
-    let has_failed = is_over.into_inner() || is_short;
+    let misses_coverage = args.need_coverage && !total.coverage.summary().2.is_empty();
+    let has_failed = should_stop.into_inner() || misses_coverage;
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -171,16 +171,16 @@ fn file_error(path: &Path, error: io::Error) -> String {
 }
 
 /// Runs one plan. Returns false if it violated an invariant or was not deterministic.
-fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, String> {
-    let outcome = run(plan, trace_file(args)?.map(sink_into));
+fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<CampaignTotals>) -> Result<bool, String> {
+    let outcome = run(plan, trace_file(args)?.map(file_sink));
     total.lock().expect("lock is not poisoned").add(&outcome);
     if let Some(path) = &args.history {
         export(&outcome, path).map_err(|error| file_error(path, error))?;
     }
     if args.twice {
-        let again = run(plan, None);
-        if (again.hash, again.entries_count) != (outcome.hash, outcome.entries_count) {
-            println!("seed {}: two runs differ: {:016x} and {:016x}", plan.seed, outcome.hash, again.hash);
+        let second_run = run(plan, None);
+        if (second_run.hash, second_run.entries_count) != (outcome.hash, outcome.entries_count) {
+            println!("seed {}: two runs differ: {:016x} and {:016x}", plan.seed, outcome.hash, second_run.hash);
             return Ok(false);
         }
     }
@@ -189,7 +189,7 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, St
         println!("seed {}, after {seconds} simulated seconds: INVARIANT VIOLATED\n  {violation}", plan.seed);
         println!("\nlast events (time, node and shard, event, values):");
         last.iter().for_each(|entry| println!("  {entry}"));
-        let faults = names_of(&plan.faults);
+        let faults = format_faults(&plan.faults);
         println!(
             "\nto reproduce:\n  millrace sim --seed {} --minutes {} --load {} --faults {faults}{}\n",
             plan.seed,
@@ -207,7 +207,7 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, St
 
 /// Reads plans from a file. Each line is `seed minutes faults description`, and `#` starts a comment line. The faults
 /// `all+tier` mean all faults with a tier.
-fn plans_in(path: &Path) -> Result<Vec<Plan>, String> {
+fn read_plans(path: &Path) -> Result<Vec<Plan>, String> {
     let text = fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     let plan_of = |(number, line): (usize, &str)| {
@@ -218,7 +218,7 @@ fn plans_in(path: &Path) -> Result<Vec<Plan>, String> {
             Some(word) => (Some(word.trim_end_matches("+tier")), word.ends_with("+tier")),
             None => (None, false),
         };
-        match (seed, minutes, faults.map(faults_of)) {
+        match (seed, minutes, faults.map(parse_faults)) {
             (Some(seed), Some(minutes), Some(Ok(Some(faults)))) => {
                 Ok(Plan { seed, minutes, faults, load_percent: 100, has_tier })
             }
@@ -228,7 +228,7 @@ fn plans_in(path: &Path) -> Result<Vec<Plan>, String> {
     lines.map(plan_of).collect()
 }
 
-fn names_of(faults: &[Fault]) -> String {
+fn format_faults(faults: &[Fault]) -> String {
     match faults {
         [] => "none".to_owned(),
         all if all.len() == Fault::ALL.len() => "all".to_owned(),
@@ -236,7 +236,7 @@ fn names_of(faults: &[Fault]) -> String {
     }
 }
 
-fn export(outcome: &Outcome, path: &Path) -> io::Result<()> {
+fn export(outcome: &RunResult, path: &Path) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     if let Some((_, stream)) = outcome.history.streams().next() {
         write_jsonl(stream, &mut file)?;
@@ -244,13 +244,13 @@ fn export(outcome: &Outcome, path: &Path) -> io::Result<()> {
     file.flush()
 }
 
-fn sink_into(file: File) -> Sink {
+fn file_sink(file: File) -> TraceSink {
     let mut file = BufWriter::new(file);
     // A write error truncates the trace file but does not stop the run.
     Box::new(move |entry| drop(writeln!(file, "{entry}")))
 }
 
-fn faults_of(list: &str) -> Result<Option<Vec<Fault>>, String> {
+fn parse_faults(list: &str) -> Result<Option<Vec<Fault>>, String> {
     match list {
         "all" => return Ok(Some(Fault::ALL.to_vec())),
         "none" => return Ok(Some(Vec::new())),
@@ -269,28 +269,28 @@ fn faults_of(list: &str) -> Result<Option<Vec<Fault>>, String> {
 
 /// Aggregate results of all seeds.
 #[derive(Debug, Default)]
-struct Total {
+struct CampaignTotals {
     seeds: u64,
     simulated_us: u64,
     coverage: Coverage,
-    counts: Counts,
+    counts: RunCounts,
 }
 
-impl Total {
-    fn add(&mut self, outcome: &Outcome) {
+impl CampaignTotals {
+    fn add(&mut self, outcome: &RunResult) {
         self.seeds += 1;
         self.simulated_us += outcome.simulated_us;
         self.coverage.add(&outcome.coverage);
-        let Counts { operations, acks, events, lives } = outcome.counts;
+        let RunCounts { operations, acks, events, incarnations } = outcome.counts;
         self.counts.operations += operations;
         self.counts.acks += acks;
         self.counts.events += events;
-        self.counts.lives += lives;
+        self.counts.incarnations += incarnations;
     }
 
-    fn print(&self, took: Duration, jobs: usize) {
+    fn print(&self, elapsed: Duration, jobs: usize) {
         let hours = self.simulated_us as f64 / 3.6e9;
-        let seconds = took.as_secs_f64().max(0.001);
+        let seconds = elapsed.as_secs_f64().max(0.001);
         println!(
             "{} seeds, {hours:.1} simulated hours in {seconds:.1} s on {jobs} threads: {:.2} hours per second, \
              {:.0} times real time per thread",
@@ -298,8 +298,10 @@ impl Total {
             hours / seconds,
             hours * 3600.0 / seconds / jobs as f64
         );
-        let Counts { operations, acks, events, lives } = self.counts;
-        println!("{operations} operations, {acks} appends acknowledged, {events} events, {lives} process starts");
+        let RunCounts { operations, acks, events, incarnations } = self.counts;
+        println!(
+            "{operations} operations, {acks} appends acknowledged, {events} events, {incarnations} process starts"
+        );
         println!("{} faults:", self.coverage.faults_count());
         for (fault, count) in self.coverage.faults() {
             println!("  {count:>10}  {}", fault.name());
@@ -307,14 +309,14 @@ impl Total {
         let (reached, all, missed) = self.coverage.summary();
         println!("coverage: {reached} of {all} named points reached");
         // A small number of seeds is not expected to reach every point.
-        if self.seeds < SEEDS_FOR_ALL {
+        if self.seeds < FULL_COVERAGE_SEEDS {
             return;
         }
-        for name in missed.iter().take(MISSED_SHOWN) {
+        for name in missed.iter().take(MISSED_PRINTED_MAX) {
             println!("  not reached: {name}");
         }
-        if missed.len() > MISSED_SHOWN {
-            println!("  and {} more", missed.len() - MISSED_SHOWN);
+        if missed.len() > MISSED_PRINTED_MAX {
+            println!("  and {} more", missed.len() - MISSED_PRINTED_MAX);
         }
     }
 }
@@ -322,6 +324,6 @@ impl Total {
 /// Exit code for invalid settings.
 const EXIT_SETTINGS: u8 = 2;
 /// Number of seeds that should reach every coverage point.
-const SEEDS_FOR_ALL: u64 = 200;
+const FULL_COVERAGE_SEEDS: u64 = 200;
 /// Maximum number of missed points to print.
-const MISSED_SHOWN: usize = 40;
+const MISSED_PRINTED_MAX: usize = 40;

@@ -33,7 +33,7 @@ named! {
         Pause, "pause";
         Slow, "slow-disk";
         WallBack, "wall-clock-back";
-        WallAhead, "wall-clock-ahead";
+        WallForward, "wall-clock-ahead";
         Drift, "clock-drift";
         WriteError, "write-eio";
         SyncError, "sync-eio";
@@ -44,14 +44,14 @@ named! {
         NoSpaceSegment, "enospc-segment";
         NoSpaceCheckpoint, "enospc-checkpoint";
         NoSpaceTable, "enospc-table";
-        DamageFlip, "damage-bit-flip";
-        DamageSector, "damage-latent-sector";
-        DamageMisdirected, "damage-misdirected-write";
-        DamageLyingFlush, "damage-lying-flush";
-        DamageSegment, "damage-missing-segment";
-        DamageCheckpoint, "damage-checkpoint";
-        DamageNoCheckpoint, "damage-missing-checkpoint";
-        OtherShards, "other-shards-count";
+        CorruptBitFlip, "damage-bit-flip";
+        CorruptSector, "damage-latent-sector";
+        CorruptMisdirectedWrite, "damage-misdirected-write";
+        CorruptLostFlush, "damage-lying-flush";
+        CorruptMissingSegment, "damage-missing-segment";
+        CorruptCheckpoint, "damage-checkpoint";
+        CorruptMissingCheckpoint, "damage-missing-checkpoint";
+        ShardCountChanged, "other-shards-count";
         TierFails, "tier-fails";
     }
 }
@@ -62,7 +62,7 @@ named! {
         Idle, "idle";
         OneExtent, "one extent in flight";
         ManyExtents, "several extents in flight";
-        Unheard, "durable but completion not yet delivered";
+        CompletionPending, "durable but completion not yet delivered";
         CheckpointBegun, "checkpoint started";
         CheckpointRows, "checkpoint rows";
         CheckpointCommit, "checkpoint commit";
@@ -77,11 +77,11 @@ named! {
 
 named! {
     /// An event that the workload must trigger at least sometimes in order to test it.
-    Point {
+    CoveragePoint {
         LogFull, "an append is rejected because the log is full";
         TierMerged, "chunks in the tier are merged";
         WrittenThrough, "records of a Standard or Express stream are written through before their ack";
-        ThroughUnheard, "an append to a Standard stream times out waiting for the tier";
+        WriteThroughTimeout, "an append to a Standard stream times out waiting for the tier";
         TierBehind, "an append is rejected because tier uploads are behind";
         Busy, "a reader is rejected as busy";
         Poisoned, "a poisoned session drops an input";
@@ -108,7 +108,7 @@ named! {
         Recycled, "a segment is recycled";
         CheckpointDone, "a checkpoint completes";
         CheckpointFailed, "a checkpoint fails and a later one succeeds";
-        CopyMended, "recovery finds two copies of different checkpoints";
+        CheckpointCopyRepaired, "recovery finds two copies of different checkpoints";
         CopyUsed, "a checkpoint is corrupt and its other copy is used";
         TornEnd, "recovery truncates a torn write";
         Overwritten, "a new leader overwrites an uncommitted entry";
@@ -118,12 +118,12 @@ named! {
         IndefiniteGone, "an unacknowledged append is lost in a crash";
         Deferred, "requests wait for space in the extent";
         LargeBatch, "a batch of more than half an extent";
-        DamageRefused, "corruption makes recovery fail";
-        DamageRead, "corruption is reported to a reader";
-        DamageHarmless, "corruption of unneeded data is tolerated";
-        DamageTailUnseen, "the last extent is lost undetectably";
+        CorruptionFailsRecovery, "corruption makes recovery fail";
+        CorruptionReported, "corruption is reported to a reader";
+        CorruptionTolerated, "corruption of unneeded data is tolerated";
+        TailLossUndetectable, "the last extent is lost undetectably";
         Drained, "a node drains and stops";
-        LeaseGiven, "a lease is granted";
+        LeaseGranted, "a lease is granted";
         LeaseHeld, "a lease is rejected because it is held";
         LeaseLost, "a renewal or release is rejected because the lease is lost";
         LeaseRenewed, "a lease is renewed";
@@ -133,15 +133,15 @@ named! {
         LeaseFenced, "a fence by another client ends a lease";
         LeaseFencedOut, "an append of a former holder is rejected";
         LeaseAppended, "an append of a holder is acknowledged";
-        LeaseAnew, "a lease is renewed after a restart reset its timer";
-        LeaseAnewOvertaken, "a lease expires after a restart reset its timer and is acquired by another client";
-        LeaseBack, "a lease survives a crash";
+        LeaseRenewedAfterRestart, "a lease is renewed after a restart reset its timer";
+        LeaseOvertakenAfterRestart, "a lease expires after a restart reset its timer and is acquired by another client";
+        LeaseRecovered, "a lease survives a crash";
         TokenExpired, "the ID of an expired access token is reused";
         BasinsFull, "a basin is rejected because of the basin limit";
         TokenTaken, "an access token is rejected because its ID is taken";
         OtherCipher, "a batch encrypted with another cipher is returned";
-        SealedAck, "an encrypted batch is acknowledged";
-        SealedRead, "encrypted records are read";
+        EncryptedAck, "an encrypted batch is acknowledged";
+        EncryptedRead, "encrypted records are read";
     }
 }
 
@@ -153,33 +153,33 @@ impl Fault {
             Self::Kill | Self::KillMidway => 60_000_000,
             Self::WriteError | Self::SyncError => 120_000_000,
             Self::Pause | Self::Slow => 40_000_000,
-            Self::WallBack | Self::WallAhead | Self::Drift => 50_000_000,
+            Self::WallBack | Self::WallForward | Self::Drift => 50_000_000,
             Self::ReadError | Self::ReadMisdirected | Self::ReadFlipped | Self::Rot => 15_000_000,
             Self::NoSpaceSegment | Self::NoSpaceCheckpoint | Self::NoSpaceTable => 30_000_000,
             Self::TierFails => 5_000_000,
             // These faults accompany crashes, so they have no interval.
             Self::Torn
-            | Self::DamageFlip
-            | Self::DamageSector
-            | Self::DamageMisdirected
-            | Self::DamageLyingFlush
-            | Self::DamageSegment
-            | Self::DamageCheckpoint
-            | Self::DamageNoCheckpoint
-            | Self::OtherShards => 0,
+            | Self::CorruptBitFlip
+            | Self::CorruptSector
+            | Self::CorruptMisdirectedWrite
+            | Self::CorruptLostFlush
+            | Self::CorruptMissingSegment
+            | Self::CorruptCheckpoint
+            | Self::CorruptMissingCheckpoint
+            | Self::ShardCountChanged => 0,
         }
     }
 
     /// Returns true if the fault accompanies a crash instead of occurring on a timer.
     #[must_use]
-    pub const fn goes_with_a_crash(self) -> bool {
+    pub const fn accompanies_crash(self) -> bool {
         self.mean_us() == 0
     }
 
     /// Returns true if the fault can occur in `phase`.
     #[must_use]
-    pub const fn meets(self, phase: Phase) -> bool {
-        let is_writing = !matches!(phase, Phase::Idle | Phase::Unheard);
+    pub const fn can_occur_in(self, phase: Phase) -> bool {
+        let is_writing = !matches!(phase, Phase::Idle | Phase::CompletionPending);
         match self {
             Self::WriteError | Self::SyncError => is_writing,
             // A torn write needs an in-flight write, so the shard cannot be idle.
@@ -196,17 +196,17 @@ impl Fault {
             | Self::Pause
             | Self::Slow
             | Self::WallBack
-            | Self::WallAhead
+            | Self::WallForward
             | Self::Drift
             | Self::Rot
-            | Self::DamageFlip
-            | Self::DamageSector
-            | Self::DamageMisdirected
-            | Self::DamageLyingFlush
-            | Self::DamageSegment
-            | Self::DamageCheckpoint
-            | Self::DamageNoCheckpoint
-            | Self::OtherShards => true,
+            | Self::CorruptBitFlip
+            | Self::CorruptSector
+            | Self::CorruptMisdirectedWrite
+            | Self::CorruptLostFlush
+            | Self::CorruptMissingSegment
+            | Self::CorruptCheckpoint
+            | Self::CorruptMissingCheckpoint
+            | Self::ShardCountChanged => true,
         }
     }
 }
@@ -215,8 +215,8 @@ impl Fault {
 #[derive(Debug, Clone, Default)]
 pub struct Coverage {
     faults: BTreeMap<Fault, u64>,
-    met: BTreeMap<(Fault, Phase), u64>,
-    points: BTreeMap<Point, u64>,
+    fault_phases: BTreeMap<(Fault, Phase), u64>,
+    points: BTreeMap<CoveragePoint, u64>,
 }
 
 impl Coverage {
@@ -224,12 +224,12 @@ impl Coverage {
     pub fn fault(&mut self, fault: Fault, phases: &[Phase]) {
         *self.faults.entry(fault).or_default() += 1;
         for phase in phases {
-            *self.met.entry((fault, *phase)).or_default() += 1;
+            *self.fault_phases.entry((fault, *phase)).or_default() += 1;
         }
     }
 
     /// Records that a point was reached.
-    pub fn point(&mut self, point: Point) {
+    pub fn point(&mut self, point: CoveragePoint) {
         *self.points.entry(point).or_default() += 1;
     }
 
@@ -238,8 +238,8 @@ impl Coverage {
         for (fault, count) in &other.faults {
             *self.faults.entry(*fault).or_default() += count;
         }
-        for (met, count) in &other.met {
-            *self.met.entry(*met).or_default() += count;
+        for (pair, count) in &other.fault_phases {
+            *self.fault_phases.entry(*pair).or_default() += count;
         }
         for (point, count) in &other.points {
             *self.points.entry(*point).or_default() += count;
@@ -259,7 +259,7 @@ impl Coverage {
 
     /// Returns the number of times that a point was reached.
     #[must_use]
-    pub fn reached(&self, point: Point) -> u64 {
+    pub fn reached(&self, point: CoveragePoint) -> u64 {
         self.points.get(&point).copied().unwrap_or(0)
     }
 
@@ -269,16 +269,22 @@ impl Coverage {
         let mut missed = Vec::new();
         let mut all = 0;
         for fault in Fault::ALL {
-            for phase in Phase::ALL.iter().filter(|phase| fault.meets(**phase)) {
+            for phase in Phase::ALL.iter().filter(|phase| fault.can_occur_in(**phase)) {
                 all += 1;
-                if !self.met.contains_key(&(*fault, *phase)) {
+                if !self.fault_phases.contains_key(&(*fault, *phase)) {
                     missed.push(format!("{} x {}", fault.name(), phase.name()));
                 }
             }
         }
         // Only some runs have a tier.
-        for point in Point::ALL.iter().filter(|point| {
-            !matches!(point, Point::TierStored | Point::TierRead | Point::TierDeleted | Point::Restored)
+        for point in CoveragePoint::ALL.iter().filter(|point| {
+            !matches!(
+                point,
+                CoveragePoint::TierStored
+                    | CoveragePoint::TierRead
+                    | CoveragePoint::TierDeleted
+                    | CoveragePoint::Restored
+            )
         }) {
             all += 1;
             if !self.points.contains_key(point) {

@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use engine::event::{
-    CheckpointPart, Cut, Event, LogReadId, Looked, Merge, Piece, PrepareFailure, Proved, Stored, TableDone, TableJob,
-    TierJob,
+    CheckpointPart, ChunkMergeJob, ChunkStreams, Event, LogReadId, PrepareFailure, SegmentRange, TableDone, TableJob,
+    TierJob, UploadJob, UploadedChunk, VerifiedFrames,
 };
 use engine::log::tables::build;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};
-use table::{BlockAt, Built, Row, Table, TableId, TableInfo};
-use tiering::{Chunk, Failure, Known, Memory, Packing, Wanted};
+use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
+use tiering::{Chunk, ChunkOptions, ChunkRegistry, MemoryChunkStore, TierError, TierQuery};
 
 use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
-use crate::zones::Weather;
+use crate::zones::FaultSeverity;
 
 /// Identifies a job submitted to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct WorkId(pub u64);
+pub(crate) struct DiskJobId(pub u64);
 
 /// Identifies a file independently of its name, like an inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ struct FileId(u64);
 
 /// An in-flight disk or tier job.
 #[derive(Debug, Clone)]
-pub(crate) enum Work {
+pub(crate) enum DiskJob {
     /// Writes and syncs an extent.
     Write {
         /// Log position of the extent.
@@ -87,25 +87,25 @@ pub(crate) struct Disk {
     names: BTreeMap<SegmentNo, FileId>,
     /// Both copies of the checkpoint.
     checkpoints: [Option<Vec<u8>>; 2],
-    making: Option<Vec<u8>>,
+    partial_checkpoint: Option<Vec<u8>>,
     /// The table list. `tables` holds every table that has a file.
     list: Option<Vec<u8>>,
     tables: BTreeMap<TableId, Vec<u8>>,
     /// Rows of the next table, held in process memory.
     rows: Vec<Row>,
-    work: BTreeMap<WorkId, (Work, Option<FileId>)>,
+    work: BTreeMap<DiskJobId, (DiskJob, Option<FileId>)>,
     /// Unsynced sectors that were written during a crash, with their previous contents.
     unsynced: Vec<(FileId, usize, Vec<u8>)>,
     last_id: u64,
     last_file: u64,
     pub(crate) tier: Bucket,
     /// The chunks that the process knows to be in the tier.
-    pub(crate) known: Known,
+    pub(crate) known_chunks: ChunkRegistry,
 }
 
 /// Selects which in-flight sectors survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tear {
+pub(crate) enum TearMode {
     /// No sector is written.
     Nothing,
     /// All sectors are written, but the completion is never delivered.
@@ -118,7 +118,7 @@ pub(crate) enum Tear {
     WholeWrites,
 }
 
-impl Tear {
+impl TearMode {
     /// All modes.
     pub(crate) const ALL: [Self; 5] = [Self::Nothing, Self::Everything, Self::Some, Self::AllButOne, Self::WholeWrites];
 }
@@ -131,108 +131,112 @@ impl Disk {
     }
 
     /// Submits a job.
-    pub(crate) fn begin(&mut self, work: Work) -> WorkId {
+    pub(crate) fn submit(&mut self, work: DiskJob) -> DiskJobId {
         self.last_id += 1;
         let file = match &work {
-            Work::Write { segment, .. } | Work::Read { segment, .. } => self.names.get(segment).copied(),
-            Work::Prepare { recycled, .. } => recycled.and_then(|old| self.names.get(&old).copied()),
-            Work::Checkpoint(_) | Work::ReadTable { .. } | Work::Table(_) | Work::Tier(_) => None,
+            DiskJob::Write { segment, .. } | DiskJob::Read { segment, .. } => self.names.get(segment).copied(),
+            DiskJob::Prepare { recycled, .. } => recycled.and_then(|old| self.names.get(&old).copied()),
+            DiskJob::Checkpoint(_) | DiskJob::ReadTable { .. } | DiskJob::Table(_) | DiskJob::Tier(_) => None,
         };
-        self.work.insert(WorkId(self.last_id), (work, file));
-        WorkId(self.last_id)
+        self.work.insert(DiskJobId(self.last_id), (work, file));
+        DiskJobId(self.last_id)
     }
 
     /// Returns the in-flight jobs.
-    pub(crate) fn under_way(&self) -> impl Iterator<Item = &Work> {
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = &DiskJob> {
         self.work.values().map(|(work, _)| work)
     }
 
     /// Returns the first in-flight job that matches the predicate.
-    pub(crate) fn find_work(&self, is_it: impl Fn(&Work) -> bool) -> Option<WorkId> {
-        self.work.iter().find(|(_, (work, _))| is_it(work)).map(|(id, _)| *id)
+    pub(crate) fn find_work(&self, predicate: impl Fn(&DiskJob) -> bool) -> Option<DiskJobId> {
+        self.work.iter().find(|(_, (work, _))| predicate(work)).map(|(id, _)| *id)
     }
 
     /// Returns the number of in-flight extent writes.
     #[must_use]
     pub(crate) fn writes_count(&self) -> usize {
-        self.under_way().filter(|w| matches!(w, Work::Write { .. })).count()
+        self.in_flight().filter(|w| matches!(w, DiskJob::Write { .. })).count()
     }
 
     /// Returns true if a failure to prepare this segment also destroys the recycled file. That holds for every second
     /// segment.
-    pub(crate) const fn breaks(segment: SegmentNo) -> bool {
+    pub(crate) const fn loses_recycled_file(segment: SegmentNo) -> bool {
         segment.0.is_multiple_of(2)
     }
 
     /// Fails a job without any effect, except on a recycled file: see [`Disk::loses_recycled_file`].
-    pub(crate) fn fail(&mut self, id: WorkId) -> Option<Work> {
+    pub(crate) fn fail(&mut self, id: DiskJobId) -> Option<DiskJob> {
         let (work, _) = self.work.remove(&id)?;
         match &work {
-            Work::Prepare { segment, recycled: Some(recycled), .. } if Self::breaks(*segment) => {
+            DiskJob::Prepare { segment, recycled: Some(recycled), .. } if Self::loses_recycled_file(*segment) => {
                 if let Some(file) = self.names.remove(recycled) {
                     self.files.remove(&file);
                 }
             }
-            Work::Checkpoint(_) => self.making = None,
-            Work::Table(TableJob::Build(_)) => self.rows.clear(),
-            Work::Prepare { .. }
-            | Work::Write { .. }
-            | Work::Read { .. }
-            | Work::ReadTable { .. }
-            | Work::Table(_)
-            | Work::Tier(_) => {}
+            DiskJob::Checkpoint(_) => self.partial_checkpoint = None,
+            DiskJob::Table(TableJob::Build(_)) => self.rows.clear(),
+            DiskJob::Prepare { .. }
+            | DiskJob::Write { .. }
+            | DiskJob::Read { .. }
+            | DiskJob::ReadTable { .. }
+            | DiskJob::Table(_)
+            | DiskJob::Tier(_) => {}
         }
         Some(work)
     }
 
     /// Fails a job with ENOSPC and returns the event for the shard. Returns `None` if the job needs no new space.
-    pub(crate) fn run_out(&mut self, id: WorkId) -> Option<Event> {
-        let event = Self::no_space(&self.work.get(&id)?.0)?;
+    pub(crate) fn fail_with_no_space(&mut self, id: DiskJobId) -> Option<Event> {
+        let event = Self::no_space_event(&self.work.get(&id)?.0)?;
         self.fail(id);
         Some(event)
     }
 
     /// Returns the event that reports ENOSPC for a job, if the job needs new space.
-    pub(crate) fn no_space(work: &Work) -> Option<Event> {
+    pub(crate) fn no_space_event(work: &DiskJob) -> Option<Event> {
         let reason = "no space left on device (simulated)".to_owned();
         match work {
-            Work::Prepare { segment, recycled, .. } => {
-                let is_broken = recycled.is_some() && Self::breaks(*segment);
-                let why = if is_broken { PrepareFailure::Broken } else { PrepareFailure::NoSpace };
-                Some(Event::SegmentFailed { segment: *segment, why, reason })
+            DiskJob::Prepare { segment, recycled, .. } => {
+                let is_broken = recycled.is_some() && Self::loses_recycled_file(*segment);
+                let cause = if is_broken { PrepareFailure::Broken } else { PrepareFailure::NoSpace };
+                Some(Event::SegmentFailed { segment: *segment, failure: cause, reason })
             }
-            Work::Checkpoint(_) => Some(Event::CheckpointFailed { is_shortage: false, reason }),
-            Work::Table(TableJob::Build(_) | TableJob::Merge(_) | TableJob::List(_)) => {
-                Some(Event::TableFailed { is_shortage: false, reason })
+            DiskJob::Checkpoint(_) => Some(Event::CheckpointFailed { is_transient: false, reason }),
+            DiskJob::Table(TableJob::Build(_) | TableJob::Merge(_) | TableJob::ReplaceList(_)) => {
+                Some(Event::TableFailed { is_transient: false, reason })
             }
-            Work::Write { .. } | Work::Read { .. } | Work::ReadTable { .. } | Work::Table(_) | Work::Tier(_) => None,
+            DiskJob::Write { .. }
+            | DiskJob::Read { .. }
+            | DiskJob::ReadTable { .. }
+            | DiskJob::Table(_)
+            | DiskJob::Tier(_) => None,
         }
     }
 
     /// Completes a job and makes its effect durable. For a read, also returns the bytes.
-    pub(crate) fn finish(&mut self, id: WorkId) -> Option<(Work, Bytes)> {
+    pub(crate) fn finish(&mut self, id: DiskJobId) -> Option<(DiskJob, Bytes)> {
         let (work, file) = self.work.remove(&id)?;
         let mut read = Bytes::new();
         match &work {
-            Work::Write { offset, bytes, .. } => {
+            DiskJob::Write { offset, bytes, .. } => {
                 let id = file?;
                 let file = self.files.get_mut(&id)?;
                 file[*offset..*offset + bytes.len()].copy_from_slice(bytes);
                 self.synced(id);
             }
-            Work::Read { offset, len, .. } => {
+            DiskJob::Read { offset, len, .. } => {
                 let bytes = file.and_then(|file| self.files.get(&file));
                 read =
                     bytes.and_then(|b| b.get(*offset..*offset + *len)).map(Bytes::copy_from_slice).unwrap_or_default();
             }
-            Work::Prepare { segment, recycled, header } => self.put_segment(*segment, *recycled, header),
-            Work::Checkpoint(part) => self.put_checkpoint(part, &CheckpointCopy::ALL),
-            Work::ReadTable { table, offset, len, .. } => {
+            DiskJob::Prepare { segment, recycled, header } => self.put_segment(*segment, *recycled, header),
+            DiskJob::Checkpoint(part) => self.put_checkpoint(part, &CheckpointCopy::ALL),
+            DiskJob::ReadTable { table, offset, len, .. } => {
                 let bytes = self.tables.get(table).and_then(|bytes| bytes.get(*offset..*offset + *len));
                 read = bytes.map(Bytes::copy_from_slice).unwrap_or_default();
             }
             // `Disk::run_table_job` and `Disk::store` perform these jobs.
-            Work::Table(_) | Work::Tier(_) => {}
+            DiskJob::Table(_) | DiskJob::Tier(_) => {}
         }
         Some((work, read))
     }
@@ -252,17 +256,17 @@ impl Disk {
     }
 
     /// Performs a table job and makes its effect durable.
-    pub(crate) fn make(&mut self, job: TableJob) -> TableDone {
+    pub(crate) fn run_table_job(&mut self, job: TableJob) -> TableDone {
         match job {
-            TableJob::Rows(rows) => self.rows.extend(rows),
-            TableJob::Forget => self.rows.clear(),
+            TableJob::AddRows(rows) => self.rows.extend(rows),
+            TableJob::DiscardRows => self.rows.clear(),
             TableJob::Build(id) => {
                 let built = build(id, std::mem::take(&mut self.rows));
                 return self.put_table(built, Vec::new());
             }
             TableJob::Merge(job) => {
                 let mut bytes = Vec::new();
-                let read = |table: &Table, at: BlockAt| {
+                let read = |table: &Table, at: BlockId| {
                     let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
                     let block = self.tables.get(&at.table).and_then(|file| file.get(start..start + BLOCK_BYTES));
                     table.block(at.block, block.unwrap_or(&[]))
@@ -274,33 +278,37 @@ impl Disk {
                 let built = built.expect("tables on a fault-free disk are intact");
                 return self.put_table(built, bytes);
             }
-            TableJob::List(list) => self.list = Some(list.to_vec()),
+            TableJob::ReplaceList(list) => self.list = Some(list.to_vec()),
             TableJob::Remove(ids) => ids.iter().for_each(|id| drop(self.tables.remove(id))),
         }
         TableDone::Done
     }
 
     /// Builds the chunks of an upload job and stores them.
-    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
-        cut.one_by_one(|cut| {
-            let (stored, object) = self.cut(cut)?;
+    pub(crate) fn store(&mut self, upload: &UploadJob) -> Result<Vec<UploadedChunk>, String> {
+        upload.run_sequentially(|upload| {
+            let (stored, object) = self.build_chunk(upload)?;
             if stored.chunk.is_some() {
-                self.tier.chunks.put(cut.group, cut.id, object);
+                self.tier.chunks.put(upload.group, upload.id, object);
             }
             Ok(stored)
         })
     }
 
     /// Builds one chunk.
-    pub(crate) fn cut(&self, cut: &Cut) -> Result<(Stored, Vec<u8>), String> {
-        self.cut_with(cut, PACKING)
+    pub(crate) fn build_chunk(&self, build_chunk: &UploadJob) -> Result<(UploadedChunk, Vec<u8>), String> {
+        self.build_chunk_with(build_chunk, PACKING)
     }
 
     /// Builds all chunks of a job without storing them.
-    pub(crate) fn cut_all(&self, first: &Cut, packing: Packing) -> Result<Vec<(Stored, Vec<u8>)>, String> {
+    pub(crate) fn build_all_chunks(
+        &self,
+        first: &UploadJob,
+        packing: ChunkOptions,
+    ) -> Result<Vec<(UploadedChunk, Vec<u8>)>, String> {
         let mut objects = Vec::new();
-        let all = first.one_by_one(|cut| {
-            let (stored, object) = self.cut_with(cut, packing)?;
+        let all = first.run_sequentially(|upload| {
+            let (stored, object) = self.build_chunk_with(upload, packing)?;
             objects.push(object);
             Ok(stored)
         })?;
@@ -308,8 +316,8 @@ impl Disk {
     }
 
     /// Stores a random subset of the chunks of a job, as a crash during concurrent uploads does.
-    pub(crate) fn store_some(&mut self, first: &Cut, rng: &mut Rng) {
-        for (stored, object) in self.cut_all(first, PACKING).unwrap_or_default() {
+    pub(crate) fn store_some(&mut self, first: &UploadJob, rng: &mut Rng) {
+        for (stored, object) in self.build_all_chunks(first, PACKING).unwrap_or_default() {
             if let Some(chunk) = stored.chunk.filter(|_| rng.percent(50)) {
                 self.tier.chunks.put(first.group, chunk.id, object);
             }
@@ -319,21 +327,21 @@ impl Disk {
     /// Ends the process: work in progress has no effect.
     pub(crate) fn abandon_work(&mut self) {
         self.work.clear();
-        self.forget();
+        self.discard_volatile_state();
     }
 
-    fn cut_with(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
-        let block = |table: &Table, at: BlockAt| {
+    fn build_chunk_with(&self, upload: &UploadJob, packing: ChunkOptions) -> Result<(UploadedChunk, Vec<u8>), String> {
+        let block = |table: &Table, at: BlockId| {
             let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
             table.block(at.block, self.table_bytes(at.table, start, BLOCK_BYTES)).map_err(|error| error.to_string())
         };
-        let log = |Piece { offset, len, .. }| {
+        let log = |SegmentRange { offset, len, .. }| {
             let start = usize::try_from(offset).expect("segments fit memory");
-            let bytes = self.bytes(cut.segment).get(start..start + len);
+            let bytes = self.bytes(upload.segment).get(start..start + len);
             bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
         };
-        let (stored, object) = cut.perform(packing, block, log)?;
-        if let Some(following) = cut.following(packing, block)?.filter(|_| stored.damaged.is_none()) {
+        let (stored, object) = upload.perform(packing, block, log)?;
+        if let Some(following) = upload.next_job(packing, block)?.filter(|_| stored.corrupt_row.is_none()) {
             assert_eq!(following.after, stored.next, "a chunk must end where the next one is planned to start");
         }
         Ok((stored, object))
@@ -342,7 +350,7 @@ impl Disk {
     /// Creates a disk that contains only a log restored from a tier.
     pub(crate) fn restored(segment_bytes: u64, tier: Bucket, log: RestoredLog) -> Self {
         let mut disk = Self { tier, ..Self::new(segment_bytes) };
-        log.segments.iter().for_each(|(segment, begins)| disk.put_segment(*segment, None, begins));
+        log.segments.iter().for_each(|(segment, header)| disk.put_segment(*segment, None, header));
         disk.checkpoints = [Some(log.checkpoint.to_vec()), Some(log.checkpoint.to_vec())];
         disk.list = Some(log.tables);
         disk.tables = log.table.into_iter().collect();
@@ -350,11 +358,11 @@ impl Disk {
     }
 
     /// Reads frames from the tier.
-    pub(crate) fn read_tier(&self, wanted: Wanted) -> Result<Proved, Failure> {
-        Proved::find(&self.tier.chunks, &self.known, wanted)
+    pub(crate) fn read_tier(&self, wanted: TierQuery) -> Result<VerifiedFrames, TierError> {
+        VerifiedFrames::find(&self.tier.chunks, &self.known_chunks, wanted)
     }
 
-    fn put_table(&mut self, built: Option<Built>, mut bytes: Vec<u8>) -> TableDone {
+    fn put_table(&mut self, built: Option<BuiltTable>, mut bytes: Vec<u8>) -> TableDone {
         TableDone::Built(built.map(|built| {
             bytes.extend_from_slice(&built.bytes);
             let table = Table::open(&bytes).expect("it was just built");
@@ -377,14 +385,14 @@ impl Disk {
 
     fn put_checkpoint(&mut self, part: &CheckpointPart, copies: &[CheckpointCopy]) {
         match part {
-            CheckpointPart::Begin => self.making = Some(Vec::new()),
+            CheckpointPart::Begin => self.partial_checkpoint = Some(Vec::new()),
             CheckpointPart::Bytes(bytes) => {
-                if let Some(making) = &mut self.making {
-                    making.extend_from_slice(bytes);
+                if let Some(partial_checkpoint) = &mut self.partial_checkpoint {
+                    partial_checkpoint.extend_from_slice(bytes);
                 }
             }
             CheckpointPart::Commit => {
-                if let Some(made) = self.making.take() {
+                if let Some(made) = self.partial_checkpoint.take() {
                     for copy in copies {
                         self.checkpoints[*copy as usize] = Some(made.clone());
                     }
@@ -408,7 +416,7 @@ impl Disk {
     ///
     /// Sectors from an earlier crash that were never synced are lost now, as in a power loss. Returns the numbers of
     /// sectors written and lost.
-    pub(crate) fn crash(&mut self, tear: Tear, rng: &mut Rng) -> (u64, u64) {
+    pub(crate) fn crash(&mut self, tear: TearMode, rng: &mut Rng) -> (u64, u64) {
         let (mut kept, mut lost) = (0, 0);
         for (file, at, before) in std::mem::take(&mut self.unsynced).into_iter().rev() {
             if let Some(file) = self.files.get_mut(&file) {
@@ -417,29 +425,29 @@ impl Disk {
         }
         for (_, (work, file)) in std::mem::take(&mut self.work) {
             match &work {
-                Work::Write { offset, bytes, .. } => {
+                DiskJob::Write { offset, bytes, .. } => {
                     let Some((id, file)) = file.and_then(|id| Some((id, self.files.get_mut(&id)?))) else { continue };
                     let sectors = bytes.len() / SECTOR_BYTES;
                     let whole = rng.percent(50);
-                    let missing = rng.at(sectors);
+                    let missing = rng.index(sectors);
                     for (at, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
                         let arrives = match tear {
-                            Tear::Nothing => false,
-                            Tear::Everything => true,
-                            Tear::Some => rng.percent(50),
-                            Tear::AllButOne => at != missing,
-                            Tear::WholeWrites => whole,
+                            TearMode::Nothing => false,
+                            TearMode::Everything => true,
+                            TearMode::Some => rng.percent(50),
+                            TearMode::AllButOne => at != missing,
+                            TearMode::WholeWrites => whole,
                         };
                         if arrives {
                             let start = offset + at * SECTOR_BYTES;
-                            let room = &mut file[start..start + sector.len()];
-                            self.unsynced.push((id, start, room.to_vec()));
-                            room.copy_from_slice(sector);
+                            let target = &mut file[start..start + sector.len()];
+                            self.unsynced.push((id, start, target.to_vec()));
+                            target.copy_from_slice(sector);
                         }
                         *(if arrives { &mut kept } else { &mut lost }) += 1;
                     }
                 }
-                Work::Prepare { segment, recycled, header } => match rng.below(3) {
+                DiskJob::Prepare { segment, recycled, header } => match rng.below(3) {
                     // Nothing happened; or the old name is gone and the new one does not exist yet; or the job
                     // completed.
                     0 => {}
@@ -450,7 +458,7 @@ impl Disk {
                     }
                     _ => self.put_segment(*segment, *recycled, header),
                 },
-                Work::Checkpoint(part @ CheckpointPart::Commit) => {
+                DiskJob::Checkpoint(part @ CheckpointPart::Commit) => {
                     let arrived = match rng.below(4) {
                         0 => &[],
                         1 => &CheckpointCopy::ALL[..1],
@@ -460,24 +468,28 @@ impl Disk {
                     self.put_checkpoint(part, arrived);
                 }
                 // This leaves a table that no list references, or a list that has just replaced the previous one.
-                Work::Table(job) if rng.percent(50) => drop(self.make(job.clone())),
+                DiskJob::Table(job) if rng.percent(50) => drop(self.run_table_job(job.clone())),
                 // This leaves objects whose upload is never reported.
-                Work::Tier(TierJob::Store(cut)) => self.store_some(cut, rng),
-                Work::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
-                    drop(self.tier.write_through(job, Weather::Rough))
+                DiskJob::Tier(TierJob::Upload(upload)) => self.store_some(upload, rng),
+                DiskJob::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
+                    drop(self.tier.write_through(job, FaultSeverity::Severe))
                 }
-                Work::Checkpoint(_) | Work::Read { .. } | Work::ReadTable { .. } | Work::Table(_) | Work::Tier(_) => {}
+                DiskJob::Checkpoint(_)
+                | DiskJob::Read { .. }
+                | DiskJob::ReadTable { .. }
+                | DiskJob::Table(_)
+                | DiskJob::Tier(_) => {}
             }
         }
-        self.forget();
+        self.discard_volatile_state();
         (kept, lost)
     }
 
     /// Discards process memory and any incomplete checkpoint.
-    pub(crate) fn forget(&mut self) {
-        self.known = Known::default();
+    pub(crate) fn discard_volatile_state(&mut self) {
+        self.known_chunks = ChunkRegistry::default();
         self.rows.clear();
-        self.making = None;
+        self.partial_checkpoint = None;
     }
 
     /// Returns the number of segment files.
@@ -504,24 +516,24 @@ impl Disk {
     }
 
     /// Repairs the other copy of the checkpoint from the copy that recovery used.
-    pub(crate) fn mend(&mut self, used: CheckpointCopy) {
+    pub(crate) fn repair_checkpoint(&mut self, used: CheckpointCopy) {
         self.checkpoints[used.other() as usize] = self.checkpoints[used as usize].clone();
     }
 
     /// Unlinks a segment as if its file were lost. [`Disk::unhide`] takes the result.
-    pub(crate) fn hide(&mut self, segment: SegmentNo) -> Option<Hidden> {
-        self.names.remove(&segment).map(|file| Hidden(segment, file))
+    pub(crate) fn hide(&mut self, segment: SegmentNo) -> Option<HiddenSegment> {
+        self.names.remove(&segment).map(|file| HiddenSegment(segment, file))
     }
 
     /// Undoes [`Disk::hide`].
-    pub(crate) fn give_back(&mut self, Hidden(segment, file): Hidden) {
+    pub(crate) fn unhide(&mut self, HiddenSegment(segment, file): HiddenSegment) {
         self.names.insert(segment, file);
     }
 }
 
 /// The file of a hidden segment.
 #[derive(Debug)]
-pub(crate) struct Hidden(SegmentNo, FileId);
+pub(crate) struct HiddenSegment(SegmentNo, FileId);
 
 impl LogImage for Disk {
     fn segments(&self) -> Vec<SegmentNo> {
@@ -547,14 +559,19 @@ impl LogImage for Disk {
 }
 
 /// Lists the streams in a chunk.
-pub(crate) fn look_in(tier: &Memory, chunk: (GroupId, &Chunk), after: Option<StreamId>) -> Result<Looked, String> {
-    let looked = tier.streams_of(chunk, after, LOOKED_MAX);
-    looked.map(|(streams, has_more)| Looked { streams, has_more }).map_err(|failure| failure.to_string())
+pub(crate) fn list_chunk_streams(
+    tier: &MemoryChunkStore,
+    chunk: (GroupId, &Chunk),
+    after: Option<StreamId>,
+) -> Result<ChunkStreams, String> {
+    let listing = tier.list_streams(chunk, after, STREAM_LISTING_MAX);
+    listing.map(|(streams, has_more)| ChunkStreams { streams, has_more }).map_err(|failure| failure.to_string())
 }
 
 /// Merges several chunks and stores the result, keeping the originals.
-pub(crate) fn merge_in(tier: &mut Memory, merge: &Merge) -> Result<Chunk, String> {
-    let whole = |chunk: &Chunk| tier.part(merge.group, chunk.id, 0..chunk.bytes).map_err(|failure| failure.to_string());
+pub(crate) fn merge_chunks(tier: &mut MemoryChunkStore, merge: &ChunkMergeJob) -> Result<Chunk, String> {
+    let whole =
+        |chunk: &Chunk| tier.get_range(merge.group, chunk.id, 0..chunk.bytes).map_err(|failure| failure.to_string());
     let objects = merge.chunks.iter().map(whole).collect::<Result<Vec<_>, _>>()?;
     let (chunk, object) = merge.perform(PACKING.compression, objects)?;
     tier.put(merge.group, merge.id, object);
@@ -562,7 +579,7 @@ pub(crate) fn merge_in(tier: &mut Memory, merge: &Merge) -> Result<Chunk, String
 }
 
 /// Page size for listing the streams in a chunk.
-const LOOKED_MAX: usize = 3;
+const STREAM_LISTING_MAX: usize = 3;
 /// Unit of atomic writes of a device.
 pub(crate) const SECTOR_BYTES: usize = 512;
 
@@ -570,18 +587,18 @@ pub(crate) const SECTOR_BYTES: usize = 512;
 mod tests {
     use super::*;
 
-    fn disk_with_a_write() -> (Disk, WorkId) {
+    fn disk_with_a_write() -> (Disk, DiskJobId) {
         let mut disk = Disk::new(16 << 10);
         let header = Bytes::from(vec![1; 4096]);
-        let made = disk.begin(Work::Prepare { segment: SegmentNo(1), recycled: None, header });
+        let made = disk.submit(DiskJob::Prepare { segment: SegmentNo(1), recycled: None, header });
         disk.finish(made).expect("the job was submitted");
         let bytes = Bytes::from(vec![2; 4096]);
-        let id = disk.begin(Work::Write { lsn: Lsn(0), segment: SegmentNo(1), offset: 4096, bytes });
+        let id = disk.submit(DiskJob::Write { lsn: Lsn(0), segment: SegmentNo(1), offset: 4096, bytes });
         (disk, id)
     }
 
     #[test]
-    fn a_write_is_on_the_disk_when_it_is_finished_and_not_before() {
+    fn write_is_visible_only_after_completion() {
         let (mut disk, id) = disk_with_a_write();
         assert_eq!(disk.bytes(SegmentNo(1))[4096], 0);
         disk.finish(id).expect("the job was submitted");
@@ -589,8 +606,8 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_what_the_tear_says() {
-        for (tear, kept) in [(Tear::Nothing, 0), (Tear::Everything, 8), (Tear::AllButOne, 7)] {
+    fn crash_keeps_the_sectors_selected_by_the_tear_mode() {
+        for (tear, kept) in [(TearMode::Nothing, 0), (TearMode::Everything, 8), (TearMode::AllButOne, 7)] {
             let (mut disk, _) = disk_with_a_write();
             assert_eq!(disk.crash(tear, &mut Rng::new(1)), (kept, 8 - kept));
             let arrived = disk.bytes(SegmentNo(1))[4096..8192].iter().filter(|b| **b == 2).count();
@@ -599,25 +616,25 @@ mod tests {
     }
 
     #[test]
-    fn what_arrived_in_a_crash_and_was_not_synced_is_lost_in_the_next() {
+    fn unsynced_sectors_are_lost_in_the_next_crash() {
         for syncs in [false, true] {
             let (mut disk, _) = disk_with_a_write();
-            disk.crash(Tear::Everything, &mut Rng::new(1));
+            disk.crash(TearMode::Everything, &mut Rng::new(1));
             if syncs {
                 disk.sync(SegmentNo(1));
             }
-            disk.crash(Tear::Nothing, &mut Rng::new(1));
+            disk.crash(TearMode::Nothing, &mut Rng::new(1));
             assert_eq!(disk.bytes(SegmentNo(1))[4096], if syncs { 2 } else { 0 });
         }
     }
 
     #[test]
-    fn a_recycled_file_keeps_its_bytes_and_a_read_under_way_keeps_its_file() {
+    fn recycling_preserves_file_contents_and_in_flight_reads() {
         let (mut disk, id) = disk_with_a_write();
         disk.finish(id).expect("the job was submitted");
-        let read = disk.begin(Work::Read { id: LogReadId(1), segment: SegmentNo(1), offset: 4096, len: 4096 });
+        let read = disk.submit(DiskJob::Read { id: LogReadId(1), segment: SegmentNo(1), offset: 4096, len: 4096 });
         let header = Bytes::from(vec![3; 4096]);
-        let made = disk.begin(Work::Prepare { segment: SegmentNo(2), recycled: Some(SegmentNo(1)), header });
+        let made = disk.submit(DiskJob::Prepare { segment: SegmentNo(2), recycled: Some(SegmentNo(1)), header });
         disk.finish(made).expect("the job was submitted");
         assert_eq!(disk.segments(), [SegmentNo(2)]);
         assert_eq!(disk.bytes(SegmentNo(2))[4095..4097], [3, 2]);

@@ -1,37 +1,37 @@
 //! Conversion of effects into disk and tier jobs, and of completed jobs into events, for shards that share a tier.
 
 use bytes::Bytes;
-use engine::event::{Effect, Event, LogReadId, Proved, ReadFailure, TierDone, TierJob};
+use engine::event::{Effect, Event, LogReadId, ReadFailure, TierDone, TierJob, VerifiedFrames};
 
 use crate::bucket::{Bucket, SLOW_DOWN};
-use crate::disk::{Disk, Work, look_in, merge_in};
-use crate::zones::Weather;
+use crate::disk::{Disk, DiskJob, list_chunk_streams, merge_chunks};
+use crate::zones::FaultSeverity;
 
 /// An injected bucket failure: the request is rejected, or it succeeds but its response is lost. In an upload of
 /// several chunks, `Some(true)` fails the second chunk and `Some(false)` the first.
-pub(crate) type Mishap = Option<bool>;
+pub(crate) type BucketFault = Option<bool>;
 
-impl Work {
+impl DiskJob {
     /// Converts an effect into a disk or tier job. Any other effect is returned unchanged.
     #[expect(clippy::result_large_err, reason = "the effect is returned unchanged")]
-    pub(crate) fn of(effect: Effect) -> Result<Self, Effect> {
-        let small = |offset: u64| usize::try_from(offset).expect("simulated files are small");
+    pub(crate) fn from_effect(effect: Effect) -> Result<Self, Effect> {
+        let to_usize = |offset: u64| usize::try_from(offset).expect("simulated files are small");
         Ok(match effect {
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
-                Self::Write { lsn, segment, offset: small(offset), bytes }
+                Self::Write { lsn, segment, offset: to_usize(offset), bytes }
             }
             Effect::ReadLog { id, segment, offset, len } => {
-                Self::Read { id, segment, offset: small(offset), len: len as usize }
+                Self::Read { id, segment, offset: to_usize(offset), len: len as usize }
             }
             Effect::ReadTable { id, table, offset, len } => {
-                Self::ReadTable { id, table, offset: small(offset), len: len as usize }
+                Self::ReadTable { id, table, offset: to_usize(offset), len: len as usize }
             }
             Effect::Table(job) => Self::Table(job),
             Effect::Tier(job) => Self::Tier(job),
             Effect::PrepareSegment { segment, recycled, header } => Self::Prepare { segment, recycled, header },
             Effect::Checkpoint(part) => Self::Checkpoint(part),
             Effect::Reply { .. }
-            | Effect::Publish(_)
+            | Effect::PublishBasin(_)
             | Effect::PublishLeader { .. }
             | Effect::PublishToken(_)
             | Effect::Pause
@@ -44,79 +44,87 @@ impl Work {
 
 impl Disk {
     /// Returns the event, if any, for a [finished](Disk::finish) job. Tier jobs are performed at this point.
-    pub(crate) fn told(&mut self, (work, read): (Work, Bytes), tier: &mut Bucket, mishap: Mishap) -> Option<Event> {
-        let came = |id: LogReadId, len: usize| {
+    pub(crate) fn completion_event(
+        &mut self,
+        (work, read): (DiskJob, Bytes),
+        tier: &mut Bucket,
+        fault: BucketFault,
+    ) -> Option<Event> {
+        let read_event = |id: LogReadId, len: usize| {
             let result = if read.len() == len { Ok(read) } else { Err(ReadFailure::Device("no such file".to_owned())) };
             Event::LogRead { id, result }
         };
         Some(match work {
-            Work::Write { lsn, .. } => Event::ExtentDurable { lsn },
-            Work::Read { id, len, .. } | Work::ReadTable { id, len, .. } => came(id, len),
-            Work::Prepare { segment, .. } => Event::SegmentReady { segment },
-            Work::Checkpoint(_) => Event::CheckpointWritten,
-            Work::Table(job) => Event::TableDone(self.make(job)),
-            Work::Tier(job) => Event::Tier(self.ask_tier(job, tier, mishap)?),
+            DiskJob::Write { lsn, .. } => Event::ExtentDurable { lsn },
+            DiskJob::Read { id, len, .. } | DiskJob::ReadTable { id, len, .. } => read_event(id, len),
+            DiskJob::Prepare { segment, .. } => Event::SegmentReady { segment },
+            DiskJob::Checkpoint(_) => Event::CheckpointWritten,
+            DiskJob::Table(job) => Event::TableDone(self.run_table_job(job)),
+            DiskJob::Tier(job) => Event::Tier(self.run_tier_job(job, tier, fault)?),
         })
     }
 
     /// Applies a job to the files immediately, without a completion event.
-    pub(crate) fn perform(&mut self, work: Work) {
-        let id = self.begin(work);
-        if let Some((Work::Table(job), _)) = self.finish(id) {
-            self.make(job);
+    pub(crate) fn perform(&mut self, work: DiskJob) {
+        let id = self.submit(work);
+        if let Some((DiskJob::Table(job), _)) = self.finish(id) {
+            self.run_table_job(job);
         }
     }
 
-    fn ask_tier(&self, job: TierJob, tier: &mut Bucket, mishap: Mishap) -> Option<TierDone> {
-        let fails = mishap.is_some();
+    fn run_tier_job(&self, job: TierJob, tier: &mut Bucket, fault: BucketFault) -> Option<TierDone> {
+        let fails = fault.is_some();
         Some(match job {
-            TierJob::Store(cut) => {
+            TierJob::Upload(upload) => {
                 // One chunk is stored but reported as failed, and the chunks after it are not reported either.
-                let unheard = mishap.map(|is_second| cut.id.number + u32::from(is_second));
-                let all = cut.one_by_one(|cut| {
-                    let (stored, object) = self.cut(cut)?;
+                let failed_number = fault.map(|is_second| upload.id.number + u32::from(is_second));
+                let all = upload.run_sequentially(|upload| {
+                    let (stored, object) = self.build_chunk(upload)?;
                     if stored.chunk.is_some() {
-                        tier.chunks.put(cut.group, cut.id, object);
+                        tier.chunks.put(upload.group, upload.id, object);
                         tier.counts.chunks += 1;
                     }
-                    unless(unheard == Some(cut.id.number), Ok(stored))
+                    fail_if(failed_number == Some(upload.id.number), Ok(stored))
                 });
-                TierDone::Stored(cut.group, all)
+                TierDone::Uploaded(upload.group, all)
             }
             TierJob::Merge(merge) => {
-                let merged = merge_in(&mut tier.chunks, &merge);
+                let merged = merge_chunks(&mut tier.chunks, &merge);
                 tier.counts.merged += u64::from(merged.is_ok());
-                TierDone::Merged(unless(fails, merged))
+                TierDone::Merged(fail_if(fails, merged))
             }
             TierJob::Read(id, wanted) => {
                 tier.counts.reads += 1;
-                let refused = || Err(tiering::Failure::NotNow(SLOW_DOWN.into()));
-                TierDone::Read(id, if fails { refused() } else { Proved::find(&tier.chunks, &self.known, wanted) })
+                let refused = || Err(tiering::TierError::Unavailable(SLOW_DOWN.into()));
+                TierDone::Read(
+                    id,
+                    if fails { refused() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, wanted) },
+                )
             }
-            TierJob::Look(group, chunk, after) => {
-                TierDone::Looked(unless(fails, look_in(&tier.chunks, (group, &chunk), after)))
+            TierJob::ListStreams(group, chunk, after) => {
+                TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, (group, &chunk), after)))
             }
-            TierJob::List(group) => TierDone::Listed(unless(fails, Ok(tier.list(group)))),
+            TierJob::ListGcCandidates(group) => TierDone::GcCandidatesListed(fail_if(fails, Ok(tier.list(group)))),
             TierJob::Delete(group, chunks) => {
                 tier.delete(group, &chunks);
                 tier.counts.deleted += chunks.len() as u64;
                 return None;
             }
             TierJob::WriteThrough(job) => {
-                let written = tier.write_through(&job, if fails { Weather::Rough } else { Weather::Mild });
+                let written = tier.write_through(&job, if fails { FaultSeverity::Severe } else { FaultSeverity::Mild });
                 TierDone::WrittenThrough(job.group, job.id, written)
             }
             TierJob::Catalog(part) => {
                 tier.write_catalog(part);
-                TierDone::Written(unless(fails, Ok(())))
+                TierDone::CatalogWritten(fail_if(fails, Ok(())))
             }
             TierJob::Probe => TierDone::Probed(engine::event::BucketAccess { tier: !fails, express: true }),
-            TierJob::Know(..) => unreachable!("chunk list updates are not jobs"),
+            TierJob::UpdateChunks(..) => unreachable!("chunk list updates are not jobs"),
         })
     }
 }
 
 /// Replaces a result with a bucket error if `fails` is set. The operation may still have taken effect.
-fn unless<T>(fails: bool, result: Result<T, String>) -> Result<T, String> {
+fn fail_if<T>(fails: bool, result: Result<T, String>) -> Result<T, String> {
     if fails { Err(SLOW_DOWN.into()) } else { result }
 }

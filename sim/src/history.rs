@@ -17,9 +17,9 @@ mod violation;
 use std::collections::BTreeMap;
 use std::fmt;
 
-pub use check::{Summary, check};
+pub use check::{HistorySummary, check};
 pub use jsonl::{chain, write_jsonl};
-pub use violation::{Rule, Violation};
+pub use violation::{HistoryRule, HistoryViolation};
 
 /// Stream histories by incarnation name. A stream that is deleted and recreated starts a new history.
 #[derive(Debug, Clone, Default)]
@@ -46,8 +46,8 @@ impl History {
     /// # Errors
     ///
     /// Returns the first violation found, with the name of its incarnation.
-    pub fn check(&self) -> Result<Summary, (String, Box<Violation>)> {
-        let mut total = Summary::default();
+    pub fn check(&self) -> Result<HistorySummary, (String, Box<HistoryViolation>)> {
+        let mut total = HistorySummary::default();
         for (name, stream) in self.streams() {
             total += check(stream).map_err(|violation| (name.to_owned(), violation))?;
         }
@@ -111,7 +111,7 @@ impl StreamHistory {
 
     /// Returns the operation with this ID.
     #[must_use]
-    pub fn op_of(&self, id: OpId) -> &Op {
+    pub fn get(&self, id: OpId) -> &Op {
         self.op(id)
     }
 
@@ -154,9 +154,9 @@ impl Op {
     }
 
     /// Returns the append unless it definitely wrote nothing.
-    fn append_that_may_be(&self) -> Option<&Append> {
+    fn possible_append(&self) -> Option<&Append> {
         match (&self.call, self.outcome()) {
-            (Call::Append(_), Some(Outcome::Refused(_))) | (Call::Read { .. } | Call::CheckTail, _) => None,
+            (Call::Append(_), Some(Outcome::Rejected(_))) | (Call::Read { .. } | Call::CheckTail, _) => None,
             (Call::Append(append), _) => Some(append),
         }
     }
@@ -164,7 +164,7 @@ impl Op {
     fn ack(&self) -> Option<Ack> {
         match self.outcome() {
             Some(Outcome::Appended(ack)) => Some(*ack),
-            Some(Outcome::Refused(_) | Outcome::Unknown | Outcome::Read(_) | Outcome::Tail(_) | Outcome::Failed)
+            Some(Outcome::Rejected(_) | Outcome::Unknown | Outcome::Read(_) | Outcome::Tail(_) | Outcome::Failed)
             | None => None,
         }
     }
@@ -187,7 +187,7 @@ pub enum Call {
 impl Call {
     fn may_end_as(&self, outcome: &Outcome) -> bool {
         match outcome {
-            Outcome::Appended(_) | Outcome::Refused(_) | Outcome::Unknown => matches!(self, Self::Append(_)),
+            Outcome::Appended(_) | Outcome::Rejected(_) | Outcome::Unknown => matches!(self, Self::Append(_)),
             Outcome::Read(_) => matches!(self, Self::Read { .. }),
             Outcome::Tail(_) => matches!(self, Self::CheckTail),
             Outcome::Failed => matches!(self, Self::Read { .. } | Self::CheckTail),
@@ -228,11 +228,11 @@ pub enum Outcome {
     /// The append was acknowledged.
     Appended(Ack),
     /// A definite failure: the append wrote nothing and never will.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// An indefinite failure: the whole batch may have been written, may be written later, or may never be written.
     Unknown,
     /// The read succeeded.
-    Read(ReadAnswer),
+    Read(ReadResult),
     /// The check-tail returned this tail.
     Tail(u64),
     /// A read or check-tail failed or got no response. This implies nothing about the stream.
@@ -252,7 +252,7 @@ pub struct Ack {
 
 /// The reason why an append was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// The tail differed from `match_seq_num`.
     SeqNumMismatch {
         /// The reported tail.
@@ -269,16 +269,16 @@ pub enum Refusal {
 
 /// The result of a read. A reader may record several consecutive requests as one read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReadAnswer {
+pub struct ReadResult {
     /// Records in the order received.
-    pub records: Vec<Seen>,
+    pub records: Vec<ObservedRecord>,
     /// The tail, if reported. It can exceed the end of `records` when a limit applied.
     pub tail: Option<u64>,
 }
 
 /// A record as returned to a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedRecord {
     /// Sequence number.
     pub seq_num: u64,
     /// Timestamp.

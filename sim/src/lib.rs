@@ -28,14 +28,14 @@ mod world;
 mod zones;
 
 pub use cli::{SimArgs, run_command};
-pub use coverage::{Coverage, Fault, Phase, Point};
+pub use coverage::{Coverage, CoveragePoint, Fault, Phase};
 #[cfg(feature = "mutations")]
 pub use mutants::{MutantArgs, mutants_command};
 pub use plan::Plan;
-pub use run::{Outcome, catch_panics, run};
-pub use trace::{Entry, Sink, Trace};
+pub use run::{RunResult, catch_panics, run};
+pub use trace::{Trace, TraceEntry, TraceSink};
 pub use violation::{Rule, Violation};
-pub use world::{Counts, World};
+pub use world::{RunCounts, SingleNodeSim};
 
 #[cfg(test)]
 mod tests {
@@ -43,18 +43,18 @@ mod tests {
 
     /// Determinism is what makes a seed reproducible.
     #[test]
-    fn the_same_seed_is_the_same_bytes() {
+    fn same_seed_produces_the_same_trace() {
         for seed in [3, 4] {
             let plan = Plan { seed, minutes: 1, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier: false };
-            let (once, again) = (run(&plan, None), run(&plan, None));
-            assert!(once.violation.is_none(), "{:?}", once.violation);
-            assert!(once.entries_count > 1000, "{}", once.entries_count);
-            assert_eq!((once.hash, once.entries_count), (again.hash, again.entries_count));
+            let (first, second) = (run(&plan, None), run(&plan, None));
+            assert!(first.violation.is_none(), "{:?}", first.violation);
+            assert!(first.entries_count > 1000, "{}", first.entries_count);
+            assert_eq!((first.hash, first.entries_count), (second.hash, second.entries_count));
         }
     }
 
     #[test]
-    fn another_seed_is_another_run() {
+    fn different_seeds_produce_different_traces() {
         let plan = |seed| Plan { seed, minutes: 1, faults: Vec::new(), load_percent: 100, has_tier: false };
         assert_ne!(run(&plan(5), None).hash, run(&plan(6), None).hash);
     }

@@ -17,7 +17,7 @@ use model::mutation::{Mutation, choose};
 use crate::cluster::operator::Procedure;
 use crate::coverage::Fault;
 use crate::plan::Plan;
-use crate::run::{Outcome, catch_panics, run};
+use crate::run::{RunResult, catch_panics, run};
 use crate::violation::{Rule, Violation};
 use crate::{classes, cluster, restore};
 
@@ -72,15 +72,17 @@ pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCod
             Mutation::ALL.iter().for_each(|m| println!("{:28} {}", m.name(), m.bug()));
             Some(ExitCode::SUCCESS)
         }
-        (Some(name), _) => match named(name) {
+        (Some(name), _) => match find_mutation(name) {
             Some(mutation) => {
                 PLANTED.get_or_init(|| mutation);
                 None
             }
-            None => Some(told(&format!("unknown planted bug `{name}`; run with `--mutant list` to see the valid names"))),
+            None => Some(usage_error(&format!(
+                "unknown planted bug `{name}`; run with `--mutant list` to see the valid names"
+            ))),
         },
-        (None, Some(file)) => Some(quick(args, file, within)),
-        (None, None) if args.mutants => Some(table(args)),
+        (None, Some(file)) => Some(run_quick(args, file, within)),
+        (None, None) if args.mutants => Some(run_full(args)),
         (None, None) => None,
     }
 }
@@ -93,29 +95,29 @@ pub(crate) fn plant() {
     choose(PLANTED.get().copied());
 }
 
-fn told(why: &str) -> ExitCode {
-    eprintln!("millrace sim: {why}");
+fn usage_error(error: &str) -> ExitCode {
+    eprintln!("millrace sim: {error}");
     ExitCode::from(2)
 }
 
-fn named(name: &str) -> Option<Mutation> {
+fn find_mutation(name: &str) -> Option<Mutation> {
     Mutation::ALL.iter().find(|m| m.name() == name).copied()
 }
 
 /// Details of the run that caught a planted bug.
 #[derive(Debug, Clone)]
-struct Caught {
+struct Detection {
     /// Number of seeds tried, starting at 1 and including the one that caught the bug.
     seeds: u64,
     simulated_us: u64,
     rule: Rule,
-    what: String,
+    message: String,
 }
 
 /// The result of testing one planted bug.
 #[derive(Debug, Clone)]
 enum Verdict {
-    Caught(Caught),
+    Caught(Detection),
     Missed {
         seeds: u64,
     },
@@ -124,11 +126,11 @@ enum Verdict {
 }
 
 /// A seed and the scenario to run it in.
-type Seed = (u64, Stage);
+type ScenarioSeed = (u64, MutantScenario);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
-    Node { has_tier: bool },
+enum MutantScenario {
+    SingleNode { has_tier: bool },
     Cluster { has_tier: bool },
     Classes,
     Operator(Procedure),
@@ -136,116 +138,116 @@ enum Stage {
     Restore,
 }
 
-impl Stage {
+impl MutantScenario {
     /// Returns the scenario that can reveal the bug.
-    const fn of(mutation: Mutation) -> Self {
-        let has_tier = mutation.is_of_tier();
+    const fn for_mutation(mutation: Mutation) -> Self {
+        let has_tier = mutation.needs_tier();
         if matches!(mutation, Mutation::RemovedNodeNotFenced | Mutation::ConfigurationsNotCompared) {
             Self::Operator(Procedure::Membership)
         } else if matches!(mutation, Mutation::HeartbeatCommitClamped) {
             Self::Operator(Procedure::Backups)
-        } else if mutation.is_of_classes() {
+        } else if mutation.needs_class_shards() {
             Self::Classes
         } else if mutation.needs_lasting_fault() {
             Self::Lasting {
                 nodes_count: if matches!(mutation, Mutation::RivalLeadersStay) { 5 } else { CLUSTER_NODES },
             }
-        } else if mutation.is_of_restore() {
+        } else if mutation.needs_restore() {
             Self::Restore
-        } else if mutation.is_of_clusters() {
+        } else if mutation.needs_cluster() {
             Self::Cluster { has_tier }
         } else {
-            Self::Node { has_tier }
+            Self::SingleNode { has_tier }
         }
     }
 }
 
 /// Runs seeds, and caches the results of the control runs.
 #[derive(Debug)]
-struct Bench {
+struct MutantRunner {
     minutes: u64,
-    control: Mutex<BTreeMap<Seed, Option<String>>>,
+    control: Mutex<BTreeMap<ScenarioSeed, Option<String>>>,
 }
 
-impl Bench {
+impl MutantRunner {
     fn new(minutes: u64) -> Self {
         Self { minutes, control: Mutex::new(BTreeMap::new()) }
     }
 
     /// Runs one seed. Returns the simulated time and the violation, if any.
-    fn run(&self, (seed, stage): Seed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
+    fn run(&self, (seed, scenario): ScenarioSeed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
         choose(mutation);
-        let lived = match stage {
-            Stage::Node { has_tier } => {
+        let result = match scenario {
+            MutantScenario::SingleNode { has_tier } => {
                 let plan =
                     Plan { seed, minutes: self.minutes, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier };
-                let Outcome { simulated_us, violation, .. } = run(&plan, None);
+                let RunResult { simulated_us, violation, .. } = run(&plan, None);
                 (simulated_us, violation.map(|(violation, _)| violation))
             }
-            Stage::Cluster { has_tier } => {
-                let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None, None);
-                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            MutantScenario::Cluster { has_tier } => {
+                let result = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None, None);
+                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
             }
-            Stage::Operator(procedure) => {
+            MutantScenario::Operator(procedure) => {
                 // Four nodes are the fewest from which one can be removed.
                 let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
-                let lived = cluster::seeds::run(seed, nodes, 1, false, Some(procedure), None);
-                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+                let result = cluster::seeds::run(seed, nodes, 1, false, Some(procedure), None);
+                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
             }
-            Stage::Lasting { nodes_count } => {
-                let lived = cluster::lasting::run(seed, nodes_count, None);
-                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            MutantScenario::Lasting { nodes_count } => {
+                let result = cluster::lasting::run(seed, nodes_count, None);
+                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
             }
-            Stage::Restore => {
+            MutantScenario::Restore => {
                 let outcome = restore::run(seed, 1);
-                (outcome.simulated_us, outcome.violation.map(|what| Violation { rule: Rule::Restore, what }))
+                (outcome.simulated_us, outcome.violation.map(|message| Violation { rule: Rule::Restore, message }))
             }
-            Stage::Classes => {
-                let lived = classes::run(seed, 1, None);
-                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Classes, what }))
+            MutantScenario::Classes => {
+                let result = classes::run(seed, 1, None);
+                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Classes, message }))
             }
         };
         choose(None);
-        lived
+        result
     }
 
     /// Returns the violation that this seed produces without a planted bug, if any.
-    fn control(&self, seed: Seed) -> Option<String> {
+    fn control(&self, seed: ScenarioSeed) -> Option<String> {
         let known = self.control.lock().expect("lock is not poisoned").get(&seed).cloned();
         known.unwrap_or_else(|| {
-            let broken = self.run(seed, None).1.map(|violation| violation.to_string());
-            self.control.lock().expect("lock is not poisoned").insert(seed, broken.clone());
-            broken
+            let failure = self.run(seed, None).1.map(|violation| violation.to_string());
+            self.control.lock().expect("lock is not poisoned").insert(seed, failure.clone());
+            failure
         })
     }
 
-    fn hunt(&self, mutation: Mutation, patience: &Patience) -> Verdict {
+    fn search(&self, mutation: Mutation, limits: &SearchLimits) -> Verdict {
         let started = Instant::now();
         let mut simulated_us = 0;
-        for seed in 1..=patience.seeds_max {
-            if patience.until.is_some_and(|until| Instant::now() > until) {
+        for seed in 1..=limits.seeds_max {
+            if limits.until.is_some_and(|until| Instant::now() > until) {
                 return Verdict::Untried;
             }
-            if started.elapsed() > patience.time_max {
+            if started.elapsed() > limits.time_max {
                 return Verdict::Missed { seeds: seed - 1 };
             }
-            let of = (seed, Stage::of(mutation));
-            let (lived_us, violation) = self.run(of, Some(mutation));
-            simulated_us += lived_us;
+            let scenario_seed = (seed, MutantScenario::for_mutation(mutation));
+            let (run_us, violation) = self.run(scenario_seed, Some(mutation));
+            simulated_us += run_us;
             if let Some(violation) = violation
-                && self.control(of).is_none()
+                && self.control(scenario_seed).is_none()
             {
-                let (rule, what) = (violation.rule, violation.what);
-                return Verdict::Caught(Caught { seeds: seed, simulated_us, rule, what });
+                let (rule, message) = (violation.rule, violation.message);
+                return Verdict::Caught(Detection { seeds: seed, simulated_us, rule, message });
             }
         }
-        Verdict::Missed { seeds: patience.seeds_max }
+        Verdict::Missed { seeds: limits.seeds_max }
     }
 }
 
 /// Limits on the search for one bug.
 #[derive(Debug)]
-struct Patience {
+struct SearchLimits {
     /// Number of seeds after which the bug counts as missed.
     seeds_max: u64,
     /// Time after which the bug counts as missed.
@@ -255,12 +257,12 @@ struct Patience {
 }
 
 /// Tests bugs on several threads, printing each result as it completes.
-fn hunt_all(
-    bench: &Bench,
+fn search_all(
+    runner: &MutantRunner,
     args: &MutantArgs,
-    patience: impl Fn(Mutation) -> Patience + Sync,
+    limits: impl Fn(Mutation) -> SearchLimits + Sync,
 ) -> Result<Vec<(Mutation, Verdict)>, String> {
-    if let Some(unknown) = args.only.iter().find(|name| named(name).is_none()) {
+    if let Some(unknown) = args.only.iter().find(|name| find_mutation(name).is_none()) {
         return Err(format!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names"));
     }
     let wanted = |m: &Mutation| args.only.is_empty() || args.only.iter().any(|name| name == m.name());
@@ -274,11 +276,11 @@ fn hunt_all(
         for _ in 0..args.jobs.max(1) {
             scope.spawn(|| {
                 while let Some(mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)).copied() {
-                    let verdict = bench.hunt(mutation, &patience(mutation));
+                    let verdict = runner.search(mutation, &limits(mutation));
                     match &verdict {
-                        Verdict::Caught(Caught { seeds, rule, what, .. }) => {
-                            let what: String = what.chars().take(WHAT_SHOWN).collect();
-                            println!("{:28} {seeds:>6}  {}: {what}", mutation.name(), rule.name());
+                        Verdict::Caught(Detection { seeds, rule, message, .. }) => {
+                            let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
+                            println!("{:28} {seeds:>6}  {}: {message}", mutation.name(), rule.name());
                         }
                         Verdict::Missed { seeds } => println!("{:28} {seeds:>6}  MISSED", mutation.name()),
                         Verdict::Untried => continue,
@@ -291,15 +293,15 @@ fn hunt_all(
     Ok(results.into_inner().expect("lock is not poisoned").into_iter().collect())
 }
 
-fn table(args: &MutantArgs) -> ExitCode {
-    let bench = Bench::new(args.mutant_minutes);
-    let results = match hunt_all(&bench, args, |_| Patience {
+fn run_full(args: &MutantArgs) -> ExitCode {
+    let runner = MutantRunner::new(args.mutant_minutes);
+    let results = match search_all(&runner, args, |_| SearchLimits {
         seeds_max: args.seeds_max,
         time_max: args.time_max(),
         until: None,
     }) {
         Ok(results) => results,
-        Err(why) => return told(&why),
+        Err(error) => return usage_error(&error),
     };
     let worst = results.iter().map(|(_, verdict)| match verdict {
         Verdict::Caught(caught) => caught.seeds,
@@ -307,20 +309,21 @@ fn table(args: &MutantArgs) -> ExitCode {
         Verdict::Untried => 0,
     });
     let control_seeds = worst.max().unwrap_or(0);
-    let broken: Vec<u64> =
-        (1..=control_seeds).filter(|seed| bench.control((*seed, Stage::Node { has_tier: false })).is_some()).collect();
-    let text = markdown(args, &results, control_seeds, &broken);
+    let failing_seeds: Vec<u64> = (1..=control_seeds)
+        .filter(|seed| runner.control((*seed, MutantScenario::SingleNode { has_tier: false })).is_some())
+        .collect();
+    let text = markdown(args, &results, control_seeds, &failing_seeds);
     println!("\n{text}");
     if let Some(path) = &args.write
-        && let Err(why) = write_between_markers(path, &text)
+        && let Err(error) = write_between_markers(path, &text)
     {
-        return told(&why);
+        return usage_error(&error);
     }
     let all_caught = results.iter().all(|(_, verdict)| matches!(verdict, Verdict::Caught(_)));
-    if all_caught && broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_caught && failing_seeds.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u64, broken: &[u64]) -> String {
+fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u64, failing_seeds: &[u64]) -> String {
     let minutes = args.mutant_minutes;
     let mut text =
         String::from("| name | bug | file | seeds | simulated minutes | invariant |\n|---|---|---|---:|---:|---|\n");
@@ -328,7 +331,7 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
         let _ = write!(text, "| `{}` | {} | `{}` | ", mutation.name(), mutation.bug(), mutation.file());
         let _ = match verdict {
             Verdict::Caught(caught) => {
-                let Caught { seeds, simulated_us, rule, .. } = caught;
+                let Detection { seeds, simulated_us, rule, .. } = caught;
                 writeln!(text, "{seeds} | {} | {} |", simulated_us.div_ceil(60_000_000), rule.name())
             }
             Verdict::Missed { seeds } => writeln!(text, "more than {seeds} | | **missed** |"),
@@ -336,7 +339,7 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
         };
     }
     let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
-    let control = match broken {
+    let control = match failing_seeds {
         [] => "0 violations".to_owned(),
         seeds => format!("violations in seeds {seeds:?}, which are excluded above"),
     };
@@ -348,16 +351,17 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
     text
 }
 
-fn write_between_markers(path: &Path, table: &str) -> Result<(), String> {
+fn write_between_markers(path: &Path, run_full: &str) -> Result<(), String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {name}: {e}"))?;
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let (before, after) = parts.ok_or_else(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
-    std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}")).map_err(|e| format!("cannot write {name}: {e}"))
+    std::fs::write(path, format!("{before}{BEGIN}\n{run_full}{END}{after}"))
+        .map_err(|e| format!("cannot write {name}: {e}"))
 }
 
 /// Reads the number of seeds that each bug needed from a result table.
-fn recorded(path: &Path) -> Result<BTreeMap<String, u64>, String> {
+fn read_recorded_seeds(path: &Path) -> Result<BTreeMap<String, u64>, String> {
     let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
     let row = |line: &str| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
@@ -367,21 +371,21 @@ fn recorded(path: &Path) -> Result<BTreeMap<String, u64>, String> {
     Ok(text.lines().filter_map(row).collect())
 }
 
-fn quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
-    let recorded = match recorded(file) {
+fn run_quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
+    let recorded = match read_recorded_seeds(file) {
         Ok(recorded) => recorded,
-        Err(why) => return told(&why),
+        Err(error) => return usage_error(&error),
     };
-    let bench = Bench::new(args.mutant_minutes);
+    let runner = MutantRunner::new(args.mutant_minutes);
     let until = within.map(|within| Instant::now() + Duration::from_secs(within));
-    let results = hunt_all(&bench, args, |mutation| {
+    let results = search_all(&runner, args, |mutation| {
         // A bug that is absent from the table counts as missed.
         let seeds_max = recorded.get(mutation.name()).map_or(0, |seeds| (seeds * 4).max(SEEDS_MIN));
-        Patience { seeds_max, time_max: args.time_max(), until }
+        SearchLimits { seeds_max, time_max: args.time_max(), until }
     });
     let results = match results {
         Ok(results) => results,
-        Err(why) => return told(&why),
+        Err(error) => return usage_error(&error),
     };
     let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
     let wanted = if args.only.is_empty() { Mutation::ALL.len() } else { args.only.len() };
@@ -395,7 +399,7 @@ const END: &str = "<!-- mutants: end -->";
 /// Cluster size for planted bugs that need a cluster.
 const CLUSTER_NODES: u16 = 3;
 /// Maximum number of characters printed of a violation message.
-const WHAT_SHOWN: usize = 140;
+const MESSAGE_CHARS_MAX: usize = 140;
 /// Minimum number of seeds per bug in the quick run, because any code change alters what a seed does.
 const SEEDS_MIN: u64 = 20;
 

@@ -3,7 +3,7 @@
 use model::mutation::{Mutation, choose};
 
 #[test]
-fn each_is_planted_in_the_file_it_names() {
+fn each_bug_is_planted_in_its_declared_file() {
     for mutation in Mutation::ALL {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(mutation.file());
         let source = std::fs::read_to_string(&path).expect("the declared file exists");
@@ -13,7 +13,7 @@ fn each_is_planted_in_the_file_it_names() {
 }
 
 #[test]
-fn one_at_a_time_is_on() {
+fn only_one_bug_is_enabled_at_a_time() {
     choose(Some(Mutation::AckBeforeDurable));
     assert!(Mutation::AckBeforeDurable.is_on() && !Mutation::ReadUncommitted.is_on());
     choose(None);

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use engine::event::{BasinInfo, CheckpointPart, Cut, Effects, Event, Now, Stored, TableJob};
+use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig};
 use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
 
 use crate::coverage::{Fault, Phase};
-use crate::disk::{Disk, WorkId};
+use crate::disk::{Disk, DiskJobId};
 use crate::swarm::Swarm;
-use crate::truth::Truth;
+use crate::truth::ShardOracle;
 
 /// The clocks of a node.
 #[derive(Debug, Clone, Copy)]
@@ -30,9 +30,9 @@ impl Clock {
     }
 
     fn mono_us(&self, true_us: u64) -> u64 {
-        let passed = i128::from(true_us - self.anchor.0);
-        let shown = passed + passed * i128::from(self.drift_ppm) / 1_000_000;
-        self.anchor.1 + u64::try_from(shown).expect("a clock goes forward")
+        let elapsed = i128::from(true_us - self.anchor.0);
+        let reading = elapsed + elapsed * i128::from(self.drift_ppm) / 1_000_000;
+        self.anchor.1 + u64::try_from(reading).expect("a clock goes forward")
     }
 
     /// Returns the clock readings at the given true time.
@@ -99,16 +99,16 @@ impl TablesPhase {
     /// Returns the phase that `job` starts.
     pub(crate) const fn of(job: &TableJob) -> Self {
         match job {
-            TableJob::Rows(_) | TableJob::Build(_) | TableJob::Forget => Self::Building,
+            TableJob::AddRows(_) | TableJob::Build(_) | TableJob::DiscardRows => Self::Building,
             TableJob::Merge(_) => Self::Merging,
-            TableJob::List(_) | TableJob::Remove(_) => Self::Listing,
+            TableJob::ReplaceList(_) | TableJob::Remove(_) => Self::Listing,
         }
     }
 }
 
 /// A flipped bit that will be restored later.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rot {
+pub(crate) struct BitRot {
     /// Affected segment.
     pub segment: SegmentNo,
     /// Byte offset in the segment.
@@ -121,7 +121,7 @@ pub(crate) struct Rot {
 
 /// One simulated shard of a node.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct SimShard {
     /// Shard configuration.
     pub config: ShardConfig,
     /// The state machine, or `None` while the node is down.
@@ -129,11 +129,11 @@ pub(crate) struct Seat {
     /// Simulated disk.
     pub disk: Disk,
     /// Oracle for the shard's log.
-    pub truth: Truth,
+    pub oracle: ShardOracle,
     /// Events that have not been delivered yet.
     pub inbox: VecDeque<Event>,
     /// True if a burst is scheduled.
-    pub is_called: bool,
+    pub is_burst_scheduled: bool,
     /// Effects emitted by the current step.
     pub effects: Effects,
     /// Deadline of the pending timer, in microseconds on the node's clock.
@@ -147,79 +147,79 @@ pub(crate) struct Seat {
     /// True until the first extent of this incarnation is durable.
     pub is_fresh: bool,
     /// Expectations for the shard's next extent and for its progress.
-    pub(crate) promises: Promises,
+    pub(crate) expectations: ShardExpectations,
     /// Number of durable extents whose completion has not been delivered to the shard.
-    pub unheard: u32,
+    pub undelivered_completions: u32,
     /// Faults that will be injected into the next suitable job.
-    pub armed: Vec<Fault>,
+    pub armed_faults: Vec<Fault>,
     /// Jobs that will fail, each with its fault.
-    pub doomed: BTreeMap<WorkId, Fault>,
+    pub failing_jobs: BTreeMap<DiskJobId, Fault>,
     /// Bits that are currently flipped.
-    pub rots: Vec<Rot>,
+    pub bit_rot: Vec<BitRot>,
     /// Simulated time of the last read fault or bit rot.
-    pub disturbed_us: Option<u64>,
+    pub read_fault_us: Option<u64>,
     /// True if a checkpoint failed and none has succeeded since.
     pub checkpoint_failed: bool,
     /// Accumulated budget of streams to check since the last full check.
-    pub unchecked: u64,
+    pub check_budget: u64,
     /// Acknowledged end of each Standard stream. Records up to there must survive the loss of the disk.
-    pub(crate) promised: BTreeMap<(GroupId, StreamId), u64>,
+    pub(crate) write_through_acked: BTreeMap<(GroupId, StreamId), u64>,
 }
 
 /// Expectations that the simulator holds a shard to.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Promises {
+pub(crate) struct ShardExpectations {
     /// The shard has been notified that the log is durable up to this position.
-    pub(crate) heard_end: Lsn,
+    pub(crate) notified_end: Lsn,
     /// Minimum epoch of the next extent. Earlier incarnations used lower epochs.
     pub(crate) epoch_min: u32,
     /// Time since which the index has been full, on the node's clock.
     pub(crate) index_full_us: Option<u64>,
     /// Simulated time since which the shard has reported a full log despite having free space.
-    pub(crate) roomy_us: Option<u64>,
+    pub(crate) falsely_full_since_us: Option<u64>,
 }
 
-impl Seat {
+impl SimShard {
     fn new(swarm: &Swarm, shard: ShardId) -> Self {
         Self {
             config: swarm.shard(shard),
             shard: None,
             disk: Disk::new(swarm.segment_bytes),
-            truth: Truth::new(shard, &swarm.routes, swarm.segment_bytes),
+            oracle: ShardOracle::new(shard, &swarm.routes, swarm.segment_bytes),
             inbox: VecDeque::new(),
-            is_called: false,
+            is_burst_scheduled: false,
             effects: Effects::default(),
             timer_us: None,
             checkpoint: CheckpointPhase::None,
             tables: TablesPhase::None,
             preparing: None,
             is_fresh: true,
-            promises: Promises::default(),
-            unheard: 0,
-            armed: Vec::new(),
-            doomed: BTreeMap::new(),
-            rots: Vec::new(),
-            disturbed_us: None,
+            expectations: ShardExpectations::default(),
+            undelivered_completions: 0,
+            armed_faults: Vec::new(),
+            failing_jobs: BTreeMap::new(),
+            bit_rot: Vec::new(),
+            read_fault_us: None,
             checkpoint_failed: false,
-            unchecked: 0,
-            promised: BTreeMap::new(),
+            check_budget: 0,
+            write_through_acked: BTreeMap::new(),
         }
     }
 
     /// Discards all state held in process memory.
-    pub(crate) fn die(&mut self) {
+    pub(crate) fn reset_volatile_state(&mut self) {
         self.shard = None;
         self.inbox.clear();
-        self.is_called = false;
+        self.is_burst_scheduled = false;
         self.effects = Effects::default();
         self.timer_us = None;
         self.checkpoint = CheckpointPhase::None;
         self.tables = TablesPhase::None;
         self.preparing = None;
         self.is_fresh = true;
-        self.unheard = 0;
-        self.armed.clear();
-        self.doomed.clear();
+        self.undelivered_completions = 0;
+        self.armed_faults.clear();
+        self.failing_jobs.clear();
     }
 
     /// Returns the phases that the shard is in.
@@ -234,8 +234,8 @@ impl Seat {
         if self.is_fresh && !phases.is_empty() {
             phases.push(Phase::FirstExtent);
         }
-        if self.unheard > 0 {
-            phases.push(Phase::Unheard);
+        if self.undelivered_completions > 0 {
+            phases.push(Phase::CompletionPending);
         }
         match self.checkpoint {
             CheckpointPhase::None => {}
@@ -261,7 +261,7 @@ impl Seat {
     }
 
     /// Records that the shard submitted a checkpoint part.
-    pub(crate) const fn note_part(&mut self, part: &CheckpointPart) {
+    pub(crate) const fn record_checkpoint_part(&mut self, part: &CheckpointPart) {
         self.checkpoint = match part {
             CheckpointPart::Begin => CheckpointPhase::Begun,
             CheckpointPart::Bytes(_) => CheckpointPhase::Rows,
@@ -270,16 +270,16 @@ impl Seat {
     }
 
     /// Builds and stores chunks. Bit rot is reverted first if the upload would otherwise skip corrupt records.
-    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
-        if cut.lent.is_some() {
-            self.heal();
+    pub(crate) fn store(&mut self, job: &UploadJob) -> Result<Vec<UploadedChunk>, String> {
+        if job.repair.is_some() {
+            self.revert_bit_rot();
         }
-        self.disk.store(cut)
+        self.disk.store(job)
     }
 
     /// Reverts all bit rot in reverse order, because the same bit may have flipped twice.
-    pub(crate) fn heal(&mut self) {
-        for rot in std::mem::take(&mut self.rots).into_iter().rev() {
+    pub(crate) fn revert_bit_rot(&mut self) {
+        for rot in std::mem::take(&mut self.bit_rot).into_iter().rev() {
             if let Some(byte) = self.disk.bytes_mut(rot.segment).and_then(|bytes| bytes.get_mut(rot.offset))
                 && *byte == rot.value
             {
@@ -291,13 +291,13 @@ impl Seat {
 
 /// A simulated process and its machine.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct SimNode {
     /// Shards of the node.
-    pub seats: Vec<Seat>,
+    pub shards: Vec<SimShard>,
     /// Clocks of the node.
     pub clock: Clock,
     /// Incarnation number. Events of earlier incarnations are ignored.
-    pub life: u32,
+    pub incarnation: u32,
     /// True while the process runs.
     pub is_up: bool,
     /// The process is paused until this time.
@@ -316,14 +316,14 @@ pub(crate) struct Node {
     pub dies_after: Option<u32>,
 }
 
-impl Node {
+impl SimNode {
     /// Creates a node with empty disks.
     #[must_use]
     pub(crate) fn new(swarm: &Swarm) -> Self {
         Self {
-            seats: (0..swarm.placement.shards_count).map(|shard| Seat::new(swarm, ShardId(shard))).collect(),
+            shards: (0..swarm.placement.shards_count).map(|shard| SimShard::new(swarm, ShardId(shard))).collect(),
             clock: Clock::new(),
-            life: 0,
+            incarnation: 0,
             is_up: false,
             paused_until_us: 0,
             slow_until_us: 0,
@@ -350,14 +350,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_goes_forward_through_drift_and_its_timers_are_found() {
+    fn drifting_clock_is_monotonic_and_converts_deadlines() {
         let mut clock = Clock::new();
         clock.set_drift(5_000_000, 200);
-        let shown = clock.now(10_000_000).mono_us;
-        assert_eq!(shown, 1_000_000 + 5_000_000 + 5_001_000);
-        let at = clock.true_us(10_000_000, shown + 1_000_000);
-        assert!(clock.now(at).mono_us >= shown + 1_000_000);
+        let reading = clock.now(10_000_000).mono_us;
+        assert_eq!(reading, 1_000_000 + 5_000_000 + 5_001_000);
+        let at = clock.true_us(10_000_000, reading + 1_000_000);
+        assert!(clock.now(at).mono_us >= reading + 1_000_000);
         clock.jump(-60_000);
-        assert_eq!(clock.now(10_000_000).mono_us, shown);
+        assert_eq!(clock.now(10_000_000).mono_us, reading);
     }
 }

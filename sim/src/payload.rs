@@ -16,7 +16,7 @@ pub(crate) const BODY_BYTES_MIN: usize = 16;
 
 /// Specification of a record to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part<'a> {
+pub(crate) enum RecordSpec<'a> {
     /// A body of this many bytes, at least [`BODY_BYTES_MIN`], with an optional client timestamp.
     Data(usize, Option<u64>),
     /// A fence command.
@@ -31,24 +31,24 @@ pub(crate) enum Part<'a> {
 ///
 /// Panics if the batch exceeds a limit, which the workload never does.
 #[must_use]
-pub(crate) fn batch(attempt: Attempt, parts: &[Part<'_>], timestamp: Option<u64>) -> Batch {
+pub(crate) fn batch(attempt: Attempt, specs: &[RecordSpec<'_>], timestamp: Option<u64>) -> Batch {
     let mut raw = Vec::new();
-    let mut spans = Vec::with_capacity(parts.len());
-    for (place, part) in parts.iter().enumerate() {
+    let mut spans = Vec::with_capacity(specs.len());
+    for (index, spec) in specs.iter().enumerate() {
         let start = raw.len();
-        let (headers, own_timestamp) = match part {
-            Part::Data(bytes, timestamp) => {
-                let place = u32::try_from(place).expect("at most 1000 records");
+        let (headers, own_timestamp) = match spec {
+            RecordSpec::Data(bytes, timestamp) => {
+                let index = u32::try_from(index).expect("at most 1000 records");
                 raw.extend_from_slice(&attempt.to_le_bytes());
-                raw.extend_from_slice(&place.to_le_bytes());
+                raw.extend_from_slice(&index.to_le_bytes());
                 raw.extend_from_slice(&u32::try_from(*bytes).expect("at most 1 MiB").to_le_bytes());
-                raw.resize(start + bytes, fill(attempt, place));
+                raw.resize(start + bytes, fill(attempt, index));
                 (Span::default(), *timestamp)
             }
-            Part::Fence(token) => (command(&mut raw, b"fence", token.as_bytes()), timestamp),
-            Part::Trim(up_to) => (command(&mut raw, b"trim", &up_to.to_be_bytes()), timestamp),
+            RecordSpec::Fence(token) => (command(&mut raw, b"fence", token.as_bytes()), timestamp),
+            RecordSpec::Trim(up_to) => (command(&mut raw, b"trim", &up_to.to_be_bytes()), timestamp),
         };
-        let body_start = if headers == Span::default() { start } else { start + header_bytes(part) };
+        let body_start = if headers == Span::default() { start } else { start + header_bytes(spec) };
         spans.push((own_timestamp, headers, Span::new(body_start, raw.len() - body_start).expect("at most 1 MiB")));
     }
     let mut builder = BatchBuilder::new(Bytes::from(raw));
@@ -69,16 +69,16 @@ fn command(raw: &mut Vec<u8>, op: &[u8], body: &[u8]) -> Span {
     span
 }
 
-const fn header_bytes(part: &Part<'_>) -> usize {
-    match part {
-        Part::Data(..) => 0,
-        Part::Fence(_) => 4 + 5,
-        Part::Trim(_) => 4 + 4,
+const fn header_bytes(spec: &RecordSpec<'_>) -> usize {
+    match spec {
+        RecordSpec::Data(..) => 0,
+        RecordSpec::Fence(_) => 4 + 5,
+        RecordSpec::Trim(_) => 4 + 4,
     }
 }
 
-const fn fill(attempt: Attempt, place: u32) -> u8 {
-    (attempt.wrapping_mul(31).wrapping_add(place as u64) & 0xff) as u8
+const fn fill(attempt: Attempt, index: u32) -> u8 {
+    (attempt.wrapping_mul(31).wrapping_add(index as u64) & 0xff) as u8
 }
 
 /// Encrypts a batch as a worker would, with a toy cipher.
@@ -86,15 +86,15 @@ const fn fill(attempt: Attempt, place: u32) -> u8 {
 /// Shards never decrypt, so the envelope only needs the right shape: one byte that identifies the cipher, followed by
 /// the plaintext XORed with that byte.
 #[must_use]
-pub(crate) fn sealed(batch: &Batch, cipher: Option<Cipher>) -> Batch {
+pub(crate) fn encrypt(batch: &Batch, cipher: Option<Cipher>) -> Batch {
     let Some(cipher) = cipher else { return batch.clone() };
     let key = key_of(cipher);
-    let seal = |_: u32, clear: &[u8], out: &mut Vec<u8>| {
+    let encrypt_record = |_: u32, plaintext: &[u8], out: &mut Vec<u8>| {
         out.push(key);
-        out.extend(clear.iter().map(|byte| byte ^ key));
+        out.extend(plaintext.iter().map(|byte| byte ^ key));
         Ok::<(), std::convert::Infallible>(())
     };
-    match sealed::seal(batch, cipher, 1, seal) {
+    match sealed::encrypt(batch, cipher, 1, encrypt_record) {
         Ok(batch) => batch,
         Err(never) => match never {},
     }
@@ -110,32 +110,32 @@ const fn key_of(cipher: Cipher) -> u8 {
 /// Identifies a non-command record of a stream with the given cipher. Returns its attempt and its index in the batch,
 /// or `None` if it was altered or is not encrypted with that cipher.
 #[must_use]
-pub(crate) fn whose(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Option<(Attempt, u32)> {
-    let (sealed, cipher) = match (record.sealed, cipher) {
-        (None, None) => return whose_body(record.body),
+pub(crate) fn identify(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Option<(Attempt, u32)> {
+    let (sealed, cipher) = match (record.encrypted, cipher) {
+        (None, None) => return identify_body(record.body),
         (Some(sealed), Some(cipher)) => (sealed, cipher),
         (Some(_), None) | (None, Some(_)) => return None,
     };
     let key = key_of(cipher);
-    let (said, envelope) = (sealed::metered_bytes(sealed)?, sealed.get(4..)?);
-    let clear: Vec<u8> = envelope.strip_prefix(&[key])?.iter().map(|byte| byte ^ key).collect();
+    let (metered_bytes, envelope) = (sealed::metered_bytes(sealed)?, sealed.get(4..)?);
+    let plaintext: Vec<u8> = envelope.strip_prefix(&[key])?.iter().map(|byte| byte ^ key).collect();
     // The plaintext is just `22 len body`, because generated records have no headers. The length takes one to three
     // bytes.
-    let body = (2..=4).filter_map(|start| clear.get(start..)).find_map(|body| Some((body, whose_body(body)?)));
-    let (body, whose) = body.filter(|_| clear[0] == 0x22)?;
-    (said as usize == 8 + body.len()).then_some(whose)
+    let body = (2..=4).filter_map(|start| plaintext.get(start..)).find_map(|body| Some((body, identify_body(body)?)));
+    let (body, origin) = body.filter(|_| plaintext[0] == 0x22)?;
+    (metered_bytes as usize == 8 + body.len()).then_some(origin)
 }
 
 /// Identifies a plaintext body.
 #[must_use]
-fn whose_body(body: &[u8]) -> Option<(Attempt, u32)> {
+fn identify_body(body: &[u8]) -> Option<(Attempt, u32)> {
     let (attempt, rest) = body.split_first_chunk::<8>()?;
-    let (place, rest) = rest.split_first_chunk::<4>()?;
+    let (index, rest) = rest.split_first_chunk::<4>()?;
     let (bytes, rest) = rest.split_first_chunk::<4>()?;
-    let (attempt, place) = (u64::from_le_bytes(*attempt), u32::from_le_bytes(*place));
+    let (attempt, index) = (u64::from_le_bytes(*attempt), u32::from_le_bytes(*index));
     let is_whole = u32::from_le_bytes(*bytes) as usize == body.len();
-    let byte = fill(attempt, place);
-    (is_whole && rest.iter().all(|b| *b == byte)).then_some((attempt, place))
+    let byte = fill(attempt, index);
+    (is_whole && rest.iter().all(|b| *b == byte)).then_some((attempt, index))
 }
 
 #[cfg(test)]
@@ -145,27 +145,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_tells_whose_it_is_and_a_changed_one_does_not() {
-        let batch = batch(77, &[Part::Data(40, None), Part::Fence("me"), Part::Data(16, Some(3)), Part::Trim(9)], None);
+    fn only_an_unaltered_body_identifies_its_attempt() {
+        let batch = batch(
+            77,
+            &[RecordSpec::Data(40, None), RecordSpec::Fence("me"), RecordSpec::Data(16, Some(3)), RecordSpec::Trim(9)],
+            None,
+        );
         let bodies: Vec<Vec<u8>> = batch.records().iter().map(|r| r.body(batch.bytes()).to_vec()).collect();
-        assert_eq!((whose_body(&bodies[0]), whose_body(&bodies[2])), (Some((77, 0)), Some((77, 2))));
+        assert_eq!((identify_body(&bodies[0]), identify_body(&bodies[2])), (Some((77, 0)), Some((77, 2))));
         assert_eq!(bodies[1], b"me");
         let mut changed = bodies[0].clone();
         changed[33] ^= 4;
-        assert_eq!((whose_body(&changed), whose_body(&bodies[0][..39])), (None, None));
+        assert_eq!((identify_body(&changed), identify_body(&bodies[0][..39])), (None, None));
         assert!(batch.records()[3].is_command);
     }
 
     #[test]
-    fn a_record_tells_whose_it_is_only_under_its_own_cipher() {
+    fn record_is_identified_only_with_its_own_cipher() {
         const CIPHERS: [Option<Cipher>; 3] = [None, Some(Cipher::Aegis256), Some(Cipher::Aes256Gcm)];
         for (ours, bytes) in CIPHERS.into_iter().flat_map(|cipher| [16, 200, 70_000].map(|bytes| (cipher, bytes))) {
-            let batch = sealed(&batch(5, &[Part::Data(bytes, Some(9)), Part::Fence("me")], Some(9)), ours);
+            let batch = encrypt(&batch(5, &[RecordSpec::Data(bytes, Some(9)), RecordSpec::Fence("me")], Some(9)), ours);
             let mut run = vec![0; batch.stored_bytes_max()];
             let len = stored::put_batch(&mut run, &batch, 3, &[9; model::limits::BATCH_RECORDS_MAX]);
             let records: Vec<_> = StoredRecords::new(&run[..len]).map(|record| record.expect("just written")).collect();
             for theirs in CIPHERS {
-                assert_eq!(whose(&records[0], theirs), (ours == theirs).then_some((5, 0)), "{bytes} {ours:?}");
+                assert_eq!(identify(&records[0], theirs), (ours == theirs).then_some((5, 0)), "{bytes} {ours:?}");
             }
             assert!(records[1].command().is_some(), "commands are not encrypted");
         }

@@ -19,32 +19,32 @@ use std::sync::Mutex;
 use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, Target};
 use engine::format::catalog;
 use engine::shard::{ShardConfig, TieredGroup, noted_basins, restore};
-use model::claim::Ticket;
+use model::claim::CreateToken;
 use model::config::BasinConfig;
 use model::placement::Placement;
 use model::stored::StoredRecords;
 use model::{BasinId, BasinName, Failure, GroupId, Routes, Slot, StreamId, StreamName};
-use tiering::{at_once, inventory};
+use tiering::{expect_ready, inventory};
 
-use self::node::Node;
-use crate::bucket::{Bucket, View};
-use crate::cluster::{SEGMENT_BYTES, Seeds, small_shard};
+use self::node::RestoreNode;
+use crate::bucket::{Bucket, RestoreView};
+use crate::cluster::{SEGMENT_BYTES, SeedRange, small_shard};
 use crate::disk::Disk;
-use crate::payload::{self, Attempt, Part};
+use crate::payload::{self, Attempt, RecordSpec};
 use crate::rng::Rng;
 use crate::run::catch;
 
 /// The result of one seed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct RestoreRunResult {
     pub(crate) simulated_us: u64,
     /// The rule that was violated, if any.
     pub(crate) violation: Option<String>,
-    counts: Counts,
+    counts: RestoreCounts,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Counts {
+struct RestoreCounts {
     restores: u64,
     /// Streams that a restore ended at a gap.
     unfinished: u64,
@@ -63,19 +63,19 @@ struct StreamModel {
     trim_point: u64,
 }
 
-struct Scenario {
+struct RestoreScenario {
     rng: Rng,
-    node: Node,
+    node: RestoreNode,
     streams: Vec<StreamModel>,
     last_attempt: Attempt,
-    counts: Counts,
+    counts: RestoreCounts,
 }
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, minutes: u64) -> Outcome {
-    let (mut simulated_us, mut counts) = (0, Counts::default());
+pub(crate) fn run(seed: u64, minutes: u64) -> RestoreRunResult {
+    let (mut simulated_us, mut counts) = (0, RestoreCounts::default());
     let violation = catch(|| {
-        let mut scenario = Scenario::new(seed)?;
+        let mut scenario = RestoreScenario::new(seed)?;
         while simulated_us < minutes * 60_000_000 {
             let result = scenario.run_round();
             (simulated_us, counts) = (scenario.node.now_us, scenario.counts);
@@ -83,25 +83,28 @@ pub(crate) fn run(seed: u64, minutes: u64) -> Outcome {
         }
         Ok(())
     });
-    Outcome { simulated_us, violation: violation.err(), counts }
+    RestoreRunResult { simulated_us, violation: violation.err(), counts }
 }
 
 /// Runs many seeds and prints a summary. Each thread calls `init_thread` first. The scenario writes no trace.
-pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let (outcomes, minutes) = (Mutex::new(Vec::new()), all.minutes);
-    let code = all.each(trace, begin, |seed, _| {
+    let code = all.for_each(trace, init_thread, |seed, _| {
         let outcome = run(seed, minutes);
         let differs = || (all.twice && run(seed, minutes) != outcome).then(|| "two runs differ".to_owned());
         let violation = outcome.violation.clone().or_else(differs);
-        if let Some(what) = &violation {
-            println!("seed {seed} of restore, after {} ms: INVARIANT VIOLATED\n  {what}", outcome.simulated_us / 1000);
+        if let Some(message) = &violation {
+            println!(
+                "seed {seed} of restore, after {} ms: INVARIANT VIOLATED\n  {message}",
+                outcome.simulated_us / 1000
+            );
             println!("\nto reproduce:\n  millrace sim --restore --seed {seed} --minutes {minutes}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
         violation.is_none()
     });
     let counts = outcomes.into_inner().expect("the lock is not poisoned");
-    let sum = |field: fn(&Counts) -> u64| counts.iter().map(field).sum::<u64>();
+    let sum = |field: fn(&RestoreCounts) -> u64| counts.iter().map(field).sum::<u64>();
     println!(
         "{} seeds: {} restores, {} with lost objects; {} streams ended at an unfinished upload; {} records checked",
         counts.len(),
@@ -113,13 +116,13 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     code
 }
 
-impl Scenario {
+impl RestoreScenario {
     fn new(seed: u64) -> Result<Self, String> {
-        let mut node = Node::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
+        let mut node = RestoreNode::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
         node.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None })?;
         node.wait_for_catalogs()?;
         let streams = vec![StreamModel::default(); STREAMS];
-        Ok(Self { rng: Rng::new(!seed), node, streams, last_attempt: 0, counts: Counts::default() })
+        Ok(Self { rng: Rng::new(!seed), node, streams, last_attempt: 0, counts: RestoreCounts::default() })
     }
 
     fn run_round(&mut self) -> Result<(), String> {
@@ -128,7 +131,7 @@ impl Scenario {
         let end_us = self.node.now_us + duration_us;
         while self.node.now_us < end_us {
             self.append()?;
-            self.node.run_for(self.rng.after(duration_us / 50))?;
+            self.node.run_for(self.rng.delay_us(duration_us / 50))?;
             if self.rng.one_in(300) {
                 self.node.confirm_restore();
             }
@@ -145,12 +148,12 @@ impl Scenario {
 
     /// Appends to a stream. The first two streams fill several chunks per segment, and the last two are often trimmed.
     fn append(&mut self) -> Result<(), String> {
-        let index = if self.rng.percent(60) { self.rng.at(2) } else { self.rng.at(STREAMS) };
+        let index = if self.rng.percent(60) { self.rng.index(2) } else { self.rng.index(STREAMS) };
         let stream = &mut self.streams[index];
         let tail = stream.records.last_key_value().map_or(0, |(seq_num, _)| seq_num + 1);
         let is_trim = self.rng.one_in(if index >= STREAMS - 2 { 3 } else { 100 });
-        let bytes = if index < 2 { 20_000 + self.rng.at(20_000) } else { 16 + self.rng.at(100) };
-        let part = if is_trim { Part::Trim(tail) } else { Part::Data(bytes, None) };
+        let bytes = if index < 2 { 20_000 + self.rng.index(20_000) } else { 16 + self.rng.index(100) };
+        let part = if is_trim { RecordSpec::Trim(tail) } else { RecordSpec::Data(bytes, None) };
         self.last_attempt += 1;
         let reply = self.node.request(Op::Append(Append {
             target: target(index),
@@ -209,8 +212,8 @@ impl Scenario {
     }
 
     /// Returns the restored node and the losses that the restore reported.
-    fn restore(&mut self, bucket: Bucket, omissions: Option<u64>) -> Result<(Node, Vec<String>), String> {
-        let groups = at_once(inventory::load(&View { bucket: &bucket, omissions }, catalog::summarize));
+    fn restore(&mut self, bucket: Bucket, omissions: Option<u64>) -> Result<(RestoreNode, Vec<String>), String> {
+        let groups = expect_ready(inventory::load(&RestoreView { bucket: &bucket, omissions }, catalog::summarize));
         let groups = groups.map_err(|failure| failure.to_string())?;
         let losses = groups.iter().flat_map(TieredGroup::losses).collect();
         let basins = noted_basins(&groups)?;
@@ -218,7 +221,7 @@ impl Scenario {
         self.counts.restores += 1;
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
-        let mut node = Node::start(config(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
+        let mut node = RestoreNode::start(config(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
         // Skipped sequence numbers look like a loss to a second restore until the skip has been uploaded.
         for stream in streams.iter().filter(|stream| stream.abandoned_end.is_some()) {
             let target = (0..STREAMS).map(target).find(|target| target.stream.as_str() == stream.name);
@@ -234,8 +237,8 @@ impl Scenario {
     fn listed_records(&self, bucket: &Bucket) -> Result<Vec<Vec<u64>>, String> {
         let mut required = vec![Vec::new(); STREAMS];
         for group in GROUPS {
-            for chunk in bucket.listed_chunks(group).iter().filter(|chunk| bucket.chunks.has(group, chunk.id)) {
-                for row in bucket.chunks.rows_of((group, chunk)).map_err(|failure| failure.to_string())? {
+            for chunk in bucket.listed_chunks(group).iter().filter(|chunk| bucket.chunks.contains(group, chunk.id)) {
+                for row in bucket.chunks.read_rows((group, chunk)).map_err(|failure| failure.to_string())? {
                     let is_owner =
                         |at: &usize| target(*at).group == group && self.streams[*at].id == Some(row.key.stream);
                     let Some(index) = (0..STREAMS).find(is_owner) else { continue };
@@ -251,7 +254,7 @@ impl Scenario {
     /// Compares every stream of a restored node with the model, and returns the model of the restored history.
     fn check_records(
         &mut self,
-        node: &mut Node,
+        node: &mut RestoreNode,
         required: &[Vec<u64>],
         has_losses: bool,
     ) -> Result<Vec<StreamModel>, String> {
@@ -275,15 +278,22 @@ impl Scenario {
 }
 
 /// Reads a whole stream. Unreadable records are skipped if `has_losses`, and are a violation otherwise.
-fn read_stream(node: &mut Node, index: usize, has_losses: bool) -> Result<StreamModel, String> {
+fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result<StreamModel, String> {
     let (mut found, mut next) = (StreamModel::default(), 0);
     let Reply::Tail(tail) = node.request(Op::CheckTail { target: target(index), create: None })? else {
         return Ok(found);
     };
     while next < tail.seq_num {
         let (start, limits) = (ReadStart::SeqNum(next), ReadLimits { batches: 16, ..ReadLimits::default() });
-        let read =
-            Read { target: target(index), create: None, start, clamp: true, may_follow: true, goes_on: false, limits };
+        let read = Read {
+            target: target(index),
+            create: None,
+            start,
+            clamp: true,
+            may_follow: true,
+            is_continuation: false,
+            limits,
+        };
         let reply = node.request(Op::Read(read))?;
         if has_losses && matches!(reply, Reply::Failed(Failure::Corrupt(_))) {
             next += 1;
@@ -292,7 +302,7 @@ fn read_stream(node: &mut Node, index: usize, has_losses: bool) -> Result<Stream
         let Reply::Read(read) = reply else { return Err(format!("reading s{index} at {next} fails: {reply:?}")) };
         for record in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
             let record = record.map_err(|error| format!("s{index}: {error:?}"))?;
-            found.records.insert(record.position.seq_num, payload::whose(&record, None).map(|(attempt, _)| attempt));
+            found.records.insert(record.position.seq_num, payload::identify(&record, None).map(|(attempt, _)| attempt));
         }
         (found.id, next) = (Some(read.stream), read.next_seq_num.max(next + 1));
     }
@@ -300,7 +310,7 @@ fn read_stream(node: &mut Node, index: usize, has_losses: bool) -> Result<Stream
 }
 
 fn config() -> ShardConfig {
-    let routes = Routes::of_one_node(Placement { groups_count: 2, shards_count: 1 });
+    let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 });
     ShardConfig { tier_flush_us: 2_000_000, has_express: false, ..small_shard(routes, true) }
 }
 
@@ -311,7 +321,7 @@ fn basin() -> BasinName {
 fn target(index: usize) -> Target {
     let (basin, stream) = (basin(), StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid"));
     let group = config().routes.group(Slot::of(&basin, &stream));
-    Target { group, basin_id: BasinId(1), basin, stream, incarnation: None, ticket: Ticket::default() }
+    Target { group, basin_id: BasinId(1), basin, stream, incarnation: None, create_token: CreateToken::default() }
 }
 
 const GROUPS: [GroupId; 3] = [GroupId::METADATA, GroupId(1), GroupId(2)];

@@ -17,7 +17,7 @@ impl Rng {
     }
 
     /// Returns an index below `len`, which must not be 0.
-    pub(crate) fn at(&mut self, len: usize) -> usize {
+    pub(crate) fn index(&mut self, len: usize) -> usize {
         self.0.usize(..len)
     }
 
@@ -37,13 +37,13 @@ impl Rng {
     }
 
     /// Returns a random element.
-    pub(crate) fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.at(of.len())]
+    pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.index(items.len())]
     }
 
     /// Returns a random delay in microseconds for an event that recurs about every `mean_us`. The result is at least 1
     /// and at most eight times `mean_us`.
-    pub(crate) fn after(&mut self, mean_us: u64) -> u64 {
+    pub(crate) fn delay_us(&mut self, mean_us: u64) -> u64 {
         // Use a geometric distribution in integer arithmetic, so that every machine computes the same value.
         let halves = u64::from(self.0.u64(..).leading_zeros().min(7));
         let within = self.below(mean_us.max(1)) + 1;
@@ -52,6 +52,6 @@ impl Rng {
 
     /// Returns an index below `len`. A larger `skew` makes low indexes more likely.
     pub(crate) fn skewed(&mut self, len: usize, skew: u32) -> usize {
-        (0..=skew).map(|_| self.at(len)).min().unwrap_or(0)
+        (0..=skew).map(|_| self.index(len)).min().unwrap_or(0)
     }
 }

@@ -6,17 +6,17 @@ use std::panic::{self, AssertUnwindSafe};
 use crate::coverage::Coverage;
 use crate::history::History;
 use crate::plan::Plan;
-use crate::trace::{Entry, Sink, Trace};
+use crate::trace::{Trace, TraceEntry, TraceSink};
 use crate::violation::{Rule, Violation};
-use crate::world::{Counts, World};
+use crate::world::{RunCounts, SingleNodeSim};
 
 /// The result of a run.
 #[derive(Debug, Clone)]
-pub struct Outcome {
+pub struct RunResult {
     /// Seed of the run.
     pub seed: u64,
     /// The violation, if any, with the last trace entries before it.
-    pub violation: Option<(Violation, Vec<Entry>)>,
+    pub violation: Option<(Violation, Vec<TraceEntry>)>,
     /// Hash over all events and all bytes written.
     pub hash: u64,
     /// Number of trace entries.
@@ -26,7 +26,7 @@ pub struct Outcome {
     /// Coverage reached by the run.
     pub coverage: Coverage,
     /// Statistics of the run.
-    pub counts: Counts,
+    pub counts: RunCounts,
     /// Client history of two streams.
     pub history: History,
 }
@@ -38,13 +38,13 @@ thread_local! {
 
 /// Installs a panic hook that reports panics inside a run as violations instead of printing them. Call this once.
 pub fn catch_panics() {
-    let before = panic::take_hook();
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         let is_in_run = PANIC.with(|panic| panic.borrow().is_some());
         if is_in_run {
             PANIC.with(|panic| *panic.borrow_mut() = Some(info.to_string().replace('\n', " ")));
         } else {
-            before(info);
+            previous_hook(info);
         }
     }));
 }
@@ -52,31 +52,31 @@ pub fn catch_panics() {
 /// Calls `run`, and converts a panic into an error.
 pub(crate) fn catch(run: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     PANIC.with(|panic| *panic.borrow_mut() = Some("a panic without a message".to_owned()));
-    let lived = panic::catch_unwind(AssertUnwindSafe(run));
-    let said = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
-    lived.unwrap_or(Err(said))
+    let result = panic::catch_unwind(AssertUnwindSafe(run));
+    let panic_message = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
+    result.unwrap_or(Err(panic_message))
 }
 
 /// Runs a plan. `sink` receives every trace entry.
 #[must_use]
-pub fn run(plan: &Plan, sink: Option<Sink>) -> Outcome {
+pub fn run(plan: &Plan, sink: Option<TraceSink>) -> RunResult {
     PANIC.with(|panic| *panic.borrow_mut() = Some("a panic without a message".to_owned()));
-    let mut world = World::new(plan, Trace::new(sink));
-    let lived = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
-    let said = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
-    let violation = match lived {
+    let mut sim = SingleNodeSim::new(plan, Trace::new(sink));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| sim.run()));
+    let panic_message = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
+    let violation = match result {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some(violation),
-        Err(_) => Some(Violation { rule: Rule::NoPanic, what: said }),
+        Err(_) => Some(Violation { rule: Rule::NoPanic, message: panic_message }),
     };
-    Outcome {
+    RunResult {
         seed: plan.seed,
-        violation: violation.map(|violation| (violation, world.trace.last().copied().collect())),
-        hash: world.trace.hash(),
-        entries_count: world.trace.count(),
-        simulated_us: world.simulated_us(),
-        coverage: world.coverage.clone(),
-        counts: world.counts,
-        history: std::mem::take(&mut world.history),
+        violation: violation.map(|violation| (violation, sim.trace.last().copied().collect())),
+        hash: sim.trace.hash(),
+        entries_count: sim.trace.count(),
+        simulated_us: sim.simulated_us(),
+        coverage: sim.coverage.clone(),
+        counts: sim.counts,
+        history: std::mem::take(&mut sim.history),
     }
 }

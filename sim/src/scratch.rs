@@ -3,26 +3,26 @@
 //! It starts like any other shard, but its writes are discarded.
 
 use engine::event::{
-    Effect, Effects, Event, Now, Op, Proved, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo,
-    Request, Target, TierDone, TierJob,
+    Effect, Effects, Event, Now, Op, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo, Request,
+    Target, TierDone, TierJob, VerifiedFrames,
 };
-use engine::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig};
-use tiering::Known;
+use engine::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use tiering::ChunkRegistry;
 
 use crate::disk::Disk;
 
 /// A shard recovered from a disk image.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct RecoveredShard {
     shard: Shard,
     /// The recovery report.
-    pub recovered: Recovered,
-    known: Known,
+    pub recovered: RecoverySummary,
+    known_chunks: ChunkRegistry,
     now: Now,
     last_token: u64,
 }
 
-impl Scratch {
+impl RecoveredShard {
     /// Recovers a shard from `disk`.
     ///
     /// # Errors
@@ -30,14 +30,14 @@ impl Scratch {
     /// Fails if recovery rejects the disk.
     pub(crate) fn recover(config: ShardConfig, disk: &Disk, now: Now) -> Result<Self, RecoveryError> {
         let (mut shard, recovered) = Shard::recover(config, disk)?;
-        let (mut effects, mut known) = (Effects::default(), Known::default());
+        let (mut effects, mut known_chunks) = (Effects::default(), ChunkRegistry::default());
         shard.start(now, &mut effects);
         for effect in effects.drain() {
-            if let Effect::Tier(TierJob::Know(group, change)) = effect {
-                known.apply(group, change);
+            if let Effect::Tier(TierJob::UpdateChunks(group, change)) = effect {
+                known_chunks.apply(group, change);
             }
         }
-        Ok(Self { shard, recovered, known, now, last_token: 0 })
+        Ok(Self { shard, recovered, known_chunks, now, last_token: 0 })
     }
 
     /// Returns the start time on the shard's monotonic clock, in microseconds.
@@ -53,11 +53,11 @@ impl Scratch {
     }
 
     /// Performs a request. Returns `None` if the reply would have to wait for a write.
-    pub(crate) fn ask(&mut self, disk: &Disk, op: Op) -> Option<Reply> {
+    pub(crate) fn execute(&mut self, disk: &Disk, op: Op) -> Option<Reply> {
         self.last_token += 1;
-        let reply_to = ReplyTo { front: 0, token: self.last_token };
+        let reply_to = ReplyTo { worker: 0, token: self.last_token };
         let mut effects = Effects::default();
-        let request = Request { reply_to, arrived_us: self.now.mono_us, through: None, op };
+        let request = Request { reply_to, arrived_us: self.now.mono_us, forwarded_by: None, op };
         self.shard.step(self.now, Event::Request(request), &mut effects);
         loop {
             let (mut next, mut next_block, mut next_tiered, mut pauses) = (None, None, None, false);
@@ -71,7 +71,7 @@ impl Scratch {
                     Effect::Reply { .. }
                     | Effect::Table(_)
                     | Effect::Tier(_)
-                    | Effect::Publish(_)
+                    | Effect::PublishBasin(_)
                     | Effect::PublishToken(_)
                     | Effect::PublishLeader { .. }
                     | Effect::WriteExtent { .. }
@@ -83,7 +83,7 @@ impl Scratch {
                 }
             }
             if let Some((id, wanted)) = next_tiered {
-                let result = Proved::find(&disk.tier.chunks, &self.known, wanted);
+                let result = VerifiedFrames::find(&disk.tier.chunks, &self.known_chunks, wanted);
                 self.shard.step(self.now, Event::Tier(TierDone::Read(id, result)), &mut effects);
                 continue;
             }
@@ -108,7 +108,7 @@ impl Scratch {
 
     /// Reads a stream starting at sequence number `from`.
     pub(crate) fn read(&mut self, disk: &Disk, target: Target, from: u64) -> Option<Reply> {
-        self.ask(disk, read_from(target, from))
+        self.execute(disk, read_from(target, from))
     }
 }
 
@@ -117,7 +117,7 @@ impl Scratch {
 pub(crate) fn read_from(target: Target, from: u64) -> Op {
     let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
     let start = ReadStart::SeqNum(from);
-    Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, goes_on: false, limits })
+    Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits })
 }
 
 /// Returns true if the read has reached the tail.

@@ -66,7 +66,7 @@ pub(crate) struct Swarm {
     /// Ciphers to choose from for new streams.
     pub ciphers: Vec<Option<Cipher>>,
     /// Configuration of the streams whose history is recorded.
-    pub witness_config: Arc<ResolvedStreamConfig>,
+    pub history_config: Arc<ResolvedStreamConfig>,
     /// Configurations to choose from for other streams.
     pub configs: Vec<Arc<ResolvedStreamConfig>>,
     /// True if tiered storage is enabled.
@@ -91,7 +91,7 @@ impl Swarm {
         let is_busy = rng.one_in(10);
         let mut swarm = Self {
             placement: Placement { groups_count, shards_count },
-            routes: Routes::of_one_node(Placement { groups_count, shards_count }),
+            routes: Routes::for_single_node(Placement { groups_count, shards_count }),
             segment_bytes,
             // Covers the reserves for trims, in-flight extents and the cleaner, plus a few usable segments.
             segments_max: (log_bytes / segment_bytes).max((7 << 20) / segment_bytes + 5) + 2,
@@ -119,7 +119,7 @@ impl Swarm {
             has_busy_basins: rng.one_in(6),
             holders_count: rng.pick(&[0, 2, 3, 5]),
             ciphers: rng.pick(&[&CIPHERS[..1], &CIPHERS[..1], &CIPHERS[..], &CIPHERS[1..]]).to_vec(),
-            witness_config: config(None, 0, TimestampingMode::ClientPrefer, false),
+            history_config: config(None, 0, TimestampingMode::ClientPrefer, false),
             configs: configs(rng),
             has_tier: false,
             faults: faults(rng, wanted),
@@ -130,8 +130,8 @@ impl Swarm {
             swarm.basins_count = 200;
             swarm.streams_count = swarm.streams_count.min(5);
         }
-        let is_short_of_basins = swarm.has_busy_basins && swarm.basins_count > 1;
-        swarm.basins_max = swarm.basins_count + usize::from(!is_short_of_basins);
+        let hits_basin_limit = swarm.has_busy_basins && swarm.basins_count > 1;
+        swarm.basins_max = swarm.basins_count + usize::from(!hits_basin_limit);
         swarm
     }
 
@@ -158,7 +158,7 @@ impl Swarm {
         ShardConfig {
             shard,
             routes: self.routes.clone(),
-            voters: replication::Voters::sole(),
+            voters: replication::ReplicaConfig::single_node(),
             directory_id: DIRECTORY_ID,
             segment_bytes: self.segment_bytes,
             segments_max: self.segments_max,
@@ -209,12 +209,12 @@ fn config(
 }
 
 fn faults(rng: &mut Rng, wanted: &[Fault]) -> BTreeMap<Fault, u64> {
-    let hurry = rng.pick(&[1, 2, 2, 4]);
+    let speedup = rng.pick(&[1, 2, 2, 4]);
     let mut faults = BTreeMap::new();
     // Tier faults are added together with the tier, so that runs without a tier are unaffected.
     for fault in wanted.iter().filter(|fault| **fault != Fault::TierFails) {
         if rng.percent(80) {
-            faults.insert(*fault, fault.mean_us() / hurry);
+            faults.insert(*fault, fault.mean_us() / speedup);
         }
     }
     faults

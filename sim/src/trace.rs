@@ -8,33 +8,33 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// One traced event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct TraceEntry {
     /// Microseconds since the start of the run.
     pub at_us: u64,
     /// Node and shard numbers.
-    pub place: (u16, u16),
+    pub location: (u16, u16),
     /// Name of the event.
-    pub what: &'static str,
+    pub label: &'static str,
     /// Three values whose meaning depends on `label`.
     pub details: [u64; 3],
 }
 
-impl fmt::Display for Entry {
+impl fmt::Display for TraceEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { at_us, place: (node, shard), what, details: [a, b, c] } = self;
-        write!(f, "{:>12}.{:06} n{node}s{shard} {what:<28} {a} {b} {c}", at_us / 1_000_000, at_us % 1_000_000)
+        let Self { at_us, location: (node, shard), label, details: [a, b, c] } = self;
+        write!(f, "{:>12}.{:06} n{node}s{shard} {label:<28} {a} {b} {c}", at_us / 1_000_000, at_us % 1_000_000)
     }
 }
 
 /// Callback that receives every entry.
-pub type Sink = Box<dyn FnMut(&Entry)>;
+pub type TraceSink = Box<dyn FnMut(&TraceEntry)>;
 
 /// The trace of a run.
 pub struct Trace {
     hash: Xxh3,
     count: u64,
-    last: VecDeque<Entry>,
-    sink: Option<Sink>,
+    last: VecDeque<TraceEntry>,
+    sink: Option<TraceSink>,
 }
 
 impl fmt::Debug for Trace {
@@ -46,21 +46,21 @@ impl fmt::Debug for Trace {
 impl Trace {
     /// Creates an empty trace. `sink` receives every entry.
     #[must_use]
-    pub fn new(sink: Option<Sink>) -> Self {
+    pub fn new(sink: Option<TraceSink>) -> Self {
         Self { hash: Xxh3::new(), count: 0, last: VecDeque::with_capacity(LAST_MAX), sink }
     }
 
     /// Adds an entry.
-    pub fn push(&mut self, entry: Entry) {
+    pub fn push(&mut self, entry: TraceEntry) {
         let mut raw = [0u8; 36];
         raw[..8].copy_from_slice(&entry.at_us.to_le_bytes());
-        raw[8..10].copy_from_slice(&entry.place.0.to_le_bytes());
-        raw[10..12].copy_from_slice(&entry.place.1.to_le_bytes());
+        raw[8..10].copy_from_slice(&entry.location.0.to_le_bytes());
+        raw[10..12].copy_from_slice(&entry.location.1.to_le_bytes());
         for (at, detail) in entry.details.iter().enumerate() {
             raw[12 + at * 8..20 + at * 8].copy_from_slice(&detail.to_le_bytes());
         }
         self.hash.update(&raw);
-        self.hash.update(entry.what.as_bytes());
+        self.hash.update(entry.label.as_bytes());
         self.count += 1;
         if self.last.len() == LAST_MAX {
             self.last.pop_front();
@@ -89,7 +89,7 @@ impl Trace {
     }
 
     /// Returns the most recent entries.
-    pub fn last(&self) -> impl Iterator<Item = &Entry> {
+    pub fn last(&self) -> impl Iterator<Item = &TraceEntry> {
         self.last.iter()
     }
 }

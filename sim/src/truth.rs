@@ -19,18 +19,18 @@ use model::{GroupId, Routes, ShardId, StreamId};
 
 use crate::attempts::Attempts;
 use crate::disk::Disk;
-use crate::truth::basins::BasinsTruth;
-use crate::truth::chain::{Chain, Link};
-use crate::violation::{Rule, Violation, broken};
-pub(crate) use chain::ExtentTruth;
-pub(crate) use group::{Ask, GroupTruth};
-pub(crate) use lease::{Decided, Holding, Life};
+use crate::truth::basins::MetadataOracle;
+use crate::truth::chain::{ChainLink, ExtentChain};
+use crate::violation::{Rule, Violation, violated};
+pub(crate) use chain::LoggedExtent;
+pub(crate) use group::{GroupOracle, LifecycleRequest};
+pub(crate) use lease::{DecisionTime, LeaseOracle, ShardIncarnation};
 pub(crate) use stream::seconds;
-pub(crate) use stream::{BatchTruth, StreamTruth};
+pub(crate) use stream::{LoggedBatch, StreamOracle};
 
 /// Context in which an extent is processed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Context {
+pub(crate) struct ExtentContext {
     /// Simulated time, used to bound when changes took effect.
     pub(crate) now_us: u64,
     /// Highest wall clock reading of the node so far.
@@ -38,12 +38,12 @@ pub(crate) struct Context {
     /// Position of the extent.
     pub(crate) lsn: Lsn,
     /// Latest time at which the extent's operations were decided.
-    pub(crate) decided: Decided,
+    pub(crate) decided: DecisionTime,
 }
 
 /// The result of one scan of the disk.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Found {
+pub(crate) struct ScanCounts {
     /// Number of extents added to the chain.
     pub extents_count: u64,
     /// Number of batches in those extents.
@@ -52,102 +52,113 @@ pub(crate) struct Found {
 
 /// The oracle for one shard.
 #[derive(Debug)]
-pub(crate) struct Truth {
-    chain: Chain,
-    groups: BTreeMap<GroupId, GroupTruth>,
-    life: Life,
+pub(crate) struct ShardOracle {
+    chain: ExtentChain,
+    groups: BTreeMap<GroupId, GroupOracle>,
+    incarnation: ShardIncarnation,
     /// Extents submitted by this incarnation and not yet found on disk, with their submit times on the shard's
     /// monotonic clock.
     written_us: BTreeMap<Lsn, u64>,
     /// Basins and access tokens. Empty except on shard 0.
-    pub basins: BasinsTruth,
+    pub basins: MetadataOracle,
 }
 
-impl Truth {
+impl ShardOracle {
     /// Creates the oracle for an empty log.
     #[must_use]
     pub(crate) fn new(shard: ShardId, routes: &Routes, segment_bytes: u64) -> Self {
         Self {
-            chain: Chain::new(Geometry { segment_bytes }),
-            groups: routes.groups_of(shard).map(|id| (id, GroupTruth::new(id))).collect(),
-            life: Life::default(),
+            chain: ExtentChain::new(Geometry { segment_bytes }),
+            groups: routes.groups_of(shard).map(|id| (id, GroupOracle::new(id))).collect(),
+            incarnation: ShardIncarnation::default(),
             written_us: BTreeMap::new(),
-            basins: BasinsTruth::default(),
+            basins: MetadataOracle::default(),
         }
     }
 
     /// Processes all newly durable extents.
-    pub(crate) fn look(
+    pub(crate) fn scan(
         &mut self,
         disk: &Disk,
         now_us: u64,
         wall_ms_max: u64,
         attempts: &mut Attempts,
-    ) -> Result<Found, Violation> {
-        let mut found = Found::default();
+    ) -> Result<ScanCounts, Violation> {
+        let mut counts = ScanCounts::default();
         while let Some(link) = self.chain.next(disk) {
             let Some(by_us) = self.written_us.remove(&link.header.lsn) else {
-                return broken(Rule::Chain, format!("found an extent at {} that the shard never submitted", link.header.lsn.0));
+                return violated(
+                    Rule::Chain,
+                    format!("found an extent at {} that the shard never submitted", link.header.lsn.0),
+                );
             };
-            let decided = Decided { by_us, life: self.life };
-            let context = Context { now_us, wall_ms_max, lsn: link.header.lsn, decided };
-            found.batches_count += self.extent(&link, context, attempts)?;
-            found.extents_count += 1;
-            let extent = ExtentTruth {
+            let decided = DecisionTime { by_us, incarnation: self.incarnation };
+            let context = ExtentContext { now_us, wall_ms_max, lsn: link.header.lsn, decided };
+            counts.batches_count += self.apply_extent(&link, context, attempts)?;
+            counts.extents_count += 1;
+            let extent = LoggedExtent {
                 lsn: link.header.lsn,
                 end: link.header.end(),
                 durable_lsn: link.header.durable_lsn,
                 frames_count: link.header.frames_count,
                 found_us: now_us,
             };
-            self.chain.take(&link.header, link.crc, extent)?;
+            self.chain.extend(&link.header, link.crc, extent)?;
         }
-        Ok(found)
+        Ok(counts)
     }
 
-    fn extent(&mut self, link: &Link<'_>, context: Context, attempts: &mut Attempts) -> Result<u64, Violation> {
+    fn apply_extent(
+        &mut self,
+        link: &ChainLink<'_>,
+        context: ExtentContext,
+        attempts: &mut Attempts,
+    ) -> Result<u64, Violation> {
         if context.wall_ms_max < link.header.written_ms {
-            return broken(Rule::Timestamps, format!("an extent has the write time {} ms, which is in the future", link.header.written_ms));
+            return violated(
+                Rule::Timestamps,
+                format!("an extent has the write time {} ms, which is in the future", link.header.written_ms),
+            );
         }
         let mut batches_count = 0;
         for (frame, payload, offset) in &link.frames {
             let Some(group) = self.groups.get_mut(&frame.group) else {
-                return broken(Rule::Consensus, format!("a frame of group {} is on the wrong shard", frame.group.0));
+                return violated(Rule::Consensus, format!("a frame of group {} is on the wrong shard", frame.group.0));
             };
             match frame.kind {
-                FrameKind::Batch | FrameKind::Control => group.pend(frame, payload, *offset)?,
-                FrameKind::HardState => group.hard_state(payload)?,
-                FrameKind::Moved => group.moved(frame, payload, context.lsn.plus(*offset as u64))?,
+                FrameKind::Batch | FrameKind::Control => group.push_pending(frame, payload, *offset)?,
+                FrameKind::HardState => group.apply_hard_state(payload)?,
+                FrameKind::Moved => group.apply_moved_frame(frame, payload, context.lsn.plus(*offset as u64))?,
                 FrameKind::Unknown(kind) => {
-                    return broken(Rule::Consensus, format!("a frame has the unknown kind {kind}"));
+                    return violated(Rule::Consensus, format!("a frame has the unknown kind {kind}"));
                 }
                 FrameKind::Entry => {
-                    batches_count += group.entry(payload, context, attempts, &mut self.basins)?;
+                    batches_count += group.apply_entry(payload, context, attempts, &mut self.basins)?;
                 }
             }
         }
         match self.groups.values().find(|g| g.has_pending()) {
-            Some(group) => broken(Rule::Consensus, format!("frames of group {} that no entry covers", group.id().0)),
+            Some(group) => violated(Rule::Consensus, format!("frames of group {} that no entry covers", group.id().0)),
             None => Ok(batches_count),
         }
     }
 
     /// Records that the shard submitted an extent.
-    pub(crate) fn will_write(&mut self, lsn: Lsn, mono_us: u64) {
+    pub(crate) fn on_extent_submitted(&mut self, lsn: Lsn, mono_us: u64) {
         self.written_us.insert(lsn, mono_us);
     }
 
     /// Returns the shard's current incarnation.
     #[must_use]
-    pub(crate) const fn life(&self) -> Life {
-        self.life
+    pub(crate) const fn incarnation(&self) -> ShardIncarnation {
+        self.incarnation
     }
 
     /// Records a restart of the shard.
-    pub(crate) fn begin_life(&mut self, started_us: u64) {
-        self.life = self.life.next(started_us);
+    pub(crate) fn begin_incarnation(&mut self, started_us: u64) {
+        self.incarnation = self.incarnation.next(started_us);
         self.written_us.clear();
-        self.groups.values_mut().for_each(GroupTruth::begin_life);
+        self.groups.values_mut().for_each(GroupOracle::begin_incarnation);
     }
 
     /// Returns the end of the chain of synced extents.
@@ -165,14 +176,14 @@ impl Truth {
     /// Returns true if the log may continue at `lsn`: directly after the chain, or at the start of the next segment.
     /// The latter happens if that segment's first extent was in flight during a checkpoint and was then lost.
     #[must_use]
-    pub(crate) const fn goes_on_at(&self, lsn: Lsn) -> bool {
+    pub(crate) const fn may_continue_at(&self, lsn: Lsn) -> bool {
         let (end, geometry) = (self.end(), self.geometry());
         let last = geometry.segment(Lsn(end.0 - 1));
         lsn.0 == end.0 || lsn.0 == geometry.start(SegmentNo(last.0 + 1)).0
     }
 
     /// Returns the recent extents, oldest first.
-    pub(crate) fn extents(&self) -> impl Iterator<Item = &ExtentTruth> {
+    pub(crate) fn extents(&self) -> impl Iterator<Item = &LoggedExtent> {
         self.chain.extents()
     }
 
@@ -190,22 +201,22 @@ impl Truth {
 
     /// Returns a group of this shard.
     #[must_use]
-    pub(crate) fn group(&self, id: GroupId) -> Option<&GroupTruth> {
+    pub(crate) fn group(&self, id: GroupId) -> Option<&GroupOracle> {
         self.groups.get(&id)
     }
 
     /// Returns a group of this shard, for recording client requests.
-    pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut GroupTruth> {
+    pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut GroupOracle> {
         self.groups.get_mut(&id)
     }
 
     /// Returns all groups.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupTruth> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupOracle> {
         self.groups.values()
     }
 
     /// Returns all existing streams with their groups.
-    pub(crate) fn streams(&self) -> impl Iterator<Item = (GroupId, StreamId, &StreamTruth)> {
+    pub(crate) fn streams(&self) -> impl Iterator<Item = (GroupId, StreamId, &StreamOracle)> {
         self.groups.values().flat_map(|g| g.streams().map(|(id, stream)| (g.id(), *id, stream)))
     }
 }

@@ -8,25 +8,25 @@ pub struct Violation {
     /// The invariant, as listed in docs/verification.md.
     pub rule: Rule,
     /// Description of the observed behaviour.
-    pub what: String,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule.name(), self.what)
+        write!(f, "{}: {}", self.rule.name(), self.message)
     }
 }
 
 impl Violation {
     /// Prefixes the message with a stream name.
-    pub(crate) fn of(self, stream: &model::StreamName) -> Self {
-        Self { what: format!("stream `{stream}`: {}", self.what), ..self }
+    pub(crate) fn in_stream(self, stream: &model::StreamName) -> Self {
+        Self { message: format!("stream `{stream}`: {}", self.message), ..self }
     }
 }
 
 /// Returns a violation as the `Err` of a check.
-pub(crate) fn broken<T>(rule: Rule, what: impl Into<String>) -> Result<T, Violation> {
-    Err(Violation { rule, what: what.into() })
+pub(crate) fn violated<T>(rule: Rule, message: impl Into<String>) -> Result<T, Violation> {
+    Err(Violation { rule, message: message.into() })
 }
 
 macro_rules! rules {
@@ -67,22 +67,22 @@ rules! {
     Configuration, "every configuration was requested";
     Fenced, "the active fencing token is enforced";
     Leases, "a lease is exclusive, durable and valid for its full duration";
-    Sealed, "records are encrypted with exactly their stream's cipher";
+    Encrypted, "records are encrypted with exactly their stream's cipher";
     Consensus, "hard state never regresses, and entries are consecutive and match their frames";
     Chain, "extents are chained, epochs increase, and live extents are never overwritten";
     Recycle, "no segment is recycled while it is needed";
     Budget, "every resource limit is respected";
-    Answered, "every request gets exactly one reply";
-    ComesBack, "recovery after a crash restores the exact state";
+    RepliedOnce, "every request gets exactly one reply";
+    Recovery, "recovery after a crash restores the exact state";
     Restore, "a restore keeps everything that a catalog lists and reports every loss";
-    DamageTold, "corruption is reported and never served";
+    CorruptionReported, "corruption is reported and never served";
     Basins, "workers see only durable basins";
     Tokens, "workers see only durable access tokens, and each token is issued once";
     SessionOrder, "the inputs of a session are applied in order, none after a failure";
     History, "the clients' history is linearizable";
     NoPanic, "the shard's internal invariants hold";
-    Heals, "service resumes after faults end";
+    Liveness, "service resumes after faults end";
     Replicated, "acknowledged data is on a quorum of disks, and replicas agree";
     Classes, "a name refers to one stream at a time, across classes and owners";
-    Foreign, "a log is opened only by the shards that wrote it";
+    LogOwnership, "a log is opened only by the shards that wrote it";
 }

@@ -9,7 +9,10 @@
 //! - Checks: every reply and error is compared with the oracle, and the clients of two streams record a history for the
 //!   linearizability checker.
 //! - Final phase: faults end, service must resume, and all data is read back from the disk alone.
-#![allow(clippy::wildcard_enum_match_arm, reason = "each check matches a few of many kinds of replies, faults and jobs")]
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "each check matches a few of many kinds of replies, faults and jobs"
+)]
 
 mod asked;
 mod carry;
@@ -36,24 +39,24 @@ use model::{BasinName, GroupId, ShardId, StreamName};
 
 use crate::attempts::Attempts;
 use crate::coverage::{Coverage, Fault};
-use crate::disk::WorkId;
+use crate::disk::DiskJobId;
 use crate::history::{History, OpId};
-use crate::node::Node;
+use crate::node::SimNode;
 use crate::plan::Plan;
 use crate::rng::Rng;
 use crate::swarm::Swarm;
-use crate::trace::{Entry, Trace};
+use crate::trace::{Trace, TraceEntry};
 use crate::violation::Violation;
-use asked::Pending;
-use clients::{Client, Known};
+use asked::PendingClientRequest;
+use clients::{ClientStreamView, SimClient};
 
 /// A scheduled event of the single-node simulation.
 #[derive(Debug)]
-enum What {
+enum NodeEvent {
     /// A shard processes its inbox.
     Burst(ShardId),
     /// A disk job completes.
-    DiskEnd(ShardId, WorkId),
+    IoComplete(ShardId, DiskJobId),
     /// A timer fires, unless it has been replaced.
     Timer(ShardId, u64),
     /// A request reaches a shard.
@@ -63,9 +66,9 @@ enum What {
     /// A client performs its next action.
     Act(usize),
     /// A fault is injected, once or repeatedly.
-    Mishap(Fault, Repeat),
+    Fault(Fault, Repeat),
     /// Bit rot is reverted.
-    Heal(ShardId),
+    RevertBitRot(ShardId),
     /// The node's process starts.
     Restart,
 }
@@ -78,30 +81,30 @@ enum Repeat {
 }
 
 #[derive(Debug)]
-struct Scheduled {
+struct ScheduledEvent {
     at_us: u64,
     order: u64,
     node: u16,
     /// The node incarnation that the event belongs to, or `None` if the event survives restarts.
-    life: Option<u32>,
-    what: What,
+    incarnation: Option<u32>,
+    event: NodeEvent,
 }
 
-impl PartialEq for Scheduled {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
         (self.at_us, self.order) == (other.at_us, other.order)
     }
 }
 
-impl Eq for Scheduled {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Scheduled {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scheduled {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at_us, self.order).cmp(&(other.at_us, other.order))
     }
@@ -109,7 +112,7 @@ impl Ord for Scheduled {
 
 /// Statistics of a single-node run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RunCounts {
     /// Number of requests sent.
     pub operations: u64,
     /// Number of appends acknowledged.
@@ -117,24 +120,24 @@ pub struct Counts {
     /// Number of events processed by shards.
     pub events: u64,
     /// Number of process starts.
-    pub lives: u64,
+    pub incarnations: u64,
 }
 
 /// The state of a single-node simulation.
 #[derive(Debug)]
-pub struct World {
+pub struct SingleNodeSim {
     rng: Rng,
     swarm: Swarm,
     now_us: u64,
     end_us: u64,
-    queue: BinaryHeap<Reverse<Scheduled>>,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
     order: u64,
-    nodes: Vec<Node>,
+    nodes: Vec<SimNode>,
     basins: Vec<BasinName>,
     streams: Vec<StreamName>,
-    clients: Vec<Client>,
-    known: Vec<Known>,
-    pending: BTreeMap<u64, Pending>,
+    clients: Vec<SimClient>,
+    client_views: Vec<ClientStreamView>,
+    pending: BTreeMap<u64, PendingClientRequest>,
     last_token: u64,
     last_session: u64,
     attempts: Attempts,
@@ -144,16 +147,16 @@ pub struct World {
     faults_stopped: bool,
     clients_stopped: bool,
     /// Positive after a recent log-full error. Clients then trim or delete streams.
-    pressure: u32,
+    cleanup_budget: u32,
     /// Coverage reached so far.
     pub coverage: Coverage,
     /// Statistics so far.
-    pub counts: Counts,
+    pub counts: RunCounts,
     /// Trace of the run.
     pub trace: Trace,
 }
 
-impl World {
+impl SingleNodeSim {
     /// Creates the simulation for a plan.
     #[must_use]
     pub fn new(plan: &Plan, trace: Trace) -> Self {
@@ -164,14 +167,14 @@ impl World {
             swarm.add_tier(&plan.faults);
         }
         // One extra basin holds the streams whose history is recorded.
-        let basins = (0..=swarm.basins_count).map(|n| name(&format!("basin-{n:04}"))).collect();
+        let basins = (0..=swarm.basins_count).map(|n| basin_name(&format!("basin-{n:04}"))).collect();
         let streams = (0..swarm.streams_count).map(|n| stream_name(&format!("s{n}"))).collect();
-        let known = vec![Known::default(); (swarm.basins_count + 1) * swarm.streams_count];
-        let clients: Vec<Client> = (0..swarm.clients_count).map(Client::new).collect();
-        let holders = (0..swarm.holders_count).map(|_| Client::holder());
-        let clients = clients.into_iter().chain([Client::visitor()]).chain(holders).collect();
-        let nodes = vec![Node::new(&swarm)];
-        let mut world = Self {
+        let client_views = vec![ClientStreamView::default(); (swarm.basins_count + 1) * swarm.streams_count];
+        let clients: Vec<SimClient> = (0..swarm.clients_count).map(SimClient::new).collect();
+        let holders = (0..swarm.holders_count).map(|_| SimClient::holder());
+        let clients = clients.into_iter().chain([SimClient::on_demand()]).chain(holders).collect();
+        let nodes = vec![SimNode::new(&swarm)];
+        let mut sim = Self {
             rng,
             now_us: 0,
             end_us: plan.minutes * 60_000_000,
@@ -181,7 +184,7 @@ impl World {
             basins,
             streams,
             clients,
-            known,
+            client_views,
             pending: BTreeMap::new(),
             last_token: 0,
             last_session: 0,
@@ -190,25 +193,25 @@ impl World {
             recorded: BTreeMap::new(),
             faults_stopped: false,
             clients_stopped: false,
-            pressure: 0,
+            cleanup_budget: 0,
             coverage: Coverage::default(),
-            counts: Counts::default(),
+            counts: RunCounts::default(),
             trace,
             swarm,
         };
-        world.schedule(0, 0, None, What::Restart);
-        let (clients_count, holders_count) = (world.swarm.clients_count, world.swarm.holders_count);
+        sim.schedule(0, 0, None, NodeEvent::Restart);
+        let (clients_count, holders_count) = (sim.swarm.clients_count, sim.swarm.holders_count);
         let holders = clients_count + 1..=clients_count + holders_count;
         for client in (0..clients_count).chain(holders) {
-            let at_us = world.rng.below(1_000_000);
-            world.schedule(at_us, 0, None, What::Act(client));
+            let at_us = sim.rng.below(1_000_000);
+            sim.schedule(at_us, 0, None, NodeEvent::Act(client));
         }
-        let faults: Vec<(Fault, u64)> = world.swarm.faults.iter().map(|(fault, mean_us)| (*fault, *mean_us)).collect();
-        for (fault, mean_us) in faults.into_iter().filter(|(fault, _)| !fault.goes_with_a_crash()) {
-            let at_us = world.rng.after(mean_us);
-            world.schedule(at_us, 0, None, What::Mishap(fault, Repeat::Yes));
+        let faults: Vec<(Fault, u64)> = sim.swarm.faults.iter().map(|(fault, mean_us)| (*fault, *mean_us)).collect();
+        for (fault, mean_us) in faults.into_iter().filter(|(fault, _)| !fault.accompanies_crash()) {
+            let at_us = sim.rng.delay_us(mean_us);
+            sim.schedule(at_us, 0, None, NodeEvent::Fault(fault, Repeat::Yes));
         }
-        world
+        sim
     }
 
     /// Runs the simulation to its end.
@@ -225,68 +228,71 @@ impl World {
         while self.queue.peek().is_some_and(|Reverse(next)| next.at_us <= end_us) {
             let Some(Reverse(next)) = self.queue.pop() else { break };
             self.now_us = next.at_us;
-            self.happen(next)?;
+            self.handle_event(next)?;
         }
         self.now_us = self.now_us.max(end_us);
         Ok(())
     }
 
-    fn happen(&mut self, next: Scheduled) -> Result<(), Violation> {
+    fn handle_event(&mut self, next: ScheduledEvent) -> Result<(), Violation> {
         let node = usize::from(next.node);
-        if next.life.is_some_and(|life| life != self.nodes[node].life || !self.nodes[node].is_up) {
+        if next
+            .incarnation
+            .is_some_and(|incarnation| incarnation != self.nodes[node].incarnation || !self.nodes[node].is_up)
+        {
             return Ok(());
         }
-        if next.life.is_some() && self.nodes[node].paused_until_us > self.now_us {
+        if next.incarnation.is_some() && self.nodes[node].paused_until_us > self.now_us {
             // A paused process receives nothing. Its disk and timers keep running, but their events are delayed.
             let at_us = self.nodes[node].paused_until_us;
-            self.schedule_again(at_us, next);
+            self.reschedule(at_us, next);
             return Ok(());
         }
-        match next.what {
-            What::Burst(shard) => self.burst(node, shard),
-            What::DiskEnd(shard, work) => self.disk_end(node, shard, work),
-            What::Timer(shard, at_us) => self.timer(node, shard, at_us),
-            What::Arrive(shard, request) => {
-                self.arrive(node, shard, *request);
+        match next.event {
+            NodeEvent::Burst(shard) => self.run_burst(node, shard),
+            NodeEvent::IoComplete(shard, work) => self.complete_io(node, shard, work),
+            NodeEvent::Timer(shard, at_us) => self.on_timer(node, shard, at_us),
+            NodeEvent::Arrive(shard, request) => {
+                self.on_request_arrival(node, shard, *request);
                 Ok(())
             }
-            What::Message(shard, to, message) => {
-                self.give(node, shard, engine::event::Event::Group { to, message });
+            NodeEvent::Message(shard, to, message) => {
+                self.enqueue_event(node, shard, engine::event::Event::Group { to, message });
                 Ok(())
             }
-            What::Act(client) => {
+            NodeEvent::Act(client) => {
                 self.act(client);
                 Ok(())
             }
-            What::Mishap(fault, repeat) => self.mishap(node, fault, repeat),
-            What::Heal(shard) => {
-                self.nodes[node].seats[usize::from(shard.0)].heal();
+            NodeEvent::Fault(fault, repeat) => self.inject_fault(node, fault, repeat),
+            NodeEvent::RevertBitRot(shard) => {
+                self.nodes[node].shards[usize::from(shard.0)].revert_bit_rot();
                 Ok(())
             }
-            What::Restart => self.restart(node),
+            NodeEvent::Restart => self.restart(node),
         }
     }
 
-    fn schedule(&mut self, at_us: u64, node: usize, life: Option<u32>, what: What) {
+    fn schedule(&mut self, at_us: u64, node: usize, incarnation: Option<u32>, event: NodeEvent) {
         self.order += 1;
         let node = u16::try_from(node).expect("few nodes");
-        self.queue.push(Reverse(Scheduled { at_us, order: self.order, node, life, what }));
+        self.queue.push(Reverse(ScheduledEvent { at_us, order: self.order, node, incarnation, event }));
     }
 
-    fn schedule_again(&mut self, at_us: u64, next: Scheduled) {
+    fn reschedule(&mut self, at_us: u64, next: ScheduledEvent) {
         self.order += 1;
-        self.queue.push(Reverse(Scheduled { at_us, order: self.order, ..next }));
+        self.queue.push(Reverse(ScheduledEvent { at_us, order: self.order, ..next }));
     }
 
     /// Schedules an event for the node's current incarnation.
-    fn soon(&mut self, after_us: u64, node: usize, what: What) {
-        let life = self.nodes[node].life;
-        self.schedule(self.now_us + after_us, node, Some(life), what);
+    fn schedule_after(&mut self, after_us: u64, node: usize, event: NodeEvent) {
+        let incarnation = self.nodes[node].incarnation;
+        self.schedule(self.now_us + after_us, node, Some(incarnation), event);
     }
 
-    fn note(&mut self, node: usize, shard: ShardId, what: &'static str, details: [u64; 3]) {
-        let place = (u16::try_from(node).expect("few nodes"), shard.0);
-        self.trace.push(Entry { at_us: self.now_us, place, what, details });
+    fn trace_event(&mut self, node: usize, shard: ShardId, label: &'static str, details: [u64; 3]) {
+        let location = (u16::try_from(node).expect("few nodes"), shard.0);
+        self.trace.push(TraceEntry { at_us: self.now_us, location, label, details });
     }
 
     /// Returns the simulated time so far, in microseconds.
@@ -296,8 +302,8 @@ impl World {
     }
 }
 
-fn name(name: &str) -> BasinName {
-    BasinName::try_from(name).expect("a valid name")
+fn basin_name(basin_name: &str) -> BasinName {
+    BasinName::try_from(basin_name).expect("a valid name")
 }
 
 fn stream_name(name: &str) -> StreamName {

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use model::{GroupId, StreamId};
 use table::{
-    Block, BlockAt, BlockCache, Builder, FileId, Goal, Key, Lookup, Merge, Place, Progress, Row, Seek, Step, Table,
-    TableId,
+    Block, BlockCache, BlockId, CursorStep, FileId, FileOffset, Key, Lookup, Merge, MergeProgress, Row, Seek, SeekGoal,
+    Table, TableBuilder, TableId,
 };
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     for (shape, rows) in [("busy", busy as fn(u64) -> Vec<Row>), ("many", many), ("idle", idle)] {
-        of_one_segment(&mut criterion, shape, rows);
-        of_eight_segments(&mut criterion, shape, rows);
+        bench_one_segment(&mut criterion, shape, rows);
+        bench_eight_segments(&mut criterion, shape, rows);
     }
     criterion.final_summary();
 }
@@ -32,7 +32,13 @@ fn busy(segment: u64) -> Vec<Row> {
         frames_count: 3,
         records_count: 400,
         metered_bytes: 3600 + noise(stream, 200),
-        ..first(stream, 400 * (512 * segment + window), segment, 262_144 * window, time(segment) + 40 * window)
+        ..single_record_row(
+            stream,
+            400 * (512 * segment + window),
+            segment,
+            262_144 * window,
+            time(segment) + 40 * window,
+        )
     };
     (0..64).flat_map(|stream| (0..512).map(move |window| row(stream, window))).collect()
 }
@@ -43,7 +49,7 @@ fn many(segment: u64) -> Vec<Row> {
         span_bytes: 180,
         frames_bytes: 180,
         metered_bytes: 108,
-        ..first(
+        ..single_record_row(
             stream,
             8 * segment + turn,
             segment,
@@ -63,20 +69,20 @@ fn idle(segment: u64) -> Vec<Row> {
             span_bytes: size,
             frames_bytes: size,
             metered_bytes: size - 70,
-            ..first(stream, u64::from(noise(stream, 300)), segment, 190 * turn, time(segment) + turn / 30)
+            ..single_record_row(stream, u64::from(noise(stream, 300)), segment, 190 * turn, time(segment) + turn / 30)
         }
     };
     (0..700_000).map(|stream| row(8 * stream + segment)).collect()
 }
 
 /// Returns a row with a single record.
-fn first(stream: u64, first_seq_num: u64, segment: u64, offset: u64, timestamp: u64) -> Row {
+fn single_record_row(stream: u64, first_seq_num: u64, segment: u64, offset: u64, timestamp: u64) -> Row {
     Row {
         key: Key { group: GroupId(1), stream: StreamId(stream << 32 | stream), first_seq_num },
         end_seq_num: first_seq_num + 1,
         first_timestamp: timestamp,
         last_timestamp: timestamp,
-        place: Place { file: FileId(segment), offset: 4160 + offset },
+        location: FileOffset { file: FileId(segment), offset: 4160 + offset },
         span_bytes: 1,
         frames_bytes: 1,
         frames_count: 1,
@@ -107,7 +113,7 @@ impl Disk {
         table
     }
 
-    fn block(&self, at: BlockAt) -> Block {
+    fn block(&self, at: BlockId) -> Block {
         let (table, image) = &self.0[&at.table];
         let start = at.block as usize * table::BLOCK_BYTES;
         table.block(at.block, &image[start..start + table::BLOCK_BYTES]).expect("just built")
@@ -115,12 +121,12 @@ impl Disk {
 }
 
 fn build(id: u64, rows: &[Row]) -> Vec<u8> {
-    let mut builder = Builder::new(TableId(id), 0);
+    let mut builder = TableBuilder::new(TableId(id), 0);
     rows.iter().for_each(|row| builder.push(row).expect("sorted"));
     builder.finish().expect("has rows").bytes
 }
 
-fn of_one_segment(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<Row>) {
+fn bench_one_segment(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<Row>) {
     let rows = rows(1);
     let mut disk = Disk::default();
     let table = disk.write(1, &rows);
@@ -136,11 +142,11 @@ fn of_one_segment(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<R
     group.bench_function(BenchmarkId::new("build", shape), |b| b.iter(|| build(1, black_box(&rows))));
     group.throughput(Throughput::Bytes(table::BLOCK_BYTES as u64));
     group.bench_function(BenchmarkId::new("verify a block", shape), |b| {
-        b.iter(|| disk.block(black_box(BlockAt { table: TableId(1), block: 3 })));
+        b.iter(|| disk.block(black_box(BlockId { table: TableId(1), block: 3 })));
     });
     group.throughput(Throughput::Elements(1));
     let blocks: Vec<_> =
-        (0..table.info().blocks_count).map(|block| disk.block(BlockAt { table: TableId(1), block })).collect();
+        (0..table.info().blocks_count).map(|block| disk.block(BlockId { table: TableId(1), block })).collect();
     let mut keys = keys(&rows);
     group.bench_function(BenchmarkId::new("search, blocks in memory", shape), |b| {
         b.iter(|| {
@@ -156,7 +162,7 @@ fn keys(rows: &[Row]) -> impl Iterator<Item = Key> {
     (0u64..).map(|at| rows[noise(at, u32::try_from(rows.len()).expect("the row count fits in u32")) as usize].key)
 }
 
-fn of_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<Row>) {
+fn bench_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<Row>) {
     let mut disk = Disk::default();
     let tables: Vec<_> = (1..=8).map(|segment| disk.write(segment, &rows(segment))).collect();
     let image_bytes: u64 = tables.iter().map(|table| table.info().image_bytes()).sum();
@@ -168,12 +174,12 @@ fn of_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Ve
     group.bench_function(BenchmarkId::new("look up in eight, cached", shape), |b| {
         b.iter(|| {
             let Key { group, stream, first_seq_num } = keys.next().expect("the iterator is infinite");
-            let seek = Seek { group, stream, from_seq_num: first_seq_num, goal: Goal::Any };
+            let seek = Seek { group, stream, from_seq_num: first_seq_num, goal: SeekGoal::Any };
             let mut lookup = Lookup::new(seek, tables.iter().rev().cloned());
             loop {
                 match lookup.step(|at| cache.get(at), |_| true, &mut u32::MAX.clone()) {
-                    Step::Need(at) => cache.insert(at, disk.block(at)),
-                    found @ (Step::Found(_) | Step::Nothing | Step::Paused) => break found,
+                    CursorStep::NeedBlock(at) => cache.insert(at, disk.block(at)),
+                    found @ (CursorStep::Found(_) | CursorStep::Done | CursorStep::Paused) => break found,
                 }
             }
         });
@@ -182,12 +188,12 @@ fn of_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Ve
     group.sample_size(10);
     group.bench_function(BenchmarkId::new("merge eight", shape), |b| {
         b.iter(|| {
-            let mut merge = Merge::new(tables.iter().cloned(), Builder::new(TableId(9), 1));
+            let mut merge = Merge::new(tables.iter().cloned(), TableBuilder::new(TableId(9), 1));
             let mut bytes = 0;
             loop {
                 match merge.step(|at| Some(disk.block(at)), |_| true, &mut 4096) {
-                    Progress::Need(_) | Progress::Paused => bytes += merge.take().len(),
-                    Progress::Done => break bytes + merge.finish().map_or(0, |built| built.bytes.len()),
+                    MergeProgress::NeedBlock(_) | MergeProgress::Paused => bytes += merge.take().len(),
+                    MergeProgress::Done => break bytes + merge.finish().map_or(0, |built| built.bytes.len()),
                 }
             }
         });

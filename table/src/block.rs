@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use crate::coding::{decode, encode};
-use crate::layout::{BLOCK_BYTES, Fence, TableId, Unreadable, u16_at, u32_at};
+use crate::layout::{BLOCK_BYTES, Fence, TableDecodeError, TableId, u16_at, u32_at};
 use crate::row::{Key, Row};
 
 /// A verified block: its checksum matches, and its rows are valid, sorted and consistent with the table's fence.
@@ -20,14 +20,15 @@ pub struct Block(Arc<[u8; BLOCK_BYTES]>);
 
 impl Block {
     /// Verifies and parses block `number` of a table.
-    pub(crate) fn parse(table: TableId, number: u32, bytes: &[u8], fence: &Fence) -> Result<Self, Unreadable> {
-        let bytes: &[u8; BLOCK_BYTES] = bytes.try_into().map_err(|_| Unreadable::Damaged("table block is not 4 KiB"))?;
+    pub(crate) fn parse(table: TableId, number: u32, bytes: &[u8], fence: &Fence) -> Result<Self, TableDecodeError> {
+        let bytes: &[u8; BLOCK_BYTES] =
+            bytes.try_into().map_err(|_| TableDecodeError::Corrupt("table block is not 4 KiB"))?;
         if u32_at(bytes, 0) != crc(table, number, &bytes[4..]) {
-            return Err(Unreadable::Damaged("table block checksum mismatch"));
+            return Err(TableDecodeError::Corrupt("table block checksum mismatch"));
         }
-        let found = summarise(bytes).ok_or(Unreadable::Damaged("table block contains invalid rows"))?;
-        if found != *fence {
-            return Err(Unreadable::Damaged("table block does not match its fence"));
+        let computed = validate_rows(bytes).ok_or(TableDecodeError::Corrupt("table block contains invalid rows"))?;
+        if computed != *fence {
+            return Err(TableDecodeError::Corrupt("table block does not match its fence"));
         }
         Ok(Self(Arc::new(*bytes)))
     }
@@ -40,49 +41,49 @@ impl Block {
 
     /// Iterates over all rows.
     #[must_use]
-    pub fn rows(&self) -> Rows {
-        Rows { block: self.clone(), at: Position::restart(&self.0, 0) }
+    pub fn rows(&self) -> BlockRows {
+        BlockRows { block: self.clone(), at: RowPosition::restart(&self.0, 0) }
     }
 
     /// Iterates from the last row that is not greater than `key`, or from the first row if all rows are greater.
     #[must_use]
-    pub fn rows_from(&self, key: &Key) -> Rows {
-        let mut rows = Rows { block: self.clone(), at: self.restart_of(key) };
-        let mut floor = rows.at;
+    pub fn rows_from(&self, key: &Key) -> BlockRows {
+        let mut rows = BlockRows { block: self.clone(), at: self.find_restart(key) };
+        let mut start = rows.at;
         loop {
-            let here = rows.at;
+            let position = rows.at;
             match rows.advance() {
-                Some(row) if row.key <= *key => floor = here,
+                Some(row) if row.key <= *key => start = position,
                 Some(_) | None => break,
             }
         }
-        rows.at = floor;
+        rows.at = start;
         rows
     }
 
     /// Returns the last restart point whose row is not greater than `key`, or the first restart point.
-    fn restart_of(&self, key: &Key) -> Position {
+    fn find_restart(&self, key: &Key) -> RowPosition {
         let mut low = 0;
         let mut high = (self.rows_count() - 1) / RESTART_ROWS;
         while low < high {
             let middle = (low + high).div_ceil(2);
-            match Position::restart(&self.0, middle).next(&self.0) {
+            match RowPosition::restart(&self.0, middle).next(&self.0) {
                 Some(row) if row.key <= *key => low = middle,
                 Some(_) | None => high = middle - 1,
             }
         }
-        Position::restart(&self.0, low)
+        RowPosition::restart(&self.0, low)
     }
 }
 
 /// An iterator over the rows of a block.
 #[derive(Debug, Clone)]
-pub struct Rows {
+pub struct BlockRows {
     block: Block,
-    at: Position,
+    at: RowPosition,
 }
 
-impl Rows {
+impl BlockRows {
     /// Returns the row that was yielded last.
     pub(crate) const fn current(&self) -> &Row {
         &self.at.row
@@ -99,7 +100,7 @@ impl Rows {
     }
 }
 
-impl Iterator for Rows {
+impl Iterator for BlockRows {
     type Item = Row;
 
     fn next(&mut self) -> Option<Row> {
@@ -109,7 +110,7 @@ impl Iterator for Rows {
 
 /// A decoding position between two rows of a block, or before the first row.
 #[derive(Debug, Clone, Copy)]
-struct Position {
+struct RowPosition {
     /// Index of the next row.
     index: usize,
     /// Byte offset of the next row.
@@ -118,7 +119,7 @@ struct Position {
     row: Row,
 }
 
-impl Position {
+impl RowPosition {
     /// Returns the position of restart point `number`.
     fn restart(bytes: &[u8; BLOCK_BYTES], number: usize) -> Self {
         let offset = if number == 0 { HEADER_BYTES } else { usize::from(u16_at(bytes, BLOCK_BYTES - 2 * number)) };
@@ -138,25 +139,25 @@ impl Position {
 }
 
 /// Validates the rows of a block and computes their fence. Returns `None` if the block is malformed.
-fn summarise(bytes: &[u8; BLOCK_BYTES]) -> Option<Fence> {
+fn validate_rows(bytes: &[u8; BLOCK_BYTES]) -> Option<Fence> {
     let rows_count = usize::from(u16_at(bytes, 4));
     let restarts_count = rows_count.checked_sub(1)? / RESTART_ROWS;
     let end = usize::from(u16_at(bytes, 6));
     if end + 2 * restarts_count > BLOCK_BYTES {
         return None;
     }
-    let mut at = Position::restart(bytes, 0);
+    let mut at = RowPosition::restart(bytes, 0);
     let mut fence: Option<Fence> = None;
     for index in 0..rows_count {
-        if index.is_multiple_of(RESTART_ROWS) && Position::restart(bytes, index / RESTART_ROWS).offset != at.offset {
+        if index.is_multiple_of(RESTART_ROWS) && RowPosition::restart(bytes, index / RESTART_ROWS).offset != at.offset {
             return None;
         }
-        let key_before = at.row.key;
+        let previous_key = at.row.key;
         let row = at.next(bytes)?;
-        if row.check().is_err() || (index > 0 && row.key <= key_before) {
+        if row.check().is_err() || (index > 0 && row.key <= previous_key) {
             return None;
         }
-        fence.get_or_insert(Fence::of(row.key)).include(row);
+        fence.get_or_insert(Fence::new(row.key)).include(row);
     }
     fence.filter(|_| at.offset == end)
 }
@@ -168,7 +169,7 @@ pub(crate) struct BlockBuilder {
     bytes: Vec<u8>,
     restarts: Vec<u16>,
     rows_count: u16,
-    before: Row,
+    previous: Row,
     fence: Fence,
 }
 
@@ -176,7 +177,7 @@ impl BlockBuilder {
     pub(crate) fn new() -> Self {
         let mut bytes = Vec::with_capacity(2 * BLOCK_BYTES);
         bytes.resize(HEADER_BYTES, 0);
-        Self { bytes, restarts: Vec::new(), rows_count: 0, before: Row::NONE, fence: Fence::of(Key::MIN) }
+        Self { bytes, restarts: Vec::new(), rows_count: 0, previous: Row::NONE, fence: Fence::new(Key::MIN) }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -187,9 +188,9 @@ impl BlockBuilder {
     /// empty block.
     pub(crate) fn push(&mut self, row: &Row) -> bool {
         let is_restart = self.rows_count > 0 && usize::from(self.rows_count).is_multiple_of(RESTART_ROWS);
-        let before = if is_restart { &Row::NONE } else { &self.before };
+        let previous = if is_restart { &Row::NONE } else { &self.previous };
         let offset = self.bytes.len();
-        encode(row, before, &mut self.bytes);
+        encode(row, previous, &mut self.bytes);
         let restarts_count = self.restarts.len() + usize::from(is_restart);
         if self.bytes.len() + 2 * restarts_count > BLOCK_BYTES {
             self.bytes.truncate(offset);
@@ -199,11 +200,11 @@ impl BlockBuilder {
             self.restarts.push(u16::try_from(offset).expect("below 4096"));
         }
         if self.is_empty() {
-            self.fence = Fence::of(row.key);
+            self.fence = Fence::new(row.key);
         }
         self.fence.include(row);
         self.rows_count += 1;
-        self.before = *row;
+        self.previous = *row;
         true
     }
 
@@ -228,8 +229,8 @@ impl BlockBuilder {
 
 /// Computes a block's checksum. It covers the table ID and the block number, so a misplaced block fails verification.
 fn crc(table: TableId, number: u32, bytes: &[u8]) -> u32 {
-    let place = crc32c::crc32c_append(crc32c::crc32c(&table.0.to_le_bytes()), &number.to_le_bytes());
-    crc32c::crc32c_append(place, bytes)
+    let seed = crc32c::crc32c_append(crc32c::crc32c(&table.0.to_le_bytes()), &number.to_le_bytes());
+    crc32c::crc32c_append(seed, bytes)
 }
 
 const HEADER_BYTES: usize = 8;
@@ -256,29 +257,29 @@ mod tests {
         (bytes, fence)
     }
 
-    fn reads(rows: impl IntoIterator<Item = Row>) -> bool {
+    fn is_parsable(rows: impl IntoIterator<Item = Row>) -> bool {
         let (bytes, fence) = block(rows);
         Block::parse(TableId(1), 0, &bytes, &fence).is_ok()
     }
 
     #[test]
-    fn rows_that_no_table_may_have_are_refused_though_the_checksum_is_right() {
-        let whole = RESTART_ROWS as u64;
-        assert!(reads((0..=whole).map(row)));
-        assert!(!reads((0..whole).map(row).chain([row(whole - 1)])), "duplicate key");
-        assert!(!reads((1..=whole).map(row).chain([row(0)])), "out of order");
-        assert!(!reads([row(0), Row { frames_count: 0, ..row(1) }]), "invalid row");
+    fn invalid_rows_are_rejected_despite_a_valid_checksum() {
+        let interval = RESTART_ROWS as u64;
+        assert!(is_parsable((0..=interval).map(row)));
+        assert!(!is_parsable((0..interval).map(row).chain([row(interval - 1)])), "duplicate key");
+        assert!(!is_parsable((1..=interval).map(row).chain([row(0)])), "out of order");
+        assert!(!is_parsable([row(0), Row { frames_count: 0, ..row(1) }]), "invalid row");
     }
 
     #[test]
-    fn a_block_under_a_fence_of_other_rows_is_refused() {
+    fn block_that_does_not_match_its_fence_is_rejected() {
         let (bytes, fence) = block([row(3), row(4)]);
         let parse = |fence| Block::parse(TableId(1), 0, &bytes, &fence).is_ok();
-        let (mut later, mut younger) = (fence, fence);
-        (later.max_timestamp, younger.max_arrived_s) = (1, 1);
+        let (mut later, mut newer) = (fence, fence);
+        (later.max_timestamp, newer.max_arrived_s) = (1, 1);
         assert!(parse(fence));
         assert!(!parse(later));
-        assert!(!parse(younger));
-        assert!(!parse(Fence::of(row(2).key)));
+        assert!(!parse(newer));
+        assert!(!parse(Fence::new(row(2).key)));
     }
 }

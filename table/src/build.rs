@@ -6,29 +6,29 @@ use std::fmt;
 
 use crate::block::BlockBuilder;
 use crate::layout::{
-    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, FOOTER_BYTES, Fence, FileTally, Footer, Summary, TableId, tail_bytes,
+    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, FOOTER_BYTES, Fence, FileStats, Footer, TableId, TableSummary, tail_bytes,
 };
 use crate::manifest::TableInfo;
-use crate::row::{BadRow, FileId, Key, Row};
+use crate::row::{FileId, InvalidRow, Key, Row};
 
 /// Builds a table from sorted rows.
 #[derive(Debug)]
-pub struct Builder {
+pub struct TableBuilder {
     id: TableId,
     level: u32,
     block: BlockBuilder,
     last_key: Option<Key>,
     rows_count: u64,
     fences: Vec<Fence>,
-    files: BTreeMap<FileId, FileTally>,
-    summary: Summary,
+    files: BTreeMap<FileId, FileStats>,
+    summary: TableSummary,
     /// Finished blocks that have not been taken yet.
     out: Vec<u8>,
 }
 
 /// The result of finishing a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Built {
+pub struct BuiltTable {
     /// The table's manifest entry.
     pub info: TableInfo,
     /// The rest of the table: all bytes that [`TableBuilder::take`] has not returned.
@@ -37,28 +37,28 @@ pub struct Built {
 
 /// The reason why a row was rejected. The builder is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotAdded {
+pub enum AddRowError {
     /// The row does not sort after the previous row.
     Unsorted,
     /// The row is invalid.
-    Bad(BadRow),
+    Invalid(InvalidRow),
     /// The table has reached the maximum number of blocks or referenced files.
     Full,
 }
 
-impl fmt::Display for NotAdded {
+impl fmt::Display for AddRowError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unsorted => f.write_str("table rows are out of order"),
-            Self::Bad(bad) => bad.fmt(f),
+            Self::Invalid(error) => error.fmt(f),
             Self::Full => f.write_str("table has reached its size limit"),
         }
     }
 }
 
-impl Error for NotAdded {}
+impl Error for AddRowError {}
 
-impl Builder {
+impl TableBuilder {
     /// Starts an empty table.
     #[must_use]
     pub fn new(id: TableId, level: u32) -> Self {
@@ -70,7 +70,7 @@ impl Builder {
             rows_count: 0,
             fences: Vec::new(),
             files: BTreeMap::new(),
-            summary: Summary::EMPTY,
+            summary: TableSummary::EMPTY,
             out: Vec::new(),
         }
     }
@@ -80,32 +80,32 @@ impl Builder {
     /// # Errors
     ///
     /// Fails if the row is invalid or out of order, or if the table is full.
-    pub fn push(&mut self, row: &Row) -> Result<(), NotAdded> {
-        row.check().map_err(NotAdded::Bad)?;
+    pub fn push(&mut self, row: &Row) -> Result<(), AddRowError> {
+        row.check().map_err(AddRowError::Invalid)?;
         if self.last_key.is_some_and(|last| row.key <= last) {
-            return Err(NotAdded::Unsorted);
+            return Err(AddRowError::Unsorted);
         }
         let is_full = self.fences.len() + 1 >= BLOCKS_MAX
-            || (self.files.len() == FILES_MAX && !self.files.contains_key(&row.place.file));
+            || (self.files.len() == FILES_MAX && !self.files.contains_key(&row.location.file));
         if is_full {
-            return Err(NotAdded::Full);
+            return Err(AddRowError::Full);
         }
         if !self.block.push(row) {
             self.finish_block();
-            let has_room = self.block.push(row);
-            assert!(has_room, "any row fits in an empty block");
+            let fits = self.block.push(row);
+            assert!(fits, "any row fits in an empty block");
         }
         self.last_key = Some(row.key);
         self.rows_count += 1;
         self.summary.include(row);
-        self.files.entry(row.place.file).or_insert(FileTally::of(row.place.file)).include(row);
+        self.files.entry(row.location.file).or_insert(FileStats::new(row.location.file)).include(row);
         Ok(())
     }
 
     /// Records that the table covers `file`, even if no row points into that file.
-    pub fn speak_for(&mut self, file: FileId) {
+    pub fn cover_file(&mut self, file: FileId) {
         if self.files.len() < FILES_MAX {
-            self.files.entry(file).or_insert(FileTally::of(file));
+            self.files.entry(file).or_insert(FileStats::new(file));
         }
     }
 
@@ -118,7 +118,7 @@ impl Builder {
 
     /// Finishes the table. Returns `None` if it has no rows, because a table cannot be empty.
     #[must_use]
-    pub fn finish(mut self) -> Option<Built> {
+    pub fn finish(mut self) -> Option<BuiltTable> {
         let last_key = self.last_key?;
         self.finish_block();
         let index_start = self.out.len();
@@ -141,7 +141,7 @@ impl Builder {
             image_bytes: u64::from(blocks_count) * BLOCK_BYTES as u64 + tail_bytes,
             files_count,
             index_crc: crc32c::crc32c(&self.out[index_start..]),
-            first_key: self.fences[0].first(),
+            first_key: self.fences[0].first_key(),
             last_key,
             summary: self.summary,
         };
@@ -149,7 +149,7 @@ impl Builder {
         self.out.extend_from_slice(&bytes);
         let (first_file, last_file) = (self.files.first_key_value()?, self.files.last_key_value()?);
         let info = TableInfo::new(&footer, crc, *first_file.0, *last_file.0);
-        Some(Built { info, bytes: self.out })
+        Some(BuiltTable { info, bytes: self.out })
     }
 
     fn finish_block(&mut self) {

@@ -12,73 +12,77 @@ use crate::row::{FileId, Row};
 /// The group and stream equal those of the previous row.
 const SAME_STREAM: u8 = 1 << 0;
 /// The row starts at the previous row's end sequence number, or at 0 if the stream differs.
-const FOLLOWS: u8 = 1 << 1;
+const CONSECUTIVE: u8 = 1 << 1;
 /// The file equals that of the previous row.
 const SAME_FILE: u8 = 1 << 2;
 /// The row has one frame with one record.
-const ONE: u8 = 1 << 3;
+const SINGLE_RECORD: u8 = 1 << 3;
 /// The row has a record for every sequence number in its range.
 const DENSE: u8 = 1 << 4;
 /// The span contains only this row's frames.
-const WHOLE: u8 = 1 << 5;
+const CONTIGUOUS: u8 = 1 << 5;
 /// The skew between arrival time and last timestamp equals that of the previous row.
 const SAME_SKEW: u8 = 1 << 6;
 /// The span and metered sizes equal those of the previous row.
 const SAME_SIZE: u8 = 1 << 7;
 
 /// Appends the encoding of `row`, relative to `previous`, to `out`.
-pub(crate) fn encode(row: &Row, before: &Row, out: &mut Vec<u8>) {
-    let flags = flags(row, before);
-    let is = |flag| flags & flag != 0;
+pub(crate) fn encode(row: &Row, previous: &Row, out: &mut Vec<u8>) {
+    let flags = flags(row, previous);
+    let has_flag = |flag| flags & flag != 0;
     out.push(flags);
-    if !is(SAME_STREAM) {
+    if !has_flag(SAME_STREAM) {
         let (high, low) = halves(row.key.stream);
-        let (high_before, low_before) = stream_before(row.key.group, before);
-        push(out, u64::from(row.key.group.0 - before.key.group.0));
-        push(out, u64::from(high - high_before));
-        push(out, zigzag(i64::from(low) - i64::from(low_before)));
+        let (high_base, low_base) = stream_base(row.key.group, previous);
+        push(out, u64::from(row.key.group.0 - previous.key.group.0));
+        push(out, u64::from(high - high_base));
+        push(out, zigzag(i64::from(low) - i64::from(low_base)));
     }
-    if !is(FOLLOWS) {
-        push(out, row.key.first_seq_num - first_before(is(SAME_STREAM), before));
+    if !has_flag(CONSECUTIVE) {
+        push(out, row.key.first_seq_num - seq_num_base(has_flag(SAME_STREAM), previous));
     }
-    push(out, difference(row.first_timestamp, before.last_timestamp));
-    if !is(ONE) {
-        let numbers = row.end_seq_num - row.key.first_seq_num;
-        push(out, numbers);
-        if !is(DENSE) {
-            push(out, numbers - u64::from(row.records_count));
+    push(out, difference(row.first_timestamp, previous.last_timestamp));
+    if !has_flag(SINGLE_RECORD) {
+        let seq_nums_count = row.end_seq_num - row.key.first_seq_num;
+        push(out, seq_nums_count);
+        if !has_flag(DENSE) {
+            push(out, seq_nums_count - u64::from(row.records_count));
         }
         push(out, row.last_timestamp - row.first_timestamp);
         push(out, u64::from(row.frames_count));
     }
-    if !is(SAME_FILE) {
-        push(out, difference(row.place.file.0, before.place.file.0));
+    if !has_flag(SAME_FILE) {
+        push(out, difference(row.location.file.0, previous.location.file.0));
     }
-    push(out, difference(row.place.offset, offset_before(is(SAME_FILE), before)));
-    if !is(SAME_SIZE) {
+    push(out, difference(row.location.offset, offset_base(has_flag(SAME_FILE), previous)));
+    if !has_flag(SAME_SIZE) {
         push(out, u64::from(row.span_bytes));
         push(out, u64::from(row.metered_bytes));
     }
-    if !is(WHOLE) {
+    if !has_flag(CONTIGUOUS) {
         push(out, u64::from(row.span_bytes - row.frames_bytes));
     }
-    if !is(SAME_SKEW) {
+    if !has_flag(SAME_SKEW) {
         push(out, zigzag(skew(row)));
     }
 }
 
-fn flags(row: &Row, before: &Row) -> u8 {
-    let numbers = row.end_seq_num - row.key.first_seq_num;
-    let same_stream = row.key.is_of(before.key.group, before.key.stream);
-    let same_size = (row.span_bytes, row.metered_bytes) == (before.span_bytes, before.metered_bytes);
+fn flags(row: &Row, previous: &Row) -> u8 {
+    let seq_nums_count = row.end_seq_num - row.key.first_seq_num;
+    let same_stream = row.key.belongs_to(previous.key.group, previous.key.stream);
+    let same_size = (row.span_bytes, row.metered_bytes) == (previous.span_bytes, previous.metered_bytes);
     [
         (SAME_STREAM, same_stream),
-        (FOLLOWS, row.key.first_seq_num == next_before(same_stream, before)),
-        (SAME_FILE, row.place.file == before.place.file),
-        (ONE, (numbers, row.records_count, row.frames_count) == (1, 1, 1) && row.first_timestamp == row.last_timestamp),
-        (DENSE, numbers == u64::from(row.records_count)),
-        (WHOLE, row.frames_bytes == row.span_bytes),
-        (SAME_SKEW, skew(row) == skew(before)),
+        (CONSECUTIVE, row.key.first_seq_num == expected_seq_num(same_stream, previous)),
+        (SAME_FILE, row.location.file == previous.location.file),
+        (
+            SINGLE_RECORD,
+            (seq_nums_count, row.records_count, row.frames_count) == (1, 1, 1)
+                && row.first_timestamp == row.last_timestamp,
+        ),
+        (DENSE, seq_nums_count == u64::from(row.records_count)),
+        (CONTIGUOUS, row.frames_bytes == row.span_bytes),
+        (SAME_SKEW, skew(row) == skew(previous)),
         (SAME_SIZE, same_size),
     ]
     .iter()
@@ -91,42 +95,46 @@ fn flags(row: &Row, before: &Row) -> u8 {
 /// validity ([`Row::check`]) and order.
 pub(crate) fn decode(bytes: &[u8], at: usize, row: &mut Row) -> Option<usize> {
     let flags = *bytes.get(at)?;
-    let is = |flag| flags & flag != 0;
+    let has_flag = |flag| flags & flag != 0;
     let mut fields = Varints { bytes, at: at + 1 };
-    let skew_before = skew(row);
-    let seq_num_before =
-        if is(FOLLOWS) { next_before(is(SAME_STREAM), row) } else { first_before(is(SAME_STREAM), row) };
-    if !is(SAME_STREAM) {
+    let previous_skew = skew(row);
+    let base_seq_num = if has_flag(CONSECUTIVE) {
+        expected_seq_num(has_flag(SAME_STREAM), row)
+    } else {
+        seq_num_base(has_flag(SAME_STREAM), row)
+    };
+    if !has_flag(SAME_STREAM) {
         let group = GroupId(row.key.group.0.checked_add(fields.u32()?)?);
-        let (high_before, low_before) = stream_before(group, row);
-        let high = high_before.checked_add(fields.u32()?)?;
-        let low = u32::try_from(i64::from(low_before).checked_add(unzigzag(fields.u64()?))?).ok()?;
+        let (high_base, low_base) = stream_base(group, row);
+        let high = high_base.checked_add(fields.u32()?)?;
+        let low = u32::try_from(i64::from(low_base).checked_add(unzigzag(fields.u64()?))?).ok()?;
         (row.key.group, row.key.stream) = (group, StreamId(u64::from(high) << 32 | u64::from(low)));
     }
-    row.key.first_seq_num = if is(FOLLOWS) { seq_num_before } else { seq_num_before.checked_add(fields.u64()?)? };
+    row.key.first_seq_num =
+        if has_flag(CONSECUTIVE) { base_seq_num } else { base_seq_num.checked_add(fields.u64()?)? };
     row.first_timestamp = row.last_timestamp.wrapping_add_signed(unzigzag(fields.u64()?));
-    if is(ONE) {
+    if has_flag(SINGLE_RECORD) {
         row.end_seq_num = row.key.first_seq_num.checked_add(1)?;
         (row.records_count, row.frames_count, row.last_timestamp) = (1, 1, row.first_timestamp);
     } else {
-        let numbers = fields.u64()?;
-        row.end_seq_num = row.key.first_seq_num.checked_add(numbers)?;
-        let missing = if is(DENSE) { 0 } else { fields.u64()? };
-        row.records_count = u32::try_from(numbers.checked_sub(missing)?).ok()?;
+        let seq_nums_count = fields.u64()?;
+        row.end_seq_num = row.key.first_seq_num.checked_add(seq_nums_count)?;
+        let missing = if has_flag(DENSE) { 0 } else { fields.u64()? };
+        row.records_count = u32::try_from(seq_nums_count.checked_sub(missing)?).ok()?;
         row.last_timestamp = row.first_timestamp.checked_add(fields.u64()?)?;
         row.frames_count = fields.u32()?;
     }
-    let offset_before = offset_before(is(SAME_FILE), row);
-    if !is(SAME_FILE) {
-        row.place.file = FileId(row.place.file.0.wrapping_add_signed(unzigzag(fields.u64()?)));
+    let offset_base = offset_base(has_flag(SAME_FILE), row);
+    if !has_flag(SAME_FILE) {
+        row.location.file = FileId(row.location.file.0.wrapping_add_signed(unzigzag(fields.u64()?)));
     }
-    row.place.offset = offset_before.wrapping_add_signed(unzigzag(fields.u64()?));
-    if !is(SAME_SIZE) {
+    row.location.offset = offset_base.wrapping_add_signed(unzigzag(fields.u64()?));
+    if !has_flag(SAME_SIZE) {
         (row.span_bytes, row.metered_bytes) = (fields.u32()?, fields.u32()?);
     }
-    let of_others = if is(WHOLE) { 0 } else { fields.u32()? };
-    row.frames_bytes = row.span_bytes.checked_sub(of_others)?;
-    let skew = if is(SAME_SKEW) { skew_before } else { unzigzag(fields.u64()?) };
+    let foreign_bytes = if has_flag(CONTIGUOUS) { 0 } else { fields.u32()? };
+    row.frames_bytes = row.span_bytes.checked_sub(foreign_bytes)?;
+    let skew = if has_flag(SAME_SKEW) { previous_skew } else { unzigzag(fields.u64()?) };
     row.arrived_s = u32::try_from(skew.checked_add(seconds(row.last_timestamp))?).ok()?;
     Some(fields.at)
 }
@@ -138,20 +146,20 @@ const fn halves(stream: StreamId) -> (u32, u32) {
 
 /// Returns the base for the stream ID delta. It is zero in a new group, because the IDs of different groups are
 /// unrelated.
-fn stream_before(group: GroupId, before: &Row) -> (u32, u32) {
-    if group == before.key.group { halves(before.key.stream) } else { (0, 0) }
+fn stream_base(group: GroupId, previous: &Row) -> (u32, u32) {
+    if group == previous.key.group { halves(previous.key.stream) } else { (0, 0) }
 }
 
-const fn next_before(same_stream: bool, before: &Row) -> u64 {
-    if same_stream { before.end_seq_num } else { 0 }
+const fn expected_seq_num(same_stream: bool, previous: &Row) -> u64 {
+    if same_stream { previous.end_seq_num } else { 0 }
 }
 
-const fn first_before(same_stream: bool, before: &Row) -> u64 {
-    if same_stream { before.key.first_seq_num } else { 0 }
+const fn seq_num_base(same_stream: bool, previous: &Row) -> u64 {
+    if same_stream { previous.key.first_seq_num } else { 0 }
 }
 
-const fn offset_before(same_file: bool, before: &Row) -> u64 {
-    if same_file { before.place.offset.wrapping_add(before.span_bytes as u64) } else { 0 }
+const fn offset_base(same_file: bool, previous: &Row) -> u64 {
+    if same_file { previous.location.offset.wrapping_add(previous.span_bytes as u64) } else { 0 }
 }
 
 /// Returns the seconds from the last timestamp to the arrival time. This is 0 for server-assigned timestamps, and

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::block::{Block, Rows};
+use crate::block::{Block, BlockRows};
 use crate::layout::TableId;
 use crate::row::{Key, Row};
 use crate::seek::Seek;
@@ -10,7 +10,7 @@ use crate::table::Table;
 
 /// Identifies a block of a table, for fetching and caching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BlockAt {
+pub struct BlockId {
     /// The table.
     pub table: TableId,
     /// The block's number within the table.
@@ -19,125 +19,125 @@ pub struct BlockAt {
 
 /// The result of one step of a lookup or merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum CursorStep {
     /// The next row.
     Found(Row),
     /// The caller must fetch this block and step again.
-    Need(BlockAt),
+    NeedBlock(BlockId),
     /// The row budget is exhausted. The next step continues from here.
     Paused,
     /// There are no more rows.
-    Nothing,
+    Done,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct TableCursor {
     table: Arc<Table>,
-    at: At,
+    state: CursorState,
 }
 
 #[derive(Debug, Clone)]
-enum At {
+enum CursorState {
     /// Not positioned yet.
     Start,
     /// At the start of a block that has not been loaded.
     Block(u32),
     /// At a row of a loaded block.
-    Row(u32, Rows),
+    Row(u32, BlockRows),
     End,
 }
 
 /// The result of positioning a cursor.
-pub(crate) enum Peek {
+pub(crate) enum CursorStatus {
     /// The cursor is at a row or at the end.
     Ready,
-    Need(BlockAt),
+    NeedBlock(BlockId),
     Paused,
 }
 
 impl TableCursor {
     pub(crate) const fn new(table: Arc<Table>) -> Self {
-        Self { table, at: At::Start }
+        Self { table, state: CursorState::Start }
     }
 
     /// Creates a cursor at the block that has the last row not greater than `key`, or at the first block.
-    pub(crate) fn from(table: Arc<Table>, key: &Key) -> Self {
-        let at = At::Block(table.search(key));
-        Self { table, at }
+    pub(crate) fn starting_at(table: Arc<Table>, key: &Key) -> Self {
+        let state = CursorState::Block(table.search(key));
+        Self { table, state }
     }
 
     /// Returns the current row. Valid after [`CursorStatus::Ready`].
     pub(crate) const fn row(&self) -> Option<&Row> {
-        match &self.at {
-            At::Row(_, rows) => Some(rows.current()),
-            At::Start | At::Block(_) | At::End => None,
+        match &self.state {
+            CursorState::Row(_, rows) => Some(rows.current()),
+            CursorState::Start | CursorState::Block(_) | CursorState::End => None,
         }
     }
 
     /// Moves the cursor to the end.
     pub(crate) fn end(&mut self) {
-        self.at = At::End;
+        self.state = CursorState::End;
     }
 
     /// Resets the cursor to its initial state.
     pub(crate) fn restart(&mut self) {
-        self.at = At::Start;
+        self.state = CursorState::Start;
     }
 
     /// Returns the block that the cursor needs next, if any.
-    pub(crate) fn wants(&self, seek: Option<&Seek>) -> Option<BlockAt> {
-        let block = match &self.at {
-            At::Start => self.first(seek)?,
-            At::Block(block) => *block,
-            At::Row(..) | At::End => return None,
+    pub(crate) fn needed_block(&self, seek: Option<&Seek>) -> Option<BlockId> {
+        let block = match &self.state {
+            CursorState::Start => self.first_block(seek)?,
+            CursorState::Block(block) => *block,
+            CursorState::Row(..) | CursorState::End => return None,
         };
-        Some(BlockAt { table: self.table.info().id, block })
+        Some(BlockId { table: self.table.info().id, block })
     }
 
     /// Positions the cursor at a row, loading a block if necessary. With `seek`, skips the blocks that cannot contain a
     /// match.
-    pub(crate) fn ready(
+    pub(crate) fn position(
         &mut self,
         seek: Option<&Seek>,
-        blocks: &mut impl FnMut(BlockAt) -> Option<Block>,
-        looks_left: &mut u32,
-    ) -> Peek {
+        blocks: &mut impl FnMut(BlockId) -> Option<Block>,
+        budget: &mut u32,
+    ) -> CursorStatus {
         loop {
-            match self.at {
-                At::Start => self.at = self.first(seek).map_or(At::End, At::Block),
-                At::Block(block) => {
-                    let at = BlockAt { table: self.table.info().id, block };
-                    if *looks_left == 0 {
-                        return Peek::Paused;
+            match self.state {
+                CursorState::Start => self.state = self.first_block(seek).map_or(CursorState::End, CursorState::Block),
+                CursorState::Block(block) => {
+                    let at = BlockId { table: self.table.info().id, block };
+                    if *budget == 0 {
+                        return CursorStatus::Paused;
                     }
-                    let Some(found) = blocks(at) else { return Peek::Need(at) };
-                    let mut rows = seek.map_or_else(|| found.rows(), |seek| found.rows_from(&seek.key()));
-                    *looks_left -= 1;
+                    let Some(loaded) = blocks(at) else { return CursorStatus::NeedBlock(at) };
+                    let mut rows = seek.map_or_else(|| loaded.rows(), |seek| loaded.rows_from(&seek.key()));
+                    *budget -= 1;
                     rows.advance().expect("a block has a row");
-                    self.at = At::Row(block, rows);
+                    self.state = CursorState::Row(block, rows);
                 }
-                At::Row(..) | At::End => return Peek::Ready,
+                CursorState::Row(..) | CursorState::End => return CursorStatus::Ready,
             }
         }
     }
 
     /// Advances past the current row.
-    pub(crate) fn pass(&mut self, seek: Option<&Seek>, looks_left: &mut u32) {
-        let At::Row(block, rows) = &mut self.at else { return };
-        *looks_left = looks_left.saturating_sub(1);
+    pub(crate) fn advance(&mut self, seek: Option<&Seek>, budget: &mut u32) {
+        let CursorState::Row(block, rows) = &mut self.state else { return };
+        *budget = budget.saturating_sub(1);
         if rows.advance().is_none() {
             let next = *block + 1;
-            self.at = self.block_from(next, seek).map_or(At::End, At::Block);
+            self.state = self.block_from(next, seek).map_or(CursorState::End, CursorState::Block);
         }
     }
 
-    fn first(&self, seek: Option<&Seek>) -> Option<u32> {
+    fn first_block(&self, seek: Option<&Seek>) -> Option<u32> {
         self.block_from(seek.map_or(0, |seek| self.table.search(&seek.key())), seek)
     }
 
     fn block_from(&self, block: u32, seek: Option<&Seek>) -> Option<u32> {
         match seek {
-            Some(seek) => self.table.block_with(block, seek),
+            Some(seek) => self.table.next_matching_block(block, seek),
             None => (block < self.table.info().blocks_count).then_some(block),
         }
     }

@@ -25,26 +25,29 @@ pub struct TableId(pub u64);
 
 /// The reason why a table, block or manifest cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unreadable {
+pub enum TableDecodeError {
     /// The bytes are corrupt or of a different kind.
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// The format version is not supported by this build.
-    Version(u32),
+    UnsupportedVersion(u32),
 }
 
-impl fmt::Display for Unreadable {
+impl fmt::Display for TableDecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Damaged(what) => f.write_str(what),
-            Self::Version(version) => {
-                write!(f, "table format version {version} is not supported: this build reads version {VERSION}; upgrade \
-                 Millrace")
+            Self::Corrupt(reason) => f.write_str(reason),
+            Self::UnsupportedVersion(version) => {
+                write!(
+                    f,
+                    "table format version {version} is not supported: this build reads version {VERSION}; upgrade \
+                 Millrace"
+                )
             }
         }
     }
 }
 
-impl Error for Unreadable {}
+impl Error for TableDecodeError {}
 
 /// A fence pointer: the 32-byte in-memory index entry of one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,13 +62,13 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    pub(crate) const fn of(first: Key) -> Self {
+    pub(crate) const fn new(first: Key) -> Self {
         let Key { group, stream, first_seq_num } = first;
         Self { group, max_arrived_s: 0, stream, first_seq_num, max_timestamp: 0 }
     }
 
     /// Returns the key of the block's first row.
-    pub(crate) const fn first(&self) -> Key {
+    pub(crate) const fn first_key(&self) -> Key {
         Key { group: self.group, stream: self.stream, first_seq_num: self.first_seq_num }
     }
 
@@ -75,7 +78,7 @@ impl Fence {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_key(out, &self.first());
+        put_key(out, &self.first_key());
         put_u64(out, self.max_timestamp);
         put_u32(out, self.max_arrived_s);
     }
@@ -83,13 +86,13 @@ impl Fence {
     /// Decodes a fence from 32 bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let (max_timestamp, max_arrived_s) = (u64_at(bytes, 20), u32_at(bytes, 28));
-        Self { max_timestamp, max_arrived_s, ..Self::of(key_at(bytes, 0)) }
+        Self { max_timestamp, max_arrived_s, ..Self::new(key_at(bytes, 0)) }
     }
 }
 
 /// Totals over the rows of a table that point into one file. They give the cost of relocating that file's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileTally {
+pub struct FileStats {
     /// The file.
     pub file: FileId,
     /// Number of rows that point into the file.
@@ -100,8 +103,8 @@ pub struct FileTally {
     pub frames_bytes: u64,
 }
 
-impl FileTally {
-    pub(crate) const fn of(file: FileId) -> Self {
+impl FileStats {
+    pub(crate) const fn new(file: FileId) -> Self {
         Self { file, rows_count: 0, frames_count: 0, frames_bytes: 0 }
     }
 
@@ -130,7 +133,7 @@ impl FileTally {
 
 /// Statistics over all rows of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Summary {
+pub struct TableSummary {
     /// The smallest first timestamp.
     pub min_timestamp: u64,
     /// The greatest last timestamp.
@@ -143,7 +146,7 @@ pub struct Summary {
     pub metered_bytes: u64,
 }
 
-impl Summary {
+impl TableSummary {
     pub(crate) const EMPTY: Self =
         Self { min_timestamp: u64::MAX, max_timestamp: 0, min_arrived_s: u32::MAX, max_arrived_s: 0, metered_bytes: 0 };
 
@@ -168,7 +171,7 @@ pub(crate) struct Footer {
     pub(crate) index_crc: u32,
     pub(crate) first_key: Key,
     pub(crate) last_key: Key,
-    pub(crate) summary: Summary,
+    pub(crate) summary: TableSummary,
 }
 
 impl Footer {
@@ -199,14 +202,14 @@ impl Footer {
     }
 
     /// Decodes the footer at the end of `tail`, and returns it with its checksum.
-    pub(crate) fn decode(tail: &[u8]) -> Result<(Self, u32), Unreadable> {
-        let bytes = tail.last_chunk::<FOOTER_BYTES>().ok_or(Unreadable::Damaged("table is truncated"))?;
+    pub(crate) fn decode(tail: &[u8]) -> Result<(Self, u32), TableDecodeError> {
+        let bytes = tail.last_chunk::<FOOTER_BYTES>().ok_or(TableDecodeError::Corrupt("table is truncated"))?;
         let crc = u32_at(bytes, 8);
         if bytes[..8] != *MAGIC || crc != crc32c::crc32c(&bytes[12..]) {
-            return Err(Unreadable::Damaged("table footer checksum mismatch"));
+            return Err(TableDecodeError::Corrupt("table footer checksum mismatch"));
         }
         if u32_at(bytes, 12) != VERSION {
-            return Err(Unreadable::Version(u32_at(bytes, 12)));
+            return Err(TableDecodeError::UnsupportedVersion(u32_at(bytes, 12)));
         }
         let footer = Self {
             id: TableId(u64_at(bytes, 16)),
@@ -218,7 +221,7 @@ impl Footer {
             index_crc: u32_at(bytes, 52),
             first_key: key_at(bytes, 56),
             last_key: key_at(bytes, 76),
-            summary: Summary {
+            summary: TableSummary {
                 min_timestamp: u64_at(bytes, 96),
                 max_timestamp: u64_at(bytes, 104),
                 min_arrived_s: u32_at(bytes, 112),
@@ -281,5 +284,5 @@ pub(crate) const FOOTER_BYTES: usize = 128;
 pub(crate) const INDEX_ENTRY_BYTES: usize = 32;
 /// Encoded size of a key.
 pub(crate) const KEY_BYTES: usize = 20;
-const _: () = assert!(size_of::<Fence>() == INDEX_ENTRY_BYTES && size_of::<FileTally>() == INDEX_ENTRY_BYTES);
+const _: () = assert!(size_of::<Fence>() == INDEX_ENTRY_BYTES && size_of::<FileStats>() == INDEX_ENTRY_BYTES);
 const MAGIC: &[u8; 8] = b"MRTABLE1";

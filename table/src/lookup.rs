@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use crate::block::Block;
-use crate::cursor::{BlockAt, Peek, Step, TableCursor};
+use crate::cursor::{BlockId, CursorStatus, CursorStep, TableCursor};
 use crate::row::Row;
-use crate::seek::{Goal, Seek};
+use crate::seek::{Seek, SeekGoal};
 use crate::table::Table;
 
 /// A resumable search that yields rows in order. It holds one block of each table that it has searched.
@@ -20,14 +20,14 @@ pub struct Lookup {
     /// One cursor per table, newest first.
     cursors: Vec<TableCursor>,
     /// Each table is searched from this many sequence numbers before the target.
-    back: u64,
+    lookback: u64,
 }
 
 impl Lookup {
     /// Starts a lookup in tables that are ordered from newest to oldest.
     #[must_use]
     pub fn new(seek: Seek, newest_first: impl IntoIterator<Item = Arc<Table>>) -> Self {
-        Self { seek, cursors: newest_first.into_iter().map(TableCursor::new).collect(), back: 0 }
+        Self { seek, cursors: newest_first.into_iter().map(TableCursor::new).collect(), lookback: 0 }
     }
 
     /// Restarts the lookup so that it tolerates arbitrarily overlapping rows.
@@ -35,20 +35,20 @@ impl Lookup {
     /// A row that spans up to `seq_nums_count` sequence numbers is found even if shorter rows start inside it. Until
     /// the first match, the lookup scans all rows within that distance before the target.
     #[must_use]
-    pub fn looking_back(mut self, seek: Seek, numbers_count: u64) -> Self {
+    pub fn with_lookback(mut self, seek: Seek, seq_nums_count: u64) -> Self {
         self.cursors.iter_mut().for_each(TableCursor::restart);
-        Self { seek, back: numbers_count, ..self }
+        Self { seek, lookback: seq_nums_count, ..self }
     }
 
     /// Returns true if [`Lookup::with_lookback`] is in effect.
     #[must_use]
-    pub const fn looks_back(&self) -> bool {
-        self.back > 0
+    pub const fn has_lookback(&self) -> bool {
+        self.lookback > 0
     }
 
     /// Returns the position at which the search of each table starts.
-    const fn entrance(&self) -> Seek {
-        Seek { from_seq_num: self.seek.from_seq_num.saturating_sub(self.back), ..self.seek }
+    const fn scan_start(&self) -> Seek {
+        Seek { from_seq_num: self.seek.from_seq_num.saturating_sub(self.lookback), ..self.seek }
     }
 
     /// Returns the current target.
@@ -59,8 +59,8 @@ impl Lookup {
 
     /// Returns the blocks that the lookup may need next, at most one per table. Fetching them together lets the next
     /// step finish the search.
-    pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
-        self.cursors.iter().filter_map(|cursor| cursor.wants(Some(&self.entrance())))
+    pub fn needed_blocks(&self) -> impl Iterator<Item = BlockId> {
+        self.cursors.iter().filter_map(|cursor| cursor.needed_block(Some(&self.scan_start())))
     }
 
     /// Finds the next row.
@@ -70,70 +70,70 @@ impl Lookup {
     /// `budget`.
     pub fn step(
         &mut self,
-        mut blocks: impl FnMut(BlockAt) -> Option<Block>,
+        mut blocks: impl FnMut(BlockId) -> Option<Block>,
         mut keep: impl FnMut(&Row) -> bool,
-        looks_left: &mut u32,
-    ) -> Step {
-        let entrance = self.entrance();
+        budget: &mut u32,
+    ) -> CursorStep {
+        let scan_start = self.scan_start();
         let Self { seek, cursors, .. } = self;
         let mut next: Option<Row> = None;
         for cursor in cursors.iter_mut() {
-            match next_wanted(cursor, (&entrance, seek), &mut blocks, &mut keep, looks_left) {
-                Step::Found(row) if row.covers(seek.from_seq_num) => {
+            match next_match(cursor, (&scan_start, seek), &mut blocks, &mut keep, budget) {
+                CursorStep::Found(row) if row.covers(seek.from_seq_num) => {
                     next = Some(row);
                     break;
                 }
-                Step::Found(row) => {
-                    next = next.filter(|next| comes_before(next, &row, seek.from_seq_num)).or(Some(row))
+                CursorStep::Found(row) => {
+                    next = next.filter(|next| precedes(next, &row, seek.from_seq_num)).or(Some(row))
                 }
-                Step::Nothing => {}
-                Step::Need(at) => return Step::Need(at),
-                Step::Paused => return Step::Paused,
+                CursorStep::Done => {}
+                CursorStep::NeedBlock(at) => return CursorStep::NeedBlock(at),
+                CursorStep::Paused => return CursorStep::Paused,
             }
         }
-        let Some(row) = next else { return Step::Nothing };
-        if seek.goal != Goal::Any {
+        let Some(row) = next else { return CursorStep::Done };
+        if seek.goal != SeekGoal::Any {
             // Arrival times are not monotonic, so the cursors may have skipped rows that follow the matching row.
-            seek.goal = Goal::Any;
+            seek.goal = SeekGoal::Any;
             cursors.iter_mut().for_each(TableCursor::restart);
         }
         seek.from_seq_num = row.end_seq_num;
-        self.back = 0;
-        Step::Found(row)
+        self.lookback = 0;
+        CursorStep::Found(row)
     }
 }
 
 /// Advances a cursor to the first row that matches `seek` and passes `keep`.
-fn next_wanted(
+fn next_match(
     cursor: &mut TableCursor,
-    (entrance, seek): (&Seek, &Seek),
-    blocks: &mut impl FnMut(BlockAt) -> Option<Block>,
+    (scan_start, seek): (&Seek, &Seek),
+    blocks: &mut impl FnMut(BlockId) -> Option<Block>,
     keep: &mut impl FnMut(&Row) -> bool,
-    looks_left: &mut u32,
-) -> Step {
+    budget: &mut u32,
+) -> CursorStep {
     loop {
-        match cursor.ready(Some(entrance), blocks, looks_left) {
-            Peek::Need(at) => return Step::Need(at),
-            Peek::Paused => return Step::Paused,
-            Peek::Ready => {}
+        match cursor.position(Some(scan_start), blocks, budget) {
+            CursorStatus::NeedBlock(at) => return CursorStep::NeedBlock(at),
+            CursorStatus::Paused => return CursorStep::Paused,
+            CursorStatus::Ready => {}
         }
-        let Some(row) = cursor.row() else { return Step::Nothing };
+        let Some(row) = cursor.row() else { return CursorStep::Done };
         if (row.key.group, row.key.stream) > (seek.group, seek.stream) {
             cursor.end();
-            return Step::Nothing;
+            return CursorStep::Done;
         }
-        if seek.wants(row) && keep(row) {
-            return Step::Found(*row);
+        if seek.matches(row) && keep(row) {
+            return CursorStep::Found(*row);
         }
-        if *looks_left == 0 {
-            return Step::Paused;
+        if *budget == 0 {
+            return CursorStep::Paused;
         }
-        cursor.pass(Some(entrance), looks_left);
+        cursor.advance(Some(scan_start), budget);
     }
 }
 
 /// Returns true if `a` precedes `b` for a read that starts at `from_seq_num`. Of two copies, the newer comes first.
-fn comes_before(a: &Row, b: &Row, from_seq_num: u64) -> bool {
-    let rank = |row: &Row| (row.key.first_seq_num.max(from_seq_num), std::cmp::Reverse(row.place));
+fn precedes(a: &Row, b: &Row, from_seq_num: u64) -> bool {
+    let rank = |row: &Row| (row.key.first_seq_num.max(from_seq_num), std::cmp::Reverse(row.location));
     rank(a) < rank(b)
 }

@@ -15,8 +15,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::layout::{
-    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, Footer, KEY_BYTES, TableId, Unreadable, VERSION, key_at, put_key, put_u32,
-    put_u64, tail_bytes, u32_at, u64_at,
+    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, Footer, KEY_BYTES, TableDecodeError, TableId, VERSION, key_at, put_key,
+    put_u32, put_u64, tail_bytes, u32_at, u64_at,
 };
 use crate::row::{FileId, Key};
 
@@ -123,7 +123,7 @@ pub struct Manifest {
 
 /// An atomic change to a manifest. For example, a merge adds one table and removes eight.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Edit {
+pub struct ManifestEdit {
     /// The tables to add.
     pub add: Vec<TableInfo>,
     /// The tables to remove.
@@ -132,26 +132,26 @@ pub struct Edit {
 
 /// The reason why an edit was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BadEdit {
+pub enum ManifestEditError {
     /// A table to remove is not in the manifest.
     Missing(TableId),
     /// The ID of a new table has been used before.
-    Known(TableId),
+    DuplicateId(TableId),
     /// The file range of a new table is empty or overlaps that of another table.
     SharesFiles(TableId),
 }
 
-impl fmt::Display for BadEdit {
+impl fmt::Display for ManifestEditError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing(id) => write!(f, "table {} is not in the manifest", id.0),
-            Self::Known(id) => write!(f, "table ID {} has already been used", id.0),
+            Self::DuplicateId(id) => write!(f, "table ID {} has already been used", id.0),
             Self::SharesFiles(id) => write!(f, "the file range of table {} is empty or overlaps another table", id.0),
         }
     }
 }
 
-impl Error for BadEdit {}
+impl Error for ManifestEditError {}
 
 /// Tables to merge.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -187,20 +187,20 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails if a removed table is missing, or if an added table reuses an ID or overlaps another table.
-    pub fn with(&self, edit: &Edit) -> Result<Self, BadEdit> {
+    pub fn with_edit(&self, edit: &ManifestEdit) -> Result<Self, ManifestEditError> {
         let mut tables = self.tables.clone();
         for id in &edit.remove {
-            let at = tables.iter().position(|table| table.id == *id).ok_or(BadEdit::Missing(*id))?;
+            let at = tables.iter().position(|table| table.id == *id).ok_or(ManifestEditError::Missing(*id))?;
             tables.remove(at);
         }
         let mut next_id = self.next_id;
         for table in &edit.add {
             if table.id.0 < self.next_id || edit.add.iter().filter(|other| other.id == table.id).count() > 1 {
-                return Err(BadEdit::Known(table.id));
+                return Err(ManifestEditError::DuplicateId(table.id));
             }
             let files = table.files();
             if files.is_empty() || tables.iter().any(|other| other.shares_files(&files)) {
-                return Err(BadEdit::SharesFiles(table.id));
+                return Err(ManifestEditError::SharesFiles(table.id));
             }
             next_id = next_id.max(table.id.0.saturating_add(1));
             tables.insert(tables.partition_point(|other| other.first_file < table.first_file), *table);
@@ -212,19 +212,19 @@ impl Manifest {
     /// being merged.
     #[must_use]
     pub fn next_merge(&self, is_busy: impl Fn(TableId) -> bool) -> Option<MergePlan> {
-        let may_go = |run: &&[TableInfo]| {
+        let is_mergeable = |run: &&[TableInfo]| {
             let is_one_level = run.iter().all(|table| table.level == run[0].level && !is_busy(table.id));
             let blocks_count = run.iter().map(|table| table.blocks_count as usize).sum::<usize>();
             let files_count = run.iter().map(|table| table.files_count as usize).sum::<usize>();
             // The encoded size of a row depends on its neighbours. Half the block limit leaves enough margin for that.
             is_one_level && blocks_count <= BLOCKS_MAX / 2 && files_count <= FILES_MAX
         };
-        let run = self.tables.windows(MERGE_TABLES).filter(may_go).min_by_key(|run| run[0].level)?;
+        let run = self.tables.windows(MERGE_TABLES).filter(is_mergeable).min_by_key(|run| run[0].level)?;
         Some(MergePlan { inputs: run.iter().map(|table| table.id).collect(), level: run[0].level + 1 })
     }
 
     /// Returns the tables whose files have all been deleted. These tables can be removed without a merge.
-    pub fn without_files(
+    pub fn obsolete_tables(
         &self,
         mut has_any: impl FnMut(RangeInclusive<FileId>) -> bool,
     ) -> impl Iterator<Item = TableId> {
@@ -251,25 +251,25 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails if the bytes are corrupt or have an unsupported version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, TableDecodeError> {
         if bytes.len() < HEADER_BYTES || bytes[..8] != *MAGIC || u32_at(bytes, 8) != crc32c::crc32c(&bytes[12..]) {
-            return Err(Unreadable::Damaged("table manifest checksum mismatch"));
+            return Err(TableDecodeError::Corrupt("table manifest checksum mismatch"));
         }
         if u32_at(bytes, 12) != VERSION {
-            return Err(Unreadable::Version(u32_at(bytes, 12)));
+            return Err(TableDecodeError::UnsupportedVersion(u32_at(bytes, 12)));
         }
         let tables = &bytes[HEADER_BYTES..];
         if tables.len() as u64 != u64::from(u32_at(bytes, 24)) * TABLE_BYTES as u64 {
-            return Err(Unreadable::Damaged("table manifest length does not match its table count"));
+            return Err(TableDecodeError::Corrupt("table manifest length does not match its table count"));
         }
-        let all = Edit { add: tables.chunks(TABLE_BYTES).map(TableInfo::decode).collect(), remove: Vec::new() };
+        let all = ManifestEdit { add: tables.chunks(TABLE_BYTES).map(TableInfo::decode).collect(), remove: Vec::new() };
         let manifest = Self { next_id: 0, tables: Vec::new() };
         let next_id = u64_at(bytes, 16);
-        match manifest.with(&all) {
+        match manifest.with_edit(&all) {
             Ok(manifest) if manifest.next_id <= next_id && manifest.tables == all.add => {
                 Ok(Self { next_id, ..manifest })
             }
-            Ok(_) | Err(_) => Err(Unreadable::Damaged("table manifest is inconsistent")),
+            Ok(_) | Err(_) => Err(TableDecodeError::Corrupt("table manifest is inconsistent")),
         }
     }
 }
@@ -299,40 +299,40 @@ mod tests {
         }
     }
 
-    fn with(manifest: &Manifest, add: &[TableInfo], remove: &[u64]) -> Result<Manifest, BadEdit> {
-        manifest.with(&Edit { add: add.to_vec(), remove: remove.iter().copied().map(TableId).collect() })
+    fn apply_edit(manifest: &Manifest, add: &[TableInfo], remove: &[u64]) -> Result<Manifest, ManifestEditError> {
+        manifest.with_edit(&ManifestEdit { add: add.to_vec(), remove: remove.iter().copied().map(TableId).collect() })
     }
 
     /// Returns a manifest with one single-file table for each of `levels`.
-    fn of(levels: &[u32]) -> Manifest {
+    fn manifest_with_levels(levels: &[u32]) -> Manifest {
         let tables: Vec<_> = (1..).zip(levels).map(|(id, level)| table(id, *level, 10 * id, 10 * id)).collect();
-        with(&Manifest::default(), &tables, &[]).unwrap()
+        apply_edit(&Manifest::default(), &tables, &[]).unwrap()
     }
 
     #[test]
-    fn an_edit_is_whole_or_refused() {
-        let three = of(&[0, 0, 0]);
+    fn edit_is_applied_atomically_or_rejected() {
+        let three = manifest_with_levels(&[0, 0, 0]);
         assert_eq!(three.next_id(), TableId(4));
-        let merged = with(&three, &[table(4, 1, 10, 20)], &[1, 2]).unwrap();
+        let merged = apply_edit(&three, &[table(4, 1, 10, 20)], &[1, 2]).unwrap();
         assert_eq!(merged.tables().iter().map(|table| table.id.0).collect::<Vec<_>>(), [4, 3]);
-        for (add, remove, why) in [
-            (vec![], vec![9], BadEdit::Missing(TableId(9))),
-            (vec![], vec![1, 1], BadEdit::Missing(TableId(1))),
-            (vec![table(3, 0, 99, 99)], vec![3], BadEdit::Known(TableId(3))),
-            (vec![table(5, 0, 99, 99), table(5, 0, 100, 100)], vec![], BadEdit::Known(TableId(5))),
-            (vec![table(5, 0, 20, 25)], vec![1], BadEdit::SharesFiles(TableId(5))),
-            (vec![table(5, 0, 5, 15)], vec![2], BadEdit::SharesFiles(TableId(5))),
-            (vec![table(5, 0, 98, 99), table(6, 0, 99, 99)], vec![], BadEdit::SharesFiles(TableId(6))),
-            (vec![table(5, 0, 99, 98)], vec![], BadEdit::SharesFiles(TableId(5))),
+        for (add, remove, expected) in [
+            (vec![], vec![9], ManifestEditError::Missing(TableId(9))),
+            (vec![], vec![1, 1], ManifestEditError::Missing(TableId(1))),
+            (vec![table(3, 0, 99, 99)], vec![3], ManifestEditError::DuplicateId(TableId(3))),
+            (vec![table(5, 0, 99, 99), table(5, 0, 100, 100)], vec![], ManifestEditError::DuplicateId(TableId(5))),
+            (vec![table(5, 0, 20, 25)], vec![1], ManifestEditError::SharesFiles(TableId(5))),
+            (vec![table(5, 0, 5, 15)], vec![2], ManifestEditError::SharesFiles(TableId(5))),
+            (vec![table(5, 0, 98, 99), table(6, 0, 99, 99)], vec![], ManifestEditError::SharesFiles(TableId(6))),
+            (vec![table(5, 0, 99, 98)], vec![], ManifestEditError::SharesFiles(TableId(5))),
         ] {
-            assert_eq!(with(&three, &add, &remove), Err(why));
+            assert_eq!(apply_edit(&three, &add, &remove), Err(expected));
         }
     }
 
     #[test]
     fn the_oldest_eight_of_the_lowest_level_are_merged() {
         let next = |levels: &[u32], busy: &[u64]| {
-            let plan = of(levels).next_merge(|id| busy.contains(&id.0))?;
+            let plan = manifest_with_levels(levels).next_merge(|id| busy.contains(&id.0))?;
             Some((plan.inputs[0].0, plan.inputs.len(), plan.level))
         };
         assert_eq!(next(&[0; 7], &[]), None);
@@ -346,23 +346,23 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_file_left_goes_unmerged() {
-        let manifest = of(&[0, 0, 0]);
-        let gone: Vec<_> = manifest.without_files(|files| files.contains(&FileId(20))).collect();
-        assert_eq!(gone, [TableId(1), TableId(3)]);
+    fn tables_without_remaining_files_are_obsolete() {
+        let manifest = manifest_with_levels(&[0, 0, 0]);
+        let obsolete: Vec<_> = manifest.obsolete_tables(|files| files.contains(&FileId(20))).collect();
+        assert_eq!(obsolete, [TableId(1), TableId(3)]);
     }
 
     #[test]
-    fn a_list_that_contradicts_itself_is_refused() {
-        let mut manifest = of(&[0, 0]);
+    fn inconsistent_manifest_is_rejected() {
+        let mut manifest = manifest_with_levels(&[0, 0]);
         manifest.tables[1].first_file = FileId(1);
-        assert!(matches!(Manifest::decode(&manifest.encode()), Err(Unreadable::Damaged(_))));
-        let mut manifest = of(&[0, 0]);
+        assert!(matches!(Manifest::decode(&manifest.encode()), Err(TableDecodeError::Corrupt(_))));
+        let mut manifest = manifest_with_levels(&[0, 0]);
         manifest.tables.swap(0, 1);
-        assert!(matches!(Manifest::decode(&manifest.encode()), Err(Unreadable::Damaged(_))));
-        let mut manifest = of(&[0, 0]);
+        assert!(matches!(Manifest::decode(&manifest.encode()), Err(TableDecodeError::Corrupt(_))));
+        let mut manifest = manifest_with_levels(&[0, 0]);
         manifest.next_id = 2;
-        assert!(matches!(Manifest::decode(&manifest.encode()), Err(Unreadable::Damaged(_))));
+        assert!(matches!(Manifest::decode(&manifest.encode()), Err(TableDecodeError::Corrupt(_))));
         assert_eq!(Manifest::decode(&Manifest::default().encode()), Ok(Manifest::default()));
     }
 }

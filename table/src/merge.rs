@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use crate::block::Block;
-use crate::build::{Builder, Built};
-use crate::cursor::{BlockAt, Peek, Step, TableCursor};
+use crate::build::{BuiltTable, TableBuilder};
+use crate::cursor::{BlockId, CursorStatus, CursorStep, TableCursor};
 use crate::row::{Key, Row};
 use crate::table::Table;
 
 /// Iterates over the rows of several tables in key order, yielding each key once. The liveness scan also uses it for a
 /// single table.
 #[derive(Debug)]
-pub struct Union(Vec<TableCursor>);
+pub struct MergingCursor(Vec<TableCursor>);
 
-impl Union {
+impl MergingCursor {
     /// Starts at the first row. The order of the tables is irrelevant: among rows with equal keys, the greatest
     /// location wins.
     #[must_use]
@@ -23,13 +23,13 @@ impl Union {
 
     /// Starts at the first row that is not less than `key`, or up to one block earlier.
     #[must_use]
-    pub fn from(tables: impl IntoIterator<Item = Arc<Table>>, key: &Key) -> Self {
-        Self(tables.into_iter().map(|table| TableCursor::from(table, key)).collect())
+    pub fn starting_at(tables: impl IntoIterator<Item = Arc<Table>>, key: &Key) -> Self {
+        Self(tables.into_iter().map(|table| TableCursor::starting_at(table, key)).collect())
     }
 
     /// Returns the blocks that are needed next and are not loaded yet.
-    pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
-        self.0.iter().filter_map(|cursor| cursor.wants(None))
+    pub fn needed_blocks(&self) -> impl Iterator<Item = BlockId> {
+        self.0.iter().filter_map(|cursor| cursor.needed_block(None))
     }
 
     /// Returns the next row that passes `keep`.
@@ -38,34 +38,34 @@ impl Union {
     /// examined row takes one unit of `budget`.
     pub fn step(
         &mut self,
-        mut blocks: impl FnMut(BlockAt) -> Option<Block>,
+        mut blocks: impl FnMut(BlockId) -> Option<Block>,
         mut keep: impl FnMut(&Row) -> bool,
-        looks_left: &mut u32,
-    ) -> Step {
+        budget: &mut u32,
+    ) -> CursorStep {
         loop {
             for cursor in &mut self.0 {
-                match cursor.ready(None, &mut blocks, looks_left) {
-                    Peek::Ready => {}
-                    Peek::Need(at) => return Step::Need(at),
-                    Peek::Paused => return Step::Paused,
+                match cursor.position(None, &mut blocks, budget) {
+                    CursorStatus::Ready => {}
+                    CursorStatus::NeedBlock(at) => return CursorStep::NeedBlock(at),
+                    CursorStatus::Paused => return CursorStep::Paused,
                 }
             }
-            if *looks_left == 0 {
-                return Step::Paused;
+            if *budget == 0 {
+                return CursorStep::Paused;
             }
             let Some(key) = self.0.iter().filter_map(|cursor| cursor.row().map(|row| row.key)).min() else {
-                return Step::Nothing;
+                return CursorStep::Done;
             };
             let mut newest: Option<Row> = None;
             for cursor in &mut self.0 {
                 let Some(row) = cursor.row().filter(|row| row.key == key) else { continue };
-                if keep(row) && newest.is_none_or(|newest| newest.place < row.place) {
+                if keep(row) && newest.is_none_or(|newest| newest.location < row.location) {
                     newest = Some(*row);
                 }
-                cursor.pass(None, looks_left);
+                cursor.advance(None, budget);
             }
             if let Some(row) = newest {
-                return Step::Found(row);
+                return CursorStep::Found(row);
             }
         }
     }
@@ -74,15 +74,15 @@ impl Union {
 /// A merge of several tables into a new table.
 #[derive(Debug)]
 pub struct Merge {
-    rows: Union,
-    builder: Builder,
+    rows: MergingCursor,
+    builder: TableBuilder,
 }
 
 /// The result of one step of a merge.
 #[derive(Debug)]
-pub enum Progress {
+pub enum MergeProgress {
     /// The caller must fetch this block and step again.
-    Need(BlockAt),
+    NeedBlock(BlockId),
     /// The row budget is exhausted.
     Paused,
     /// All rows have been merged.
@@ -92,29 +92,29 @@ pub enum Progress {
 impl Merge {
     /// Starts a merge. The inputs must respect the size limits of [`crate::Manifest::next_merge`].
     #[must_use]
-    pub fn new(tables: impl IntoIterator<Item = Arc<Table>>, builder: Builder) -> Self {
-        Self { rows: Union::new(tables), builder }
+    pub fn new(tables: impl IntoIterator<Item = Arc<Table>>, builder: TableBuilder) -> Self {
+        Self { rows: MergingCursor::new(tables), builder }
     }
 
     /// Returns the blocks that are needed next. See [`MergingCursor::needed_blocks`].
-    pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
-        self.rows.wants()
+    pub fn needed_blocks(&self) -> impl Iterator<Item = BlockId> {
+        self.rows.needed_blocks()
     }
 
     /// Continues the merge. Rows for which `keep` returns false are dropped: their records were trimmed, or their
     /// stream, group or file was deleted.
     pub fn step(
         &mut self,
-        mut blocks: impl FnMut(BlockAt) -> Option<Block>,
+        mut blocks: impl FnMut(BlockId) -> Option<Block>,
         mut keep: impl FnMut(&Row) -> bool,
-        looks_left: &mut u32,
-    ) -> Progress {
+        budget: &mut u32,
+    ) -> MergeProgress {
         loop {
-            match self.rows.step(&mut blocks, &mut keep, looks_left) {
-                Step::Found(row) => self.builder.push(&row).expect("merged rows are sorted and fit in one table"),
-                Step::Need(at) => return Progress::Need(at),
-                Step::Paused => return Progress::Paused,
-                Step::Nothing => return Progress::Done,
+            match self.rows.step(&mut blocks, &mut keep, budget) {
+                CursorStep::Found(row) => self.builder.push(&row).expect("merged rows are sorted and fit in one table"),
+                CursorStep::NeedBlock(at) => return MergeProgress::NeedBlock(at),
+                CursorStep::Paused => return MergeProgress::Paused,
+                CursorStep::Done => return MergeProgress::Done,
             }
         }
     }
@@ -127,7 +127,7 @@ impl Merge {
 
     /// Finishes the table after [`MergeProgress::Done`]. Returns `None` if no row was kept.
     #[must_use]
-    pub fn finish(self) -> Option<Built> {
+    pub fn finish(self) -> Option<BuiltTable> {
         self.builder.finish()
     }
 }

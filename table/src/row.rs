@@ -26,14 +26,14 @@ impl Key {
 
     /// Returns true if the key belongs to the given stream.
     #[must_use]
-    pub const fn is_of(&self, group: GroupId, stream: StreamId) -> bool {
+    pub const fn belongs_to(&self, group: GroupId, stream: StreamId) -> bool {
         self.group.0 == group.0 && self.stream.0 == stream.0
     }
 }
 
 /// The location of a row's first frame. Of two copies, the one with the greater location is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct FileOffset {
     /// The file that contains the frame.
     pub file: FileId,
     /// Byte offset within the file.
@@ -54,7 +54,7 @@ pub struct Row {
     /// The last record's timestamp.
     pub last_timestamp: u64,
     /// The location of the first frame.
-    pub place: Place,
+    pub location: FileOffset,
     /// Bytes from the start of the first frame to the end of the last. The span may include frames of other streams.
     pub span_bytes: u32,
     /// Size in bytes of this row's own frames, which is the cost of relocating them.
@@ -72,9 +72,9 @@ pub struct Row {
 
 /// The reason why a row is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BadRow {
+pub enum InvalidRow {
     /// The sequence number range is empty, or shorter than the record count.
-    Numbers,
+    SeqNums,
     /// The last timestamp is before the first.
     Timestamps,
     /// The row has no frames, the frames exceed the span, or the end of the span overflows.
@@ -88,7 +88,7 @@ impl Row {
         end_seq_num: 0,
         first_timestamp: 0,
         last_timestamp: 0,
-        place: Place { file: FileId(0), offset: 0 },
+        location: FileOffset { file: FileId(0), offset: 0 },
         span_bytes: 0,
         frames_bytes: 0,
         frames_count: 0,
@@ -108,30 +108,30 @@ impl Row {
     /// # Errors
     ///
     /// Returns the first violated constraint.
-    pub fn check(&self) -> Result<(), BadRow> {
-        let numbers = self.end_seq_num.checked_sub(self.key.first_seq_num).ok_or(BadRow::Numbers)?;
-        if numbers == 0 || u64::from(self.records_count) > numbers {
-            return Err(BadRow::Numbers);
+    pub fn check(&self) -> Result<(), InvalidRow> {
+        let seq_nums_count = self.end_seq_num.checked_sub(self.key.first_seq_num).ok_or(InvalidRow::SeqNums)?;
+        if seq_nums_count == 0 || u64::from(self.records_count) > seq_nums_count {
+            return Err(InvalidRow::SeqNums);
         }
         if self.first_timestamp > self.last_timestamp {
-            return Err(BadRow::Timestamps);
+            return Err(InvalidRow::Timestamps);
         }
-        let fits = self.place.offset.checked_add(u64::from(self.span_bytes)).is_some();
+        let fits = self.location.offset.checked_add(u64::from(self.span_bytes)).is_some();
         if self.frames_count == 0 || self.frames_bytes == 0 || self.frames_bytes > self.span_bytes || !fits {
-            return Err(BadRow::Span);
+            return Err(InvalidRow::Span);
         }
         Ok(())
     }
 }
 
-impl fmt::Display for BadRow {
+impl fmt::Display for InvalidRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Numbers => "index row has an empty sequence number range or more records than the range allows",
+            Self::SeqNums => "index row has an empty sequence number range or more records than the range allows",
             Self::Timestamps => "index row has a last timestamp before its first timestamp",
             Self::Span => "index row has frames that do not fit its span",
         })
     }
 }
 
-impl Error for BadRow {}
+impl Error for InvalidRow {}

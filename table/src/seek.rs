@@ -16,12 +16,12 @@ pub struct Seek {
     /// trimmed.
     pub from_seq_num: u64,
     /// An additional condition on the first row.
-    pub goal: Goal,
+    pub goal: SeekGoal,
 }
 
 /// A condition on the first row of a lookup. It does not apply to later rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
+pub enum SeekGoal {
     /// No condition.
     Any,
     /// The row has a record with this timestamp or a later one.
@@ -36,21 +36,21 @@ impl Seek {
     }
 
     /// Returns true if the row matches. The caller checks that the row's file still exists.
-    pub(crate) fn wants(&self, row: &Row) -> bool {
-        row.key.is_of(self.group, self.stream)
+    pub(crate) fn matches(&self, row: &Row) -> bool {
+        row.key.belongs_to(self.group, self.stream)
             && row.end_seq_num > self.from_seq_num
-            && self.reaches(row.last_timestamp, row.arrived_s)
+            && self.meets_goal(row.last_timestamp, row.arrived_s)
     }
 
-    pub(crate) const fn may_be_in(&self, fence: &Fence) -> bool {
-        self.reaches(fence.max_timestamp, fence.max_arrived_s)
+    pub(crate) const fn may_match_block(&self, fence: &Fence) -> bool {
+        self.meets_goal(fence.max_timestamp, fence.max_arrived_s)
     }
 
-    const fn reaches(&self, last_timestamp: u64, arrived_s: u32) -> bool {
+    const fn meets_goal(&self, last_timestamp: u64, arrived_s: u32) -> bool {
         match self.goal {
-            Goal::Any => true,
-            Goal::Timestamp(timestamp) => last_timestamp >= timestamp,
-            Goal::ArrivedAfter(cutoff_s) => arrived_s > cutoff_s,
+            SeekGoal::Any => true,
+            SeekGoal::Timestamp(timestamp) => last_timestamp >= timestamp,
+            SeekGoal::ArrivedAfter(cutoff_s) => arrived_s > cutoff_s,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::build::Builder;
+use crate::build::TableBuilder;
 use crate::layout::TableId;
 use crate::lookup::Lookup;
 use crate::manifest::{Manifest, MergePlan};
@@ -19,7 +19,7 @@ use crate::table::Table;
 ///
 /// Invariant: `open` contains exactly the tables of the manifest.
 #[derive(Debug, Default)]
-pub struct Set {
+pub struct TableSet {
     manifest: Manifest,
     open: BTreeMap<TableId, Arc<Table>>,
     retired: Vec<Arc<Table>>,
@@ -27,31 +27,31 @@ pub struct Set {
 
 /// A table in the manifest was not supplied, or the supplied table with that ID is a different one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotInstalled(pub TableId);
+pub struct MissingTable(pub TableId);
 
-impl fmt::Display for NotInstalled {
+impl fmt::Display for MissingTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "table {} is missing or does not match the manifest", self.0.0)
     }
 }
 
-impl Error for NotInstalled {}
+impl Error for MissingTable {}
 
-impl Set {
+impl TableSet {
     /// Activates a durable manifest. `opened` contains the new tables, which at startup are all tables.
     ///
     /// # Errors
     ///
     /// Fails without changing anything if a table is missing or does not match.
-    pub fn install(&mut self, manifest: Manifest, opened: impl IntoIterator<Item = Table>) -> Result<(), NotInstalled> {
+    pub fn install(&mut self, manifest: Manifest, opened: impl IntoIterator<Item = Table>) -> Result<(), MissingTable> {
         let mut opened: BTreeMap<_, _> = opened.into_iter().map(|table| (table.info().id, Arc::new(table))).collect();
         let mut open = BTreeMap::new();
         for info in manifest.tables() {
             let table = opened.remove(&info.id).or_else(|| self.open.get(&info.id).cloned());
-            open.insert(info.id, table.filter(|table| table.info() == info).ok_or(NotInstalled(info.id))?);
+            open.insert(info.id, table.filter(|table| table.info() == info).ok_or(MissingTable(info.id))?);
         }
-        let before = std::mem::replace(&mut self.open, open);
-        self.retired.extend(before.into_iter().filter(|(id, _)| !self.open.contains_key(id)).map(|(_, table)| table));
+        let previous = std::mem::replace(&mut self.open, open);
+        self.retired.extend(previous.into_iter().filter(|(id, _)| !self.open.contains_key(id)).map(|(_, table)| table));
         self.manifest = manifest;
         Ok(())
     }
@@ -80,11 +80,11 @@ impl Set {
     #[must_use]
     pub fn merge(&self, plan: &MergePlan, id: TableId) -> Option<Merge> {
         let tables: Option<Vec<_>> = plan.inputs.iter().map(|input| self.open.get(input).cloned()).collect();
-        Some(Merge::new(tables?, Builder::new(id, plan.level)))
+        Some(Merge::new(tables?, TableBuilder::new(id, plan.level)))
     }
 
     /// Drops the removed tables that have no readers left, and returns their IDs so that their files can be deleted.
-    pub fn unused(&mut self) -> Vec<TableId> {
+    pub fn take_unused(&mut self) -> Vec<TableId> {
         self.retired.extract_if(.., |table| Arc::strong_count(table) == 1).map(|table| table.info().id).collect()
     }
 

@@ -2,7 +2,7 @@
 
 use crate::block::Block;
 use crate::layout::{
-    BLOCK_BYTES, FOOTER_BYTES, Fence, FileTally, Footer, INDEX_ENTRY_BYTES, Summary, Unreadable, tail_bytes,
+    BLOCK_BYTES, FOOTER_BYTES, Fence, FileStats, Footer, INDEX_ENTRY_BYTES, TableDecodeError, TableSummary, tail_bytes,
 };
 use crate::manifest::TableInfo;
 use crate::row::Key;
@@ -12,11 +12,11 @@ use crate::seek::Seek;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     info: TableInfo,
-    summary: Summary,
+    summary: TableSummary,
     /// One fence per block, in key order.
     fences: Box<[Fence]>,
     /// Statistics per file, in file order.
-    files: Box<[FileTally]>,
+    files: Box<[FileStats]>,
 }
 
 impl Table {
@@ -26,35 +26,36 @@ impl Table {
     /// # Errors
     ///
     /// Fails if the tail is corrupt or has an unsupported version.
-    pub fn open(tail: &[u8]) -> Result<Self, Unreadable> {
+    pub fn open(tail: &[u8]) -> Result<Self, TableDecodeError> {
         let (footer, crc) = Footer::decode(tail)?;
         let tail_bytes = tail_bytes(footer.blocks_count, footer.files_count);
-        let whole = u64::from(footer.blocks_count) * BLOCK_BYTES as u64 + tail_bytes;
+        let expected_bytes = u64::from(footer.blocks_count) * BLOCK_BYTES as u64 + tail_bytes;
         let start = usize::try_from(tail_bytes).ok().and_then(|bytes| tail.len().checked_sub(bytes));
-        let Some(start) = start.filter(|_| footer.image_bytes == whole) else {
-            return Err(Unreadable::Damaged("table is truncated"));
+        let Some(start) = start.filter(|_| footer.image_bytes == expected_bytes) else {
+            return Err(TableDecodeError::Corrupt("table is truncated"));
         };
         let index = &tail[start..tail.len() - FOOTER_BYTES];
         if crc32c::crc32c(index) != footer.index_crc {
-            return Err(Unreadable::Damaged("table index checksum mismatch"));
+            return Err(TableDecodeError::Corrupt("table index checksum mismatch"));
         }
         let (fences, rest) = index.split_at(footer.blocks_count as usize * INDEX_ENTRY_BYTES);
         let files = &rest[..footer.files_count as usize * INDEX_ENTRY_BYTES];
         let fences: Box<[_]> = fences.chunks(INDEX_ENTRY_BYTES).map(Fence::decode).collect();
-        let files: Box<[_]> = files.chunks(INDEX_ENTRY_BYTES).map(FileTally::decode).collect();
-        let is_sorted = fences.is_sorted_by(|a, b| a.first() < b.first()) && files.is_sorted_by(|a, b| a.file < b.file);
-        let rows_count = files.iter().try_fold(0u64, |sum, tally| sum.checked_add(tally.rows_count));
+        let files: Box<[_]> = files.chunks(INDEX_ENTRY_BYTES).map(FileStats::decode).collect();
+        let is_sorted =
+            fences.is_sorted_by(|a, b| a.first_key() < b.first_key()) && files.is_sorted_by(|a, b| a.file < b.file);
+        let rows_count = files.iter().try_fold(0u64, |sum, stats| sum.checked_add(stats.rows_count));
         match (&*fences, &*files) {
             ([first, .., last] | [first @ last], [first_file, .., last_file] | [first_file @ last_file])
                 if is_sorted
-                    && first.first() == footer.first_key
-                    && last.first() <= footer.last_key
+                    && first.first_key() == footer.first_key
+                    && last.first_key() <= footer.last_key
                     && rows_count == Some(footer.rows_count) =>
             {
                 let info = TableInfo::new(&footer, crc, first_file.file, last_file.file);
                 Ok(Self { info, summary: footer.summary, fences, files })
             }
-            _ => Err(Unreadable::Damaged("table index is inconsistent with the footer")),
+            _ => Err(TableDecodeError::Corrupt("table index is inconsistent with the footer")),
         }
     }
 
@@ -66,13 +67,13 @@ impl Table {
 
     /// Returns statistics over all rows.
     #[must_use]
-    pub const fn summary(&self) -> &Summary {
+    pub const fn summary(&self) -> &TableSummary {
         &self.summary
     }
 
     /// Returns the statistics for each referenced file, in file order.
     #[must_use]
-    pub fn files(&self) -> &[FileTally] {
+    pub fn files(&self) -> &[FileStats] {
         &self.files
     }
 
@@ -94,8 +95,9 @@ impl Table {
     /// # Errors
     ///
     /// Fails if the bytes are corrupt or belong to another block.
-    pub fn block(&self, number: u32, bytes: &[u8]) -> Result<Block, Unreadable> {
-        let fence = self.fences.get(number as usize).ok_or(Unreadable::Damaged("table block number is out of range"))?;
+    pub fn block(&self, number: u32, bytes: &[u8]) -> Result<Block, TableDecodeError> {
+        let fence =
+            self.fences.get(number as usize).ok_or(TableDecodeError::Corrupt("table block number is out of range"))?;
         Block::parse(self.info.id, number, bytes, fence)
     }
 
@@ -103,14 +105,14 @@ impl Table {
     /// If that row belongs to another stream, the table has no earlier row of the key's stream.
     #[must_use]
     pub fn search(&self, key: &Key) -> u32 {
-        let at = self.fences.partition_point(|fence| fence.first() <= *key).saturating_sub(1);
+        let at = self.fences.partition_point(|fence| fence.first_key() <= *key).saturating_sub(1);
         u32::try_from(at).expect("the block count fits in u32")
     }
 
     /// Returns the first block, starting at `from`, that may contain a match for `seek`.
-    pub(crate) fn block_with(&self, from: u32, seek: &Seek) -> Option<u32> {
-        let behind = Key { first_seq_num: u64::MAX, ..seek.key() };
-        let fences = self.fences.get(from as usize..)?.iter().take_while(|fence| fence.first() <= behind);
-        (from..).zip(fences).find(|(_, fence)| seek.may_be_in(fence)).map(|(number, _)| number)
+    pub(crate) fn next_matching_block(&self, from: u32, seek: &Seek) -> Option<u32> {
+        let stream_end = Key { first_seq_num: u64::MAX, ..seek.key() };
+        let fences = self.fences.get(from as usize..)?.iter().take_while(|fence| fence.first_key() <= stream_end);
+        (from..).zip(fences).find(|(_, fence)| seek.may_match_block(fence)).map(|(number, _)| number)
     }
 }

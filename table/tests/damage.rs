@@ -2,12 +2,12 @@
 
 mod common;
 
-use common::{Disk, image, quiet, rows};
+use common::{Disk, image, quiet_row, rows};
 use proptest::prelude::*;
-use table::{Block, Edit, Manifest, Row, Table, TableId, Unreadable};
+use table::{Block, Manifest, ManifestEdit, Row, Table, TableDecodeError, TableId};
 
 /// Opens a table and verifies all of its blocks.
-fn read(image: &[u8], blocks_count: u32) -> Result<Vec<Block>, Unreadable> {
+fn read(image: &[u8], blocks_count: u32) -> Result<Vec<Block>, TableDecodeError> {
     let table = Table::open(image)?;
     let block = |number: u32| {
         let start = number as usize * table::BLOCK_BYTES;
@@ -17,25 +17,27 @@ fn read(image: &[u8], blocks_count: u32) -> Result<Vec<Block>, Unreadable> {
 }
 
 fn some_rows() -> Vec<Row> {
-    (0..700).map(|stream| Row { metered_bytes: 7 * stream, ..quiet(u64::from(stream / 3), stream.into(), 1) }).collect()
+    (0..700)
+        .map(|stream| Row { metered_bytes: 7 * stream, ..quiet_row(u64::from(stream / 3), stream.into(), 1) })
+        .collect()
 }
 
 #[test]
-fn each_flipped_bit_is_found() {
+fn every_bit_flip_is_detected() {
     let (info, image) = image(TableId(5), 0, &some_rows());
     assert!(info.blocks_count >= 2);
     read(&image, info.blocks_count).expect("intact");
     for at in 0..image.len() {
         for bit in 0..8 {
-            let mut damaged = image.clone();
-            damaged[at] ^= 1 << bit;
-            assert!(read(&damaged, info.blocks_count).is_err(), "byte {at}, bit {bit}");
+            let mut corrupted = image.clone();
+            corrupted[at] ^= 1 << bit;
+            assert!(read(&corrupted, info.blocks_count).is_err(), "byte {at}, bit {bit}");
         }
     }
 }
 
 #[test]
-fn each_length_cut_is_found() {
+fn every_truncation_is_detected() {
     let (info, image) = image(TableId(5), 0, &some_rows());
     for len in 0..image.len() {
         assert!(read(&image[..len], info.blocks_count).is_err(), "the first {len} bytes");
@@ -47,7 +49,7 @@ fn each_length_cut_is_found() {
 }
 
 #[test]
-fn a_block_of_another_place_or_table_is_refused() {
+fn misplaced_block_is_rejected() {
     let (_, image_5) = image(TableId(5), 0, &some_rows());
     let (_, image_6) = image(TableId(6), 0, &some_rows());
     let table = common::open(&image_5);
@@ -60,7 +62,7 @@ fn a_block_of_another_place_or_table_is_refused() {
 }
 
 /// Opens a table after changing one footer byte and recomputing the footer's checksum.
-fn open_with(at: usize, byte: u8) -> Result<Table, Unreadable> {
+fn open_with(at: usize, byte: u8) -> Result<Table, TableDecodeError> {
     let (_, mut image) = image(TableId(5), 0, &some_rows());
     let footer = image.len() - 128;
     image[footer + at] = byte;
@@ -70,9 +72,9 @@ fn open_with(at: usize, byte: u8) -> Result<Table, Unreadable> {
 }
 
 #[test]
-fn a_footer_that_contradicts_the_rest_is_refused() {
+fn inconsistent_footer_is_rejected() {
     assert!(open_with(24, 0).is_ok(), "unchanged");
-    for (at, byte, what) in [
+    for (at, byte, case) in [
         (28, 77, "more blocks"),
         (28, 1, "fewer"),
         (32, 77, "other rows"),
@@ -82,29 +84,32 @@ fn a_footer_that_contradicts_the_rest_is_refused() {
         (60, 77, "another first key"),
         (80, 0, "a last key before the last block"),
     ] {
-        assert!(open_with(at, byte).is_err(), "{what}");
+        assert!(open_with(at, byte).is_err(), "{case}");
     }
 }
 
 #[test]
-fn a_newer_version_says_so() {
-    assert_eq!(open_with(12, 2), Err(Unreadable::Version(2)));
-    assert_eq!(Unreadable::Version(2).to_string(), "table format version 2 is not supported: this build reads version 1; upgrade Millrace");
+fn newer_version_is_reported_as_unsupported() {
+    assert_eq!(open_with(12, 2), Err(TableDecodeError::UnsupportedVersion(2)));
+    assert_eq!(
+        TableDecodeError::UnsupportedVersion(2).to_string(),
+        "table format version 2 is not supported: this build reads version 1; upgrade Millrace"
+    );
 }
 
 #[test]
-fn each_flipped_bit_and_each_cut_of_a_manifest_is_found() {
+fn every_bit_flip_and_truncation_of_a_manifest_is_detected() {
     let mut disk = Disk::default();
-    let infos: Vec<_> = (1..5).map(|id| *disk.write(TableId(id), 0, &[quiet(1, id, id)]).info()).collect();
-    let manifest = Manifest::default().with(&Edit { add: infos, remove: vec![] }).unwrap();
+    let infos: Vec<_> = (1..5).map(|id| *disk.write(TableId(id), 0, &[quiet_row(1, id, id)]).info()).collect();
+    let manifest = Manifest::default().with_edit(&ManifestEdit { add: infos, remove: vec![] }).unwrap();
     let bytes = manifest.encode();
     assert_eq!(Manifest::decode(&bytes), Ok(manifest));
     for at in 0..bytes.len() {
         assert!(Manifest::decode(&bytes[..at]).is_err());
         for bit in 0..8 {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << bit;
-            assert!(Manifest::decode(&damaged).is_err(), "byte {at}, bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << bit;
+            assert!(Manifest::decode(&corrupted).is_err(), "byte {at}, bit {bit}");
         }
     }
     assert!(Manifest::decode(&[&bytes[..], &[0]].concat()).is_err());
@@ -113,7 +118,7 @@ fn each_flipped_bit_and_each_cut_of_a_manifest_is_found() {
 proptest! {
     /// The checksum is recomputed so that the test reaches row validation.
     #[test]
-    fn rows_that_nobody_wrote_are_refused_or_read_without_a_panic(
+    fn mutated_rows_are_rejected_or_decoded_without_a_panic(
         rows in rows(100),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -122,8 +127,8 @@ proptest! {
         for (at, byte) in changes {
             image[4 + at.index(4092)] = byte;
         }
-        let place = crc32c::crc32c_append(crc32c::crc32c(&5u64.to_le_bytes()), &0u32.to_le_bytes());
-        let crc = crc32c::crc32c_append(place, &image[4..4096]);
+        let seed = crc32c::crc32c_append(crc32c::crc32c(&5u64.to_le_bytes()), &0u32.to_le_bytes());
+        let crc = crc32c::crc32c_append(seed, &image[4..4096]);
         image[..4].copy_from_slice(&crc.to_le_bytes());
         if let Ok(block) = table.block(0, &image[..4096]) {
             let read: Vec<_> = block.rows().collect();
@@ -136,7 +141,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..5000)) {
+    fn garbage_is_rejected(bytes in prop::collection::vec(any::<u8>(), 0..5000)) {
         prop_assert!(Table::open(&bytes).is_err());
         prop_assert!(Manifest::decode(&bytes).is_err());
     }

@@ -9,8 +9,8 @@ use common::{Disk, image, open};
 use model::{GroupId, StreamId};
 use proptest::prelude::*;
 use table::{
-    BlockAt, Edit, FileId, Goal, Key, MergePlan, NotInstalled, Place, Progress, Row, Seek, Set, Step, Table, TableId,
-    TableInfo,
+    BlockId, CursorStep, FileId, FileOffset, Key, ManifestEdit, MergePlan, MergeProgress, MissingTable, Row, Seek,
+    SeekGoal, Table, TableId, TableInfo, TableSet,
 };
 
 const GROUP: GroupId = GroupId(3);
@@ -27,7 +27,7 @@ enum Op {
     Trim { stream: u64, percent: u64 },
     /// Relocates the live rows of a sealed segment, splitting each into `parts` rows, and optionally deletes the
     /// segment.
-    Move { which: usize, parts: u64, goes: bool },
+    Move { which: usize, parts: u64, delete: bool },
     /// Merges `count` adjacent tables.
     Merge { which: usize, count: usize },
 }
@@ -47,14 +47,14 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         6 => Just(Op::Seal),
         1 => (1..=STREAMS, 0u64..100).prop_map(|(stream, percent)| Op::Trim { stream, percent }),
-        2 => (any::<usize>(), 1u64..3, any::<bool>()).prop_map(|(which, parts, goes)| Op::Move { which, parts, goes }),
+        2 => (any::<usize>(), 1u64..3, any::<bool>()).prop_map(|(which, parts, delete)| Op::Move { which, parts, delete }),
         2 => (any::<usize>(), 1usize..=8).prop_map(|(which, count)| Op::Merge { which, count }),
     ]
 }
 
 #[derive(Default)]
 struct Log {
-    set: Set,
+    set: TableSet,
     disk: Disk,
     /// The rows of each file that exists.
     files: BTreeMap<FileId, Vec<Row>>,
@@ -78,7 +78,7 @@ impl Log {
                     end_seq_num,
                     first_timestamp: last_timestamp - later,
                     last_timestamp,
-                    place: Place { file: FileId(0), offset: 0 },
+                    location: FileOffset { file: FileId(0), offset: 0 },
                     span_bytes: numbers * 100,
                     frames_bytes: numbers * 70,
                     frames_count: numbers,
@@ -93,7 +93,7 @@ impl Log {
                 let trim = self.trims.entry(stream).or_default();
                 *trim = (*trim).max(tail * percent / 100);
             }
-            Op::Move { which, parts, goes } => {
+            Op::Move { which, parts, delete } => {
                 self.seal();
                 let Some(file) = nth(self.files.keys(), which).copied() else { return };
                 for row in self.files[&file].clone() {
@@ -101,7 +101,7 @@ impl Log {
                 }
                 // Lookups see only tables, so seal the segment to make the copies visible.
                 self.seal();
-                if goes {
+                if delete {
                     self.files.remove(&file);
                 }
             }
@@ -116,9 +116,9 @@ impl Log {
 
     /// Writes a row's frames at the end of the log.
     fn put(&mut self, row: Row) {
-        let place = Place { file: FileId(self.current + 1), offset: self.offset };
+        let place = FileOffset { file: FileId(self.current + 1), offset: self.offset };
         self.offset += u64::from(row.span_bytes);
-        self.files.entry(place.file).or_default().push(Row { place, ..row });
+        self.files.entry(place.file).or_default().push(Row { location: place, ..row });
     }
 
     fn move_row(&mut self, row: &Row, parts: u64) {
@@ -146,15 +146,15 @@ impl Log {
         rows.sort_by_key(|row| row.key);
         let id = self.set.manifest().next_id();
         let (info, image) = image(id, 0, &rows);
-        self.install(&Edit { add: vec![info], remove: vec![] }, [open(&image)]);
-        self.disk.keep(info, image);
+        self.install(&ManifestEdit { add: vec![info], remove: vec![] }, [open(&image)]);
+        self.disk.store(info, image);
         (self.current, self.offset) = (self.current + 1, 0);
     }
 
-    fn install(&mut self, edit: &Edit, opened: impl IntoIterator<Item = Table>) {
-        let manifest = self.set.manifest().with(edit).expect("the edit is valid");
+    fn install(&mut self, edit: &ManifestEdit, opened: impl IntoIterator<Item = Table>) {
+        let manifest = self.set.manifest().with_edit(edit).expect("the edit is valid");
         self.set.install(manifest, opened).expect("all tables are supplied");
-        self.set.unused();
+        self.set.take_unused();
     }
 
     fn merge(&mut self, plan: &MergePlan) {
@@ -163,18 +163,18 @@ impl Log {
         let (files, trims) = (&self.files, &self.trims);
         let keep = |row: &Row| {
             let trim = trims.get(&row.key.stream.0).copied().unwrap_or(0);
-            row.end_seq_num > trim && files.contains_key(&row.place.file)
+            row.end_seq_num > trim && files.contains_key(&row.location.file)
         };
         let progress = merge.step(|at| Some(self.disk.block(at)), keep, &mut u32::MAX.clone());
-        assert!(matches!(progress, Progress::Done));
-        let mut edit = Edit { add: vec![], remove: plan.inputs.clone() };
+        assert!(matches!(progress, MergeProgress::Done));
+        let mut edit = ManifestEdit { add: vec![], remove: plan.inputs.clone() };
         let mut image = merge.take();
         let mut opened = None;
         if let Some(built) = merge.finish() {
             image.extend(built.bytes);
             edit.add.push(built.info);
             opened = Some(open(&image));
-            self.disk.keep(built.info, image);
+            self.disk.store(built.info, image);
         }
         self.install(&edit, opened);
     }
@@ -186,42 +186,42 @@ impl Log {
     }
 
     /// Runs a lookup, supplying only the block it requested last, and compares the rows with the model.
-    fn check(&self, seek: Seek, looks: u32) {
+    fn check(&self, seek: Seek, budget: u32) {
         let rows = self.rows(seek.stream.0);
-        let files: BTreeSet<_> = rows.iter().map(|row| row.place.file).collect();
+        let files: BTreeSet<_> = rows.iter().map(|row| row.location.file).collect();
         let Some((first, last)) = files.first().zip(files.last()) else { return };
         let mut lookup = self.set.lookup(seek, *first..=*last);
-        let mut fetched: Option<BlockAt> = None;
+        let mut fetched: Option<BlockId> = None;
         let mut seek = seek;
         let mut found_count = 0;
         while found_count < 50 {
             let step = lookup.step(
                 |at| fetched.filter(|fetched| *fetched == at).map(|at| self.disk.block(at)),
-                |row| self.files.contains_key(&row.place.file),
-                &mut looks.clone(),
+                |row| self.files.contains_key(&row.location.file),
+                &mut budget.clone(),
             );
             let reaches = |row: &&Row| match seek.goal {
-                Goal::Any => true,
-                Goal::Timestamp(timestamp) => row.last_timestamp >= timestamp,
-                Goal::ArrivedAfter(cutoff_s) => row.arrived_s > cutoff_s,
+                SeekGoal::Any => true,
+                SeekGoal::Timestamp(timestamp) => row.last_timestamp >= timestamp,
+                SeekGoal::ArrivedAfter(cutoff_s) => row.arrived_s > cutoff_s,
             };
             let candidates = || rows.iter().filter(|row| row.end_seq_num > seek.from_seq_num).filter(reaches);
             match step {
-                Step::Need(at) => {
+                CursorStep::NeedBlock(at) => {
                     assert_ne!(fetched, Some(at), "a fetched block is not requested again");
                     fetched = Some(at);
                     continue;
                 }
-                Step::Paused => continue,
-                Step::Nothing => return assert_eq!(candidates().next(), None, "{seek:?}"),
-                Step::Found(row) => {
+                CursorStep::Paused => continue,
+                CursorStep::Done => return assert_eq!(candidates().next(), None, "{seek:?}"),
+                CursorStep::Found(row) => {
                     assert!(candidates().any(|candidate| *candidate == row), "{seek:?}: {row:?}");
                     // Any copy is acceptable, as long as no other row starts earlier.
                     let begin = |row: &Row| row.key.first_seq_num.max(seek.from_seq_num);
                     let first = candidates().min_by_key(|row| begin(row)).expect("the found row is a candidate");
-                    let is_copy = first.covers(begin(&row)) && row.place > first.place;
+                    let is_copy = first.covers(begin(&row)) && row.location > first.location;
                     assert!(begin(&row) == begin(first) || is_copy, "{seek:?}: {first:?} comes before {row:?}");
-                    seek = Seek { from_seq_num: row.end_seq_num, goal: Goal::Any, ..seek };
+                    seek = Seek { from_seq_num: row.end_seq_num, goal: SeekGoal::Any, ..seek };
                     assert_eq!(*lookup.seek(), seek);
                     found_count += 1;
                 }
@@ -240,10 +240,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn a_lookup_finds_what_is_there(
+    fn lookup_matches_the_model(
         ops in prop::collection::vec(op(), 1..300),
-        asks in prop::collection::vec((1..=STREAMS, 0u64..1050, 0u64..1050, 0u32..100), 1..12),
-        looks in prop_oneof![1u32..5, Just(u32::MAX)],
+        queries in prop::collection::vec((1..=STREAMS, 0u64..1050, 0u64..1050, 0u32..100), 1..12),
+        budget in prop_oneof![1u32..5, Just(u32::MAX)],
     ) {
         let mut log = Log::default();
         for op in &ops {
@@ -253,20 +253,20 @@ proptest! {
             }
         }
         log.seal();
-        for (stream, part, part_of_time, arrived_s) in asks {
+        for (stream, part, part_of_time, arrived_s) in queries {
             let tail = log.tails.get(&stream).copied().unwrap_or_default();
             let (seq_num, timestamp) = (tail.0 * part / 1000, tail.1 * part_of_time / 1000);
             // Reads never start below the trim point, where relocated rows may be missing.
             let from_seq_num = seq_num.max(log.trims.get(&stream).copied().unwrap_or(0));
-            for goal in [Goal::Any, Goal::Timestamp(timestamp), Goal::ArrivedAfter(arrived_s)] {
-                log.check(Seek { group: GROUP, stream: StreamId(stream), from_seq_num, goal }, looks);
+            for goal in [SeekGoal::Any, SeekGoal::Timestamp(timestamp), SeekGoal::ArrivedAfter(arrived_s)] {
+                log.check(Seek { group: GROUP, stream: StreamId(stream), from_seq_num, goal }, budget);
             }
         }
     }
 }
 
 #[test]
-fn eight_neighbours_become_one_and_a_place_is_found_in_few_tables() {
+fn tiered_compaction_keeps_the_table_count_logarithmic() {
     let mut log = Log::default();
     for segment in 0..600u64 {
         log.apply(&Op::Append { stream: 1, rows: 1, numbers: 1, skipped: 0, later: 1, arrived_s: 7 });
@@ -280,63 +280,67 @@ fn eight_neighbours_become_one_and_a_place_is_found_in_few_tables() {
         octal.truncate(levels.len());
         assert_eq!(levels, octal, "the tables per level equal the octal digits of the segment count");
     }
-    let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: 3, goal: Goal::Any };
-    assert_eq!(log.set.lookup(seek, FileId(4)..=FileId(4)).wants().count(), 1, "a single file needs one table");
+    let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: 3, goal: SeekGoal::Any };
+    assert_eq!(log.set.lookup(seek, FileId(4)..=FileId(4)).needed_blocks().count(), 1, "a single file needs one table");
     assert_eq!(
-        log.set.lookup(seek, FileId(1)..=FileId(600)).wants().count(),
+        log.set.lookup(seek, FileId(1)..=FileId(600)).needed_blocks().count(),
         1 + 1 + 3,
         "600 is 1130 in octal"
     );
 }
 
 #[test]
-fn the_newest_tables_are_asked_first() {
+fn newest_tables_are_searched_first() {
     let mut log = Log::default();
     for _ in 0..7 {
         log.apply(&Op::Append { stream: 1, rows: 1, numbers: 1, skipped: 0, later: 1, arrived_s: 7 });
         log.apply(&Op::Seal);
     }
     for (seq_num, tables) in [(6, vec![7]), (4, vec![7, 6, 5]), (99, vec![7, 6, 5, 4, 3, 2, 1])] {
-        let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: seq_num, goal: Goal::Any };
-        let mut asked = Vec::new();
+        let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: seq_num, goal: SeekGoal::Any };
+        let mut searched = Vec::new();
         let mut lookup = log.set.lookup(seek, FileId(1)..=FileId(7));
-        let blocks = |at: BlockAt| {
-            asked.push(at.table.0);
+        let blocks = |at: BlockId| {
+            searched.push(at.table.0);
             Some(log.disk.block(at))
         };
         lookup.step(blocks, |_| true, &mut u32::MAX.clone());
-        assert_eq!(asked, tables, "for {seq_num}");
+        assert_eq!(searched, tables, "for {seq_num}");
     }
 }
 
 #[test]
-fn a_set_takes_the_tables_of_its_manifest_and_no_others() {
-    let table = |file| image(TableId(1), 0, &[common::quiet(1, 1, file)]);
+fn install_requires_the_tables_of_the_manifest() {
+    let table = |file| image(TableId(1), 0, &[common::quiet_row(1, 1, file)]);
     let (info, right) = table(1);
-    let manifest = Set::default().manifest().with(&Edit { add: vec![info], remove: vec![] }).unwrap();
-    let mut set = Set::default();
-    assert_eq!(set.install(manifest.clone(), []), Err(NotInstalled(TableId(1))));
-    assert_eq!(set.install(manifest.clone(), [open(&table(2).1)]), Err(NotInstalled(TableId(1))), "a different table with the same ID");
+    let manifest = TableSet::default().manifest().with_edit(&ManifestEdit { add: vec![info], remove: vec![] }).unwrap();
+    let mut set = TableSet::default();
+    assert_eq!(set.install(manifest.clone(), []), Err(MissingTable(TableId(1))));
+    assert_eq!(
+        set.install(manifest.clone(), [open(&table(2).1)]),
+        Err(MissingTable(TableId(1))),
+        "a different table with the same ID"
+    );
     assert!(set.manifest().tables().is_empty(), "nothing has changed");
     assert_eq!(set.install(manifest, [open(&right)]), Ok(()));
 }
 
 #[test]
-fn a_table_that_is_read_stays_until_it_is_not() {
+fn removed_table_is_retained_until_its_last_reader_finishes() {
     let mut log = Log::default();
     log.apply(&Op::Append { stream: 1, rows: 1, numbers: 1, skipped: 0, later: 1, arrived_s: 7 });
     log.apply(&Op::Seal);
     let info: TableInfo = log.set.manifest().tables()[0];
-    let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: 0, goal: Goal::Any };
+    let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: 0, goal: SeekGoal::Any };
     let mut lookup = log.set.lookup(seek, FileId(1)..=FileId(1));
-    let without = log.set.manifest().with(&Edit { add: vec![], remove: vec![info.id] }).unwrap();
+    let without = log.set.manifest().with_edit(&ManifestEdit { add: vec![], remove: vec![info.id] }).unwrap();
     log.set.install(without, []).unwrap();
-    assert_eq!(log.set.unused(), []);
+    assert_eq!(log.set.take_unused(), []);
     assert!(log.set.table(info.id).is_some() && log.set.memory_bytes() > 0);
     let step = lookup.step(|at| Some(log.disk.block(at)), |_| true, &mut u32::MAX.clone());
-    assert!(matches!(step, Step::Found(_)));
+    assert!(matches!(step, CursorStep::Found(_)));
     drop(lookup);
     log.disk = Disk::default();
-    assert_eq!(log.set.unused(), [TableId(1)]);
+    assert_eq!(log.set.take_unused(), [TableId(1)]);
     assert_eq!((log.set.table(info.id), log.set.memory_bytes()), (None, 0));
 }

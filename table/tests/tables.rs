@@ -5,17 +5,18 @@ mod common;
 
 use std::collections::BTreeMap;
 
-use common::{Disk, image, quiet, row, rows};
+use common::{Disk, image, quiet_row, row, rows};
 use proptest::prelude::*;
 use table::{
-    BadRow, Builder, FileId, Goal, Key, Lookup, Merge, NotAdded, Place, Progress, Row, Seek, Step, Table, TableId,
+    AddRowError, CursorStep, FileId, FileOffset, InvalidRow, Key, Lookup, Merge, MergeProgress, Row, Seek, SeekGoal,
+    Table, TableBuilder, TableId,
 };
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_table_has_the_rows_it_was_built_of(rows in rows(600)) {
+    fn table_contains_the_rows_that_were_added(rows in rows(600)) {
         let mut disk = Disk::default();
         let table = disk.write(TableId(9), 0, rows.values());
         prop_assert!(disk.rows([table.clone()]).iter().eq(rows.values()));
@@ -24,7 +25,7 @@ proptest! {
             rows.first_key_value().map(|first| first.0).zip(rows.last_key_value().map(|last| last.0)));
         let mut files = BTreeMap::<FileId, (u64, u64)>::new();
         for row in rows.values() {
-            let tally = files.entry(row.place.file).or_default();
+            let tally = files.entry(row.location.file).or_default();
             *tally = (tally.0 + 1, tally.1 + u64::from(row.frames_bytes));
         }
         prop_assert!(table.files().iter().map(|tally| (tally.file, (tally.rows_count, tally.frames_bytes))).eq(files));
@@ -34,23 +35,23 @@ proptest! {
     fn a_search_finds_the_last_row_that_is_not_greater(rows in rows(600), keys in prop::collection::vec(row(), 20)) {
         let mut disk = Disk::default();
         let table = disk.write(TableId(9), 0, rows.values());
-        let beside = rows.keys().flat_map(|key| {
+        let nearby = rows.keys().flat_map(|key| {
             let near = |by: i64| Key { first_seq_num: key.first_seq_num.saturating_add_signed(by), ..*key };
             [near(-1), *key, near(1)]
         });
-        for key in beside.chain(keys.into_iter().map(|row| row.key)) {
-            let block = disk.block(table::BlockAt { table: TableId(9), block: table.search(&key) });
-            let floor = rows.range(..=key).next_back().or(rows.first_key_value()).map(|(_, row)| *row);
+        for key in nearby.chain(keys.into_iter().map(|row| row.key)) {
+            let block = disk.block(table::BlockId { table: TableId(9), block: table.search(&key) });
+            let expected_row = rows.range(..=key).next_back().or(rows.first_key_value()).map(|(_, row)| *row);
             let mut found = block.rows_from(&key);
-            prop_assert_eq!(found.next(), floor);
+            prop_assert_eq!(found.next(), expected_row);
             // The rest of the block follows.
-            let rest = block.rows_count().saturating_sub(block.rows().take_while(|row| Some(*row) != floor).count() + 1);
-            prop_assert!(found.eq(rows.range(floor.unwrap().key..).skip(1).take(rest).map(|(_, row)| *row)));
+            let rest = block.rows_count().saturating_sub(block.rows().take_while(|row| Some(*row) != expected_row).count() + 1);
+            prop_assert!(found.eq(rows.range(expected_row.unwrap().key..).skip(1).take(rest).map(|(_, row)| *row)));
         }
     }
 
     #[test]
-    fn a_merge_is_the_union_in_which_the_newest_row_of_a_key_stands(
+    fn merge_keeps_the_newest_row_of_each_key(
         tables in prop::collection::vec(rows(200), 1..=8),
         dropped in 1u64..4,
         budget in 1u32..50,
@@ -60,23 +61,23 @@ proptest! {
         let mut expected = BTreeMap::<Key, Row>::new();
         for row in tables.iter().flat_map(BTreeMap::values).filter(|row| keep(row)) {
             let newest = expected.entry(row.key).or_insert(*row);
-            if newest.place < row.place {
+            if newest.location < row.location {
                 *newest = *row;
             }
         }
         let inputs: Vec<_> = (1..).zip(&tables).map(|(id, rows)| disk.write(TableId(id), 0, rows.values())).collect();
-        let mut merge = Merge::new(inputs, Builder::new(TableId(100), 1));
+        let mut merge = Merge::new(inputs, TableBuilder::new(TableId(100), 1));
         let mut image = Vec::new();
         let mut fetched = None;
         loop {
-            let mut looks_left = budget;
-            match merge.step(|at| fetched.filter(|fetched| *fetched == at).map(|at| disk.block(at)), keep, &mut looks_left) {
-                Progress::Need(at) => {
+            let mut budget_left = budget;
+            match merge.step(|at| fetched.filter(|fetched| *fetched == at).map(|at| disk.block(at)), keep, &mut budget_left) {
+                MergeProgress::NeedBlock(at) => {
                     prop_assert_ne!(fetched, Some(at), "a fetched block is not requested again");
                     fetched = Some(at);
                 }
-                Progress::Paused => prop_assert_eq!(looks_left, 0),
-                Progress::Done => break,
+                MergeProgress::Paused => prop_assert_eq!(budget_left, 0),
+                MergeProgress::Done => break,
             }
             let out = merge.take();
             prop_assert!(out.len() <= table::BLOCK_BYTES * budget as usize, "the output of a step is bounded by its budget");
@@ -86,7 +87,7 @@ proptest! {
             None => prop_assert!(expected.is_empty()),
             Some(built) => {
                 image.extend(built.bytes);
-                let merged = disk.keep(built.info, image);
+                let merged = disk.store(built.info, image);
                 prop_assert!(disk.rows([merged]).iter().eq(expected.values()));
             }
         }
@@ -94,46 +95,49 @@ proptest! {
 }
 
 #[test]
-fn what_is_out_of_order_or_impossible_is_refused() {
-    let mut builder = Builder::new(TableId(1), 0);
-    assert_eq!(builder.push(&quiet(5, 10, 1)), Ok(()));
-    for (row, why) in [
-        (quiet(5, 10, 2), NotAdded::Unsorted),
-        (quiet(5, 9, 1), NotAdded::Unsorted),
-        (quiet(4, 11, 1), NotAdded::Unsorted),
-        (Row { end_seq_num: 11, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Numbers)),
-        (Row { end_seq_num: 3, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Numbers)),
-        (Row { records_count: 0, end_seq_num: 11, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Numbers)),
-        (Row { records_count: 2, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Numbers)),
-        (Row { last_timestamp: 1, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Timestamps)),
-        (Row { frames_count: 0, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Span)),
-        (Row { frames_bytes: 0, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Span)),
-        (Row { frames_bytes: 181, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Span)),
-        (Row { place: Place { file: FileId(1), offset: u64::MAX }, ..quiet(5, 11, 1) }, NotAdded::Bad(BadRow::Span)),
+fn unsorted_and_invalid_rows_are_rejected() {
+    let mut builder = TableBuilder::new(TableId(1), 0);
+    assert_eq!(builder.push(&quiet_row(5, 10, 1)), Ok(()));
+    for (row, expected_error) in [
+        (quiet_row(5, 10, 2), AddRowError::Unsorted),
+        (quiet_row(5, 9, 1), AddRowError::Unsorted),
+        (quiet_row(4, 11, 1), AddRowError::Unsorted),
+        (Row { end_seq_num: 11, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::SeqNums)),
+        (Row { end_seq_num: 3, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::SeqNums)),
+        (Row { records_count: 0, end_seq_num: 11, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::SeqNums)),
+        (Row { records_count: 2, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::SeqNums)),
+        (Row { last_timestamp: 1, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::Timestamps)),
+        (Row { frames_count: 0, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::Span)),
+        (Row { frames_bytes: 0, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::Span)),
+        (Row { frames_bytes: 181, ..quiet_row(5, 11, 1) }, AddRowError::Invalid(InvalidRow::Span)),
+        (
+            Row { location: FileOffset { file: FileId(1), offset: u64::MAX }, ..quiet_row(5, 11, 1) },
+            AddRowError::Invalid(InvalidRow::Span),
+        ),
     ] {
-        assert_eq!(builder.push(&row), Err(why), "{row:?}");
+        assert_eq!(builder.push(&row), Err(expected_error), "{row:?}");
     }
-    assert_eq!(builder.push(&quiet(5, 11, 1)), Ok(()), "rejected rows leave the builder unchanged");
+    assert_eq!(builder.push(&quiet_row(5, 11, 1)), Ok(()), "rejected rows leave the builder unchanged");
     assert_eq!(builder.finish().map(|built| built.info.rows_count), Some(2));
 }
 
 #[test]
 fn a_table_without_rows_is_none() {
-    assert_eq!(Builder::new(TableId(1), 0).finish(), None);
+    assert_eq!(TableBuilder::new(TableId(1), 0).finish(), None);
 }
 
 #[test]
-fn the_bytes_are_the_same_however_they_are_taken() {
-    let rows: Vec<_> = (0..5000).map(|stream| quiet(stream, 3, 1)).collect();
-    let mut builder = Builder::new(TableId(7), 2);
+fn output_does_not_depend_on_when_blocks_are_taken() {
+    let rows: Vec<_> = (0..5000).map(|stream| quiet_row(stream, 3, 1)).collect();
+    let mut builder = TableBuilder::new(TableId(7), 2);
     rows.iter().for_each(|row| builder.push(row).unwrap());
-    let at_once = builder.finish().unwrap();
-    assert_eq!((at_once.info, at_once.bytes), image(TableId(7), 2, &rows));
+    let in_one_piece = builder.finish().unwrap();
+    assert_eq!((in_one_piece.info, in_one_piece.bytes), image(TableId(7), 2, &rows));
 }
 
 #[test]
 fn memory_is_32_bytes_per_block_and_file() {
-    let rows: Vec<_> = (0..20_000).map(|stream| quiet(stream, 3, stream / 5000)).collect();
+    let rows: Vec<_> = (0..20_000).map(|stream| quiet_row(stream, 3, stream / 5000)).collect();
     let (info, image) = image(TableId(7), 0, &rows);
     let tail = &image[usize::try_from(info.tail_offset()).unwrap()..];
     let table = Table::open(tail).unwrap();
@@ -143,14 +147,14 @@ fn memory_is_32_bytes_per_block_and_file() {
 }
 
 #[test]
-fn a_row_that_shorter_ones_begin_in_is_found_by_looking_back() {
-    let long = Row { end_seq_num: 2000, ..quiet(1, 0, 2) };
-    let rows: Vec<_> = std::iter::once(long).chain((1..1000).map(|seq_num| quiet(1, seq_num, 1))).collect();
+fn lookback_finds_a_row_hidden_by_shorter_rows() {
+    let long = Row { end_seq_num: 2000, ..quiet_row(1, 0, 2) };
+    let rows: Vec<_> = std::iter::once(long).chain((1..1000).map(|seq_num| quiet_row(1, seq_num, 1))).collect();
     let mut disk = Disk::default();
     let table = disk.write(TableId(9), 0, &rows);
-    let seek = Seek { group: long.key.group, stream: long.key.stream, from_seq_num: 1500, goal: Goal::Any };
+    let seek = Seek { group: long.key.group, stream: long.key.stream, from_seq_num: 1500, goal: SeekGoal::Any };
     let first = |lookup: &mut Lookup| lookup.step(|at| Some(disk.block(at)), |_| true, &mut 10_000);
     let mut lookup = Lookup::new(seek, [table]);
-    assert_eq!(first(&mut lookup), Step::Nothing);
-    assert_eq!(first(&mut lookup.looking_back(seek, 2000)), Step::Found(long));
+    assert_eq!(first(&mut lookup), CursorStep::Done);
+    assert_eq!(first(&mut lookup.with_lookback(seek, 2000)), CursorStep::Found(long));
 }

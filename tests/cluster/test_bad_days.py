@@ -11,10 +11,10 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, all_is_well, leads, wait_until
+from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, wait_until_healthy, leads, wait_until
 
 DAY_SECONDS = 86_400
-makes_faults = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
+needs_fault_injection = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 
 
 @pytest.fixture
@@ -29,18 +29,18 @@ def new_basin(node):
     return raw_http.Account(node.target).create_basin(name="some-basin")
 
 
-def said(cluster, node):
+def status_text(cluster, node):
     return cluster.command("status", node.peer).stdout
 
 
-def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, tmp_path):
+def test_node_with_a_stale_directory_is_non_voting_until_it_catches_up(cluster, tmp_path):
     """If the stale node voted, it could elect a leader that lacks acknowledged records."""
     first, restored, behind = cluster.start().nodes
     writer = Writer(new_basin(first))
     assert restored.terminate() == 0
     shutil.copytree(restored.data, tmp_path / "copy")
     restored.spawn()
-    all_is_well(cluster)
+    wait_until_healthy(cluster)
     assert behind.terminate() == 0
     for _ in range(100):
         writer.append()
@@ -54,13 +54,13 @@ def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, t
     assert not cluster.ready(behind), "two stale nodes serve without the up-to-date node"
     wait_until(lambda: "is an old copy" in restored.log_end(20_000))
     first.spawn()
-    all_is_well(cluster)
+    wait_until_healthy(cluster)
     first.kill()
     cluster.wait([restored, behind])
-    writer.prove(restored)
+    writer.verify(restored)
 
 
-def test_two_old_copies_serve_only_when_the_operator_accepts_the_loss(cluster):
+def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster):
     first, *restored = cluster.start().nodes
     writer = Writer(new_basin(first))
     writer.append()
@@ -68,7 +68,7 @@ def test_two_old_copies_serve_only_when_the_operator_accepts_the_loss(cluster):
         assert node.terminate() == 0
         shutil.copytree(node.data, node.data.with_suffix(".copy"))
         node.spawn()
-        all_is_well(cluster)
+        wait_until_healthy(cluster)
     for node in restored:
         node.kill()
         shutil.rmtree(node.data)
@@ -76,15 +76,15 @@ def test_two_old_copies_serve_only_when_the_operator_accepts_the_loss(cluster):
     for node in restored:
         node.spawn()
     wait_until(lambda: all("is an old copy" in node.log_end(20_000) for node in restored))
-    wait_until(lambda: "too few nodes have a say" in said(cluster, first))
+    wait_until(lambda: "too few nodes have a say" in status_text(cluster, first))
     restored[-1].kill()
     (restored[-1].data / "damaged").unlink()
     restored[-1].spawn()
-    all_is_well(cluster)
-    writer.prove(restored[0])
+    wait_until_healthy(cluster)
+    writer.verify(restored[0])
 
 
-def test_directories_that_are_moved_while_their_nodes_are_down_are_no_old_copies(cluster, tmp_path):
+def test_directories_moved_while_stopped_are_not_considered_stale(cluster, tmp_path):
     writer = Writer(new_basin(cluster.start().nodes[0]))
     writer.append()
     for node in cluster.nodes:
@@ -94,24 +94,24 @@ def test_directories_that_are_moved_while_their_nodes_are_down_are_no_old_copies
         shutil.copytree(tmp_path / "before", node.data)
         shutil.rmtree(tmp_path / "before")
         node.spawn()
-    all_is_well(cluster)
-    writer.prove(cluster.nodes[1])
+    wait_until_healthy(cluster)
+    writer.verify(cluster.nodes[1])
     assert not any("old copy" in node.log_end(20_000) for node in cluster.nodes)
 
 
-@makes_faults
+@needs_fault_injection
 @pytest.mark.parametrize("from_its_start", [False, True])
 def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
-    wrong = cluster.nodes[0]
-    fault = cluster.fault(wrong, f"clock:ahead={30 * DAY_SECONDS}")
+    skewed = cluster.nodes[0]
+    fault = cluster.fault(skewed, f"clock:ahead={30 * DAY_SECONDS}")
     stream = new_basin(cluster.start().nodes[0]).create_stream({"retention_policy": {"age": DAY_SECONDS}})
     assert stream.append("before").status == 200
-    cluster.lead_by(wrong)
+    cluster.move_all_leaders_to(skewed)
     if from_its_start:
-        wrong.kill()
+        skewed.kill()
     fault.touch()
     if from_its_start:
-        wrong.spawn()
+        skewed.spawn()
         cluster.wait()
         wait_until(lambda: leads(cluster) == [31, 0, 0], LEAD_SECONDS)
     time.sleep(3)
@@ -119,34 +119,34 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     records = stream.read(seq_num=0).json()["records"]
     assert [record["body"] for record in records] == ["before", "after"]
     assert abs(records[1]["timestamp"] / 1000 - time.time()) < 60
-    wait_until(lambda: "s ahead of the other nodes" in said(cluster, wrong))
-    assert wrong.metric("millrace_peer_clock_ahead_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
+    wait_until(lambda: "s ahead of the other nodes" in status_text(cluster, skewed))
+    assert skewed.metric("millrace_peer_clock_ahead_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
     fault.unlink()
-    all_is_well(cluster)
+    wait_until_healthy(cluster)
 
 
-@makes_faults
+@needs_fault_injection
 def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
-    wrong, right, third = cluster.nodes
-    fault = cluster.fault(wrong, f"clock:ahead={30 * DAY_SECONDS}")
+    skewed, correct, third = cluster.nodes
+    fault = cluster.fault(skewed, f"clock:ahead={30 * DAY_SECONDS}")
     stream = new_basin(cluster.start().nodes[0]).create_stream({"retention_policy": {"age": DAY_SECONDS}})
     assert stream.append("kept").status == 200
     for node in cluster.nodes:
         node.kill()
     fault.touch()
-    for node in (wrong, right):
+    for node in (skewed, correct):
         node.spawn()
-    wait_until(lambda: "no majority says which is right" in right.log_end())
+    wait_until(lambda: "no majority says which is right" in correct.log_end())
     time.sleep(2)
-    assert not cluster.ready(right)
+    assert not cluster.ready(correct)
     third.spawn()
     cluster.wait()
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
 
 
-def test_a_node_whose_log_is_full_holds_up_nobody(cluster):
+def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     small, other, third = cluster.nodes
-    roomy, small.arguments = small.arguments, [*small.arguments[:-1], "112MiB"]
+    original_arguments, small.arguments = small.arguments, [*small.arguments[:-1], "112MiB"]
     basin = new_basin(cluster.start().nodes[0])
     writer = Writer(basin)
     large, status = basin.create_stream(name="large"), cluster.status("--stream", "some-basin/large")
@@ -154,31 +154,31 @@ def test_a_node_whose_log_is_full_holds_up_nobody(cluster):
     for _ in range(200):
         wait_until(lambda: large.append("x" * 900_000).status == 200)
     wait_until(lambda: leads(cluster)[0] == 0)
-    assert "its log is full" in said(cluster, other)
+    assert "its log is full" in status_text(cluster, other)
     wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["disks"] == 2)
     for _ in range(100):
         writer.append()
     small.kill_running()
-    small.arguments = roomy
+    small.arguments = original_arguments
     small.spawn()
-    all_is_well(cluster)
+    wait_until_healthy(cluster)
     third.kill()
     cluster.wait([small, other])
-    writer.prove(small)
+    writer.verify(small)
 
 
-@makes_faults
-def test_a_node_that_is_cut_off_promises_nothing_and_tells_nothing_old(cluster):
-    alone, other, _ = cluster.nodes
-    cut = cluster.fault(alone, "peers:cut")
-    there = new_basin(cluster.start().nodes[0]).create_stream(name="s")
-    elsewhere = raw_http.Basin(other.target, "some-basin").stream("s")
-    cluster.lead_by(alone)
-    cut.touch()
-    wait_until(lambda: elsewhere.append("elsewhere", match_seq_num=0).status in (200, 412))
-    assert there.send("GET", "/records/tail").status in (502, 503)
-    assert there.append("there").status in (502, 503)
-    assert [raw_http.request(alone.target, "GET", path).status for path in ("/livez", "/readyz")] == [200, 503]
-    cut.unlink()
-    all_is_well(cluster)
-    assert [record["body"] for record in there.read(seq_num=0).json()["records"]] == ["elsewhere"]
+@needs_fault_injection
+def test_partitioned_node_accepts_no_appends_and_serves_no_stale_reads(cluster):
+    isolated, other, _ = cluster.nodes
+    partition = cluster.fault(isolated, "peers:cut")
+    via_isolated = new_basin(cluster.start().nodes[0]).create_stream(name="s")
+    via_majority = raw_http.Basin(other.target, "some-basin").stream("s")
+    cluster.move_all_leaders_to(isolated)
+    partition.touch()
+    wait_until(lambda: via_majority.append("elsewhere", match_seq_num=0).status in (200, 412))
+    assert via_isolated.send("GET", "/records/tail").status in (502, 503)
+    assert via_isolated.append("there").status in (502, 503)
+    assert [raw_http.request(isolated.target, "GET", path).status for path in ("/livez", "/readyz")] == [200, 503]
+    partition.unlink()
+    wait_until_healthy(cluster)
+    assert [record["body"] for record in via_isolated.read(seq_num=0).json()["records"]] == ["elsewhere"]

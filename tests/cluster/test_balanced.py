@@ -12,7 +12,7 @@ from s2_sdk import S2, AppendInput, Endpoints, Record, Retry, SeqNum
 import millrace_process
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, all_is_well, cluster  # noqa: F401
+from test_cluster import ARGUMENTS, wait_until_healthy, cluster  # noqa: F401
 
 RECORDS_COUNT = 300
 
@@ -21,14 +21,14 @@ def bodies(stream):
     return [record["body"] for record in stream.read(seq_num=0).json()["records"]]
 
 
-def prove(stream, acked):
+def verify_acked(stream, acked):
     """Checks that each record is at its acknowledged position. Appends in flight at the crash may be duplicated."""
     stored = bodies(stream)
     assert [stored[seq_num] for seq_num in acked] == [str(number) for number in range(RECORDS_COUNT)]
     assert acked == sorted(acked) and len(stored) <= RECORDS_COUNT + 2
 
 
-async def test_the_python_sdk_goes_on_when_its_node_is_killed(cluster):
+async def test_python_sdk_continues_when_its_node_is_killed(cluster):
     with cluster.balancer() as target:
         basin = raw_http.Account(target).create_basin()
         plain = basin.create_stream()
@@ -48,13 +48,13 @@ async def test_the_python_sdk_goes_on_when_its_node_is_killed(cluster):
                 for number in range(RECORDS_COUNT):
                     ticket = await session.submit(AppendInput(records=[Record(body=b"%d" % number)]))
                     if number == RECORDS_COUNT // 3:
-                        await asyncio.to_thread(serving(cluster).kill_running)
+                        await asyncio.to_thread(serving_node(cluster).kill_running)
                     acked.append((await ticket).start.seq_num)
             assert await reader == bodies(plain)
-        prove(plain, acked)
+        verify_acked(plain, acked)
 
 
-def test_the_typescript_sdk_goes_on_when_its_node_is_killed(cluster):
+def test_typescript_sdk_continues_when_its_node_is_killed(cluster):
     with cluster.balancer() as target:
         basin = raw_http.Account(target).create_basin()
         stream, acked = basin.create_stream(), []
@@ -63,36 +63,36 @@ def test_the_typescript_sdk_goes_on_when_its_node_is_killed(cluster):
             for line in client.stdout:
                 acked.append(int(line))
                 if len(acked) == RECORDS_COUNT // 10:
-                    serving(cluster).kill_running()
+                    serving_node(cluster).kill_running()
         assert client.returncode == 0
-        prove(stream, acked)
+        verify_acked(stream, acked)
 
 
-def serving(cluster):
+def serving_node(cluster):
     return next(node for node in cluster.nodes if node.metric("millrace_sessions") > 0)
 
 
 @pytest.mark.full
 @pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
-def test_what_clients_see_is_linearizable_whatever_becomes_of_their_node(tmp_path):
+def test_history_is_linearizable_under_node_faults(tmp_path):
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
     first, second, _ = cluster.nodes
-    cut, slow = cluster.fault(first, "peers:cut"), cluster.fault(second, "sync:slow=8")
+    partition, slow = cluster.fault(first, "peers:cut"), cluster.fault(second, "sync:slow=8")
     with cluster, cluster.balancer() as target:
         command = [millrace_process.binary(), "verify", "--endpoint", target, "--duration", "25s", "--seed", "1"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as verify:
             time.sleep(3)
-            for fault in (cut, slow):
+            for fault in (partition, slow):
                 fault.touch()
                 time.sleep(2)
                 fault.unlink()
             cluster.pause(second, 3)
-            for end in (millrace_process.Millrace.kill_running, millrace_process.Millrace.terminate):
+            for stop_node in (millrace_process.Millrace.kill_running, millrace_process.Millrace.terminate):
                 for node in cluster.nodes:
-                    end(node)
+                    stop_node(node)
                     time.sleep(0.5)
                     node.spawn()
-                    all_is_well(cluster)
-            printed = verify.communicate(timeout=150)[0]
-        print(printed)
-        assert verify.returncode == 0 and "verdict: consistent" in printed
+                    wait_until_healthy(cluster)
+            output = verify.communicate(timeout=150)[0]
+        print(output)
+        assert verify.returncode == 0 and "verdict: consistent" in output

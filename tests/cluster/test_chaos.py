@@ -59,51 +59,51 @@ class Run(crash.Run):
     def create(self):
         super().create(raw_http.Basin(self.server.target, self.basin_name))
 
-    def round(self, number, deed):
+    def round(self, number, disruption):
         """Applies one disruption to a random node and verifies the streams. Returns a summary line."""
         rng, nodes = self.rng, self.cluster.nodes
         victim = rng.choice(nodes)
-        stop, crews = threading.Event(), []
+        stop, client_sets = threading.Event(), []
         for at, node in enumerate(nodes):
             # Clients that track sequence numbers or trim must be unique, so they run on only one node.
-            crew = self.make_clients(raw_http.Basin(node.target, self.basin_name), f"{number}.{at}", stop)
-            crews.append([worker for worker in crew if at == number % len(nodes) or isinstance(worker, (writers.Unary, writers.Session))])
-        untouched = [crew for node, crew in zip(nodes, crews) if node is not victim]
-        clock = Clock([worker for worker in sum(untouched, []) if isinstance(worker, writers.Unary)])
-        for worker in sum(crews, []):
+            clients = self.make_clients(raw_http.Basin(node.target, self.basin_name), f"{number}.{at}", stop)
+            client_sets.append([worker for worker in clients if at == number % len(nodes) or isinstance(worker, (writers.Unary, writers.Session))])
+        unaffected = [clients for node, clients in zip(nodes, client_sets) if node is not victim]
+        gap_monitor = GapMonitor([worker for worker in sum(unaffected, []) if isinstance(worker, writers.Unary)])
+        for worker in sum(client_sets, []):
             worker.start()
-        clock.start()
+        gap_monitor.start()
         time.sleep(0.3 + rng.random())
-        self.disturb(victim, deed)
+        self.disrupt(victim, disruption)
         time.sleep(1.5 + rng.random())
-        clock.stop()
+        gap_monitor.stop()
         stop.set()
-        for worker in sum(crews, []):
+        for worker in sum(client_sets, []):
             worker.join(70)
             if worker.is_alive():
                 raise RuntimeError(f"{worker.name} hangs")
             if worker.problem:
                 raise worker.problem
-        ended = [node.data.name for node in nodes if not node.alive() and (node is not victim or deed not in ("kill", "stop"))]
-        if ended:
-            raise ledger.Violation(f"{ended} exited unexpectedly after {deed} of {victim.data.name}")
+        exited = [node.data.name for node in nodes if not node.alive() and (node is not victim or disruption not in ("kill", "stop"))]
+        if exited:
+            raise ledger.Violation(f"{exited} exited unexpectedly after {disruption} of {victim.data.name}")
         if not victim.alive():
             victim.spawn()
         self.cluster.wait()
-        records = [self.verify(Patient(node.target, self.basin_name)) for node in nodes]
-        acked = sum(worker.acked for worker in sum(crews, []))
+        records = [self.verify(RetryingBasin(node.target, self.basin_name)) for node in nodes]
+        acked = sum(worker.acked for worker in sum(client_sets, []))
         self.acked += acked
         self.verified += sum(records)
-        self.longest_gap = max(self.longest_gap, clock.longest)
-        return f"{deed} {victim.data.name}, {acked} batches acked, longest gap {clock.longest:.2f} s, {records[0]} records verified"
+        self.longest_gap = max(self.longest_gap, gap_monitor.longest)
+        return f"{disruption} {victim.data.name}, {acked} batches acked, longest gap {gap_monitor.longest:.2f} s, {records[0]} records verified"
 
-    def disturb(self, victim, deed):
-        if deed == "kill":
+    def disrupt(self, victim, disruption):
+        if disruption == "kill":
             victim.kill_running()
-        elif deed == "pause":
+        elif disruption == "pause":
             self.cluster.pause(victim, 2 + 2 * self.rng.random())
-        elif deed in FAULTS:
-            fault = victim.faults[deed]
+        elif disruption in FAULTS:
+            fault = victim.faults[disruption]
             fault.touch()
             time.sleep(2 + 2 * self.rng.random())
             fault.unlink()
@@ -111,46 +111,46 @@ class Run(crash.Run):
             raise ledger.Violation(f"{victim.data.name} exited with an error after SIGTERM")
 
     def read_everything(self, stream, tail):
-        return patiently(lambda: super(Run, self).read_everything(stream, tail), crash.Unreadable)
+        return retry(lambda: super(Run, self).read_everything(stream, tail), crash.Unreadable)
 
 
-class Patient(raw_http.Basin):
+class RetryingBasin(raw_http.Basin):
     """Retries while there is no leader. The nodes share a disk, so a stall can cause an election at any time."""
 
     def send(self, *arguments, **options):
-        def ask():
-            answer = super(Patient, self).send(*arguments, **options)
-            if answer.status in (502, 503):
-                raise TimeoutError(answer)
-            return answer
+        def attempt():
+            response = super(RetryingBasin, self).send(*arguments, **options)
+            if response.status in (502, 503):
+                raise TimeoutError(response)
+            return response
 
-        return patiently(ask, TimeoutError)
+        return retry(attempt, TimeoutError)
 
 
-def patiently(what, problem, seconds=10):
+def retry(action, problem, seconds=10):
     deadline = time.monotonic() + seconds
     while True:
         try:
-            return what()
+            return action()
         except problem:
             if time.monotonic() > deadline:
                 raise
         time.sleep(0.05)
 
 
-class Clock(threading.Thread):
+class GapMonitor(threading.Thread):
     """Measures the longest interval in which an active client receives no acknowledgement."""
 
     def __init__(self, workers):
         super().__init__(daemon=True)
         self.workers = workers
-        self.over = threading.Event()
+        self.stopped = threading.Event()
         self.longest = 0.0
 
     def run(self):
-        begun = time.monotonic()
-        seen = [(0, begun) for _ in self.workers]
-        while not self.over.wait(0.005):
+        started_at = time.monotonic()
+        seen = [(0, started_at) for _ in self.workers]
+        while not self.stopped.wait(0.005):
             now = time.monotonic()
             for at, worker in enumerate(self.workers):
                 count, last = seen[at]
@@ -159,5 +159,5 @@ class Clock(threading.Thread):
                     seen[at] = (worker.acked, now)
 
     def stop(self):
-        self.over.set()
+        self.stopped.set()
         self.join()

@@ -113,9 +113,9 @@ def test_idle_forwarded_readers_leave_room_for_appends(cluster):
             connection = connections.enter_context(h2_by_hand.Connection(cluster.nodes[0].target, timeout=60))
             connection.send(h2_by_hand.frame(h2_by_hand.SETTINGS, 1, 0))
             path = f"/v1/streams/{stream.name}/records?tail_offset=0"
-            unanswered = {connection.open("GET", path, headers) for _ in range(100)}
-            while unanswered:
-                unanswered.discard(connection.read_frame()[2])
+            pending = {connection.open("GET", path, headers) for _ in range(100)}
+            while pending:
+                pending.discard(connection.read_frame()[2])
             readers += 100
             if readers > FORWARDED_REQUESTS_MAX:
                 break

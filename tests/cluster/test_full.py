@@ -8,7 +8,7 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, Writer, all_is_well, wait_until
+from test_cluster import ARGUMENTS, Writer, wait_until_healthy, wait_until
 
 BODY = "x" * 900_000
 
@@ -24,18 +24,18 @@ def cluster(tmp_path):
 
 def fill(stream):
     """Appends until rejections last longer than a leader change would. Returns the last rejection."""
-    taken = time.monotonic()
+    accepted_at = time.monotonic()
     while True:
-        answer = stream.append(BODY)
-        if answer.status == 200:
-            taken = time.monotonic()
-        elif time.monotonic() - taken > 5:
-            return answer
+        response = stream.append(BODY)
+        if response.status == 200:
+            accepted_at = time.monotonic()
+        elif time.monotonic() - accepted_at > 5:
+            return response
         else:
             time.sleep(0.2)
 
 
-def test_full_logs_have_room_again_after_a_deletion(cluster):
+def test_deletion_frees_space_in_full_logs(cluster):
     small, middle, large = cluster.nodes
     basin = raw_http.Account(large.target).create_basin(name="some-basin")
     writer = Writer(basin)
@@ -48,11 +48,11 @@ def test_full_logs_have_room_again_after_a_deletion(cluster):
     assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, "two nodes should continue without the smallest"
     for stream in streams:
         wait_until(lambda: stream.send("DELETE").status in (202, 404))
-    all_is_well(cluster)
+    wait_until_healthy(cluster)
     large.kill()
     cluster.wait([small, middle])
-    again = raw_http.Basin(small.target, "some-basin")
+    via_small = raw_http.Basin(small.target, "some-basin")
     for number in range(4):
-        wait_until(lambda: again.stream(f"large-{number}").send("PUT", value={}).status in (200, 201))
-        wait_until(lambda: again.stream(f"large-{number}").append(BODY).status == 200)
-    writer.prove(small)
+        wait_until(lambda: via_small.stream(f"large-{number}").send("PUT", value={}).status in (200, 201))
+        wait_until(lambda: via_small.stream(f"large-{number}").append(BODY).status == 200)
+    writer.verify(small)

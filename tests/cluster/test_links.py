@@ -11,7 +11,7 @@ ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--lo
 STREAMS = [f"s{number}" for number in range(12)]
 
 
-def test_records_travel_compressed_and_come_as_they_were(tmp_path):
+def test_records_are_compressed_between_nodes_and_arrive_unchanged(tmp_path):
     arguments = [*ARGUMENTS, "--peer-compression", "always"]
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), arguments, encrypt=True) as cluster:
         first, second, third = (raw_http.Basin(node.target, "some-basin") for node in cluster.nodes)
@@ -22,11 +22,11 @@ def test_records_travel_compressed_and_come_as_they_were(tmp_path):
             written[name] = [json.dumps({"stream": name, "event": "clicked", "number": number}) for number in range(5000)]
             for at in range(0, 5000, 1000):
                 assert first.stream(name).append(*written[name][at:at + 1000]).status == 200
-        for through in (second, third):
+        for client in (second, third):
             for name in STREAMS:
                 found = []
                 while len(found) < 5000:
-                    found += [record["body"] for record in through.stream(name).read(seq_num=len(found)).json()["records"]]
+                    found += [record["body"] for record in client.stream(name).read(seq_num=len(found)).json()["records"]]
                 assert found == written[name]
         sent_bytes, plain_bytes = (
             sum(node.metric(f"millrace_peer_{which}_bytes_total") for node in cluster.nodes) for which in ("sent", "plain")
@@ -36,15 +36,15 @@ def test_records_travel_compressed_and_come_as_they_were(tmp_path):
         assert sent_bytes < plain_bytes / 3
 
 
-def test_little_travels_beside_a_lone_record(tmp_path):
+def test_replicating_a_single_record_has_little_overhead(tmp_path):
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS) as cluster:
         leader = cluster.nodes[0]
-        cluster.lead_by(leader)
+        cluster.move_all_leaders_to(leader)
         basin = raw_http.Basin(leader.target, "some-basin")
         basin.create_basin(name="some-basin")
         basin.create_stream(name="s")
         before = leader.metric("millrace_peer_sent_bytes_total")
         for _ in range(500):
             assert basin.stream("s").append("x" * 100).status == 200
-        to_each = (leader.metric("millrace_peer_sent_bytes_total") - before) / 2
-        assert 100 < to_each / 500 < 200, "headers should be delta-encoded; in memory they alone take 158 bytes"
+        bytes_per_follower = (leader.metric("millrace_peer_sent_bytes_total") - before) / 2
+        assert 100 < bytes_per_follower / 500 < 200, "headers should be delta-encoded; in memory they alone take 158 bytes"

@@ -102,7 +102,7 @@ def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
     with Cluster(tmp_path, driver, [*ARGUMENTS, "--log-format", "json"]) as cluster:
         victim, survivor, _ = cluster.nodes
         victim_id = node_ids(cluster)[0]
-        cluster.lead_by(victim)
+        cluster.move_all_leaders_to(victim)
 
         def events(message, **fields):
             lines = [json.loads(line) for line in log(survivor).splitlines(True) if re.fullmatch(r"{.*}\n", line)]

@@ -76,8 +76,8 @@ def test_learners_catch_up_from_a_node_of_the_other_version(tmp_path, driver, pr
         origin.arguments = arguments
         for node in cluster.nodes:
             cluster.spawn_new(node)
-        founded = cluster.command("init", *(node.peer for node in cluster.nodes))
-        assert founded.returncode == 0, founded
+        initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
+        assert initialized.returncode == 0, initialized
         wait_until(lambda: not (origin.data / "first").exists(), "all nodes have their votes", 120)
         wait_until_healthy(cluster)
         origin.kill()

@@ -37,7 +37,7 @@ class Run:
         self.server = server
         self.rng = rng
         self.trim_seconds_max = trim_seconds_max
-        self.ledgers = {name: ledger.Ledger(name) for name in STREAMS}
+        self.oracles = {name: ledger.StreamOracle(name) for name in STREAMS}
         self.basin_name = raw_http.unique("crash")
         self.extra_streams = set()
         self.starts = self.acked = self.verified = 0
@@ -47,26 +47,26 @@ class Run:
         rng = self.rng
         interrupted = number > 0 and rng.random() < 0.2
         if interrupted:
-            self.die_while_starting()
+            self.kill_during_startup()
         self.server.start()
         basin = raw_http.Basin(self.server.target, self.basin_name)
         if number == 0:
             self.create(basin)
 
         stop = threading.Event()
-        crew = self.make_clients(basin, number, stop)
-        for worker in crew:
+        clients = self.make_clients(basin, number, stop)
+        for worker in clients:
             worker.start()
         time.sleep(rng.choice([0.02, 0.1, 0.3, 0.6, 1.0, 1.5]) * (0.5 + rng.random()))
-        gently = number % 6 == 5
-        if gently:
+        is_graceful = number % 6 == 5
+        if is_graceful:
             status = self.server.terminate()
             if status != 0:
                 raise ledger.Violation(f"exit status {status} after SIGTERM")
         else:
             self.server.kill_running()
         stop.set()
-        for worker in crew:
+        for worker in clients:
             worker.join(30)
             if worker.is_alive():
                 raise RuntimeError(f"{worker.name} hangs although the server has exited")
@@ -79,25 +79,25 @@ class Run:
         basin = raw_http.Basin(self.server.target, self.basin_name)
         records = self.verify(basin)
         self.server.kill() if rng.random() < 0.5 else self.server.terminate()
-        acked = sum(worker.acked for worker in crew)
+        acked = sum(worker.acked for worker in clients)
         self.starts += 2 + interrupted
         self.acked += acked
         self.verified += records
         return (
-            f"{'SIGTERM' if gently else 'kill -9'}{' after a startup crash' if interrupted else ''}, {acked} batches acked, "
+            f"{'SIGTERM' if is_graceful else 'kill -9'}{' after a startup crash' if interrupted else ''}, {acked} batches acked, "
             f"{records} records verified, restarted in {restart_seconds:.2f} s"
         )
 
-    def die_while_starting(self):
+    def kill_during_startup(self):
         """Kills the server during recovery, which must not make the data unrecoverable."""
         self.server.spawn()
         time.sleep(self.rng.random() * 0.3)
         self.server.kill()
 
     def create(self, basin):
-        answer = basin.send("POST", "/basins", {"basin": self.basin_name})
-        if answer.status != 201:
-            raise RuntimeError(f"cannot create a basin: {answer}")
+        response = basin.send("POST", "/basins", {"basin": self.basin_name})
+        if response.status != 201:
+            raise RuntimeError(f"cannot create a basin: {response}")
         for name in STREAMS:
             basin.create_stream(name=name)
 
@@ -105,33 +105,33 @@ class Run:
         def seed():
             return random.Random(self.rng.getrandbits(64))
 
-        shared = [self.ledgers["shared-a"], self.ledgers["shared-b"]]
-        crew = [writers.Unary(basin, shared, f"u{i}-{number}", seed(), stop) for i in range(3)]
-        crew += [writers.Session(basin, [self.ledgers["session"], *shared], f"s{i}-{number}", seed(), stop) for i in range(2)]
-        crew += [writers.Match(basin, [self.ledgers["match"]], f"m-{number}", seed(), stop)]
-        crew += [writers.Fence(basin, [self.ledgers["fenced"]], f"f-{number}", seed(), stop)]
+        shared = [self.oracles["shared-a"], self.oracles["shared-b"]]
+        clients = [writers.Unary(basin, shared, f"u{i}-{number}", seed(), stop) for i in range(3)]
+        clients += [writers.Session(basin, [self.oracles["session"], *shared], f"s{i}-{number}", seed(), stop) for i in range(2)]
+        clients += [writers.Match(basin, [self.oracles["match"]], f"m-{number}", seed(), stop)]
+        clients += [writers.Fence(basin, [self.oracles["fenced"]], f"f-{number}", seed(), stop)]
         # The `Match` writer trims its own stream, because another client's trim record would break its numbering.
-        trimmed = [book for book in self.ledgers.values() if book.name != "match"]
-        crew += [writers.Trim(basin, trimmed, f"t-{number}", seed(), stop)]
-        crew += [writers.Follow(basin, [book], f"r-{number}", seed(), stop) for book in (self.ledgers["session"], shared[0])]
-        crew += [writers.Create(basin, self.extra_streams, f"extra-{number}", seed(), stop)]
-        return crew
+        trimmed = [oracle for oracle in self.oracles.values() if oracle.name != "match"]
+        clients += [writers.Trim(basin, trimmed, f"t-{number}", seed(), stop)]
+        clients += [writers.Follow(basin, [oracle], f"r-{number}", seed(), stop) for oracle in (self.oracles["session"], shared[0])]
+        clients += [writers.Create(basin, self.extra_streams, f"extra-{number}", seed(), stop)]
+        return clients
 
     def verify(self, basin):
         count = 0
-        for book in self.ledgers.values():
-            stream = basin.stream(book.name)
+        for oracle in self.oracles.values():
+            stream = basin.stream(oracle.name)
             tail = stream.tail()
             records = self.read_everything(stream, tail)
             deadline = time.monotonic() + self.trim_seconds_max
-            while records and records[0]["seq_num"] < book.trim_acked and time.monotonic() < deadline:
+            while records and records[0]["seq_num"] < oracle.trim_acked and time.monotonic() < deadline:
                 time.sleep(0.1)
                 records = self.read_everything(stream, tail)
-            book.verify(records, tail, trims_are_done=self.trim_seconds_max > 0)
+            oracle.verify(records, tail, trims_are_done=self.trim_seconds_max > 0)
             # An append with an unused token fails, and the response reveals the active token.
-            answer = stream.append("never", fencing_token="an unused token")
-            if answer.status != 412 or answer.json() != {"fencing_token_mismatch": book.fencing_token}:
-                raise ledger.Violation(f"{book.name}: fencing token should be {book.fencing_token!r}: {answer}")
+            response = stream.append("never", fencing_token="an unused token")
+            if response.status != 412 or response.json() != {"fencing_token_mismatch": oracle.fencing_token}:
+                raise ledger.Violation(f"{oracle.name}: fencing token should be {oracle.fencing_token!r}: {response}")
             count += len(records)
         listed = set()
         while True:
@@ -162,12 +162,12 @@ def read_everything(stream, tail):
             raise Unreadable(f"{stream.name}: cannot be read from 0: {session.status}")
         while True:
             try:
-                got = session.read_frame()
+                frame = session.read_frame()
             except (EOFError, http.client.HTTPException) as problem:
                 raise Unreadable(f"{stream.name}: the read was interrupted: {problem}") from problem
-            if got is None:
+            if frame is None:
                 return records
-            flag, payload = got
+            flag, payload = frame
             if flag & raw_http.TERMINAL:
                 raise Unreadable(f"{stream.name}: the read failed: {raw_http.terminal(payload)}")
             records += raw_http.read_batch(payload)["records"]

@@ -34,7 +34,7 @@ def body(batch_id, index, size):
     return (head * (size // len(head) + 1))[: max(size, len(head))]
 
 
-class Ledger:
+class StreamOracle:
     def __init__(self, name):
         self.name = name
         self.lock = threading.Lock()
@@ -72,7 +72,7 @@ class Ledger:
         with self.lock:
             batch.state, batch.ack = Batch.ACKED, ack
             for index in range(len(batch.sizes)):
-                self._know(start + index, batch.batch_id, index, None)
+                self._record_committed(start + index, batch.batch_id, index, None)
             self.tail = max(self.tail, ack["tail"]["seq_num"])
             if batch.command and batch.command[0] == "trim":
                 self.trim_acked = max(self.trim_acked, batch.command[1])
@@ -86,10 +86,10 @@ class Ledger:
         """Records that a tailing reader received `record`, which is therefore committed."""
         batch_id, index = identify(record)
         with self.lock:
-            self._know(record["seq_num"], batch_id, index, record["timestamp"])
+            self._record_committed(record["seq_num"], batch_id, index, record["timestamp"])
             self.tail = max(self.tail, record["seq_num"] + 1)
 
-    def _know(self, seq_num, batch_id, index, timestamp):
+    def _record_committed(self, seq_num, batch_id, index, timestamp):
         other = self.known.get(seq_num)
         if other is not None:
             if other[:2] != (batch_id, index):
@@ -103,16 +103,16 @@ class Ledger:
         """Checks `records`, the stream's whole readable content, and requires them to be present from now on."""
         with self.lock:
             self._check_shape(records, tail, trims_are_done)
-            places = {}
+            positions = {}
             for record in records:
-                self._check_record(record, places)
+                self._check_record(record, positions)
             first = records[0]["seq_num"] if records else tail["seq_num"]
             lost = [seq_num for seq_num in self.known if seq_num >= tail["seq_num"]]
             if lost:
                 raise Violation(f"{self.name}: {len(lost)} committed records lost, from {min(lost)} ({self.known[min(lost)]})")
             for batch in self.batches.values():
-                self._check_batch(batch, places, first)
-            self._adopt(records, tail, places, first)
+                self._check_batch(batch, positions, first)
+            self._adopt(records, tail, positions, first)
 
     def _check_shape(self, records, tail, trims_are_done):
         if tail["seq_num"] < self.tail:
@@ -124,13 +124,13 @@ class Ledger:
             raise Violation(f"{self.name}: gap in sequence numbers from {first} to {tail['seq_num']}, at {gap}")
         if first > self.trim_tried or trims_are_done and first < self.trim_acked:
             raise Violation(f"{self.name}: begins at {first}; trims acked to {self.trim_acked}, tried to {self.trim_tried}")
-        times = [record["timestamp"] for record in records]
-        if any(later < earlier for earlier, later in zip(times, times[1:])):
+        timestamps = [record["timestamp"] for record in records]
+        if any(later < earlier for earlier, later in zip(timestamps, timestamps[1:])):
             raise Violation(f"{self.name}: timestamps decrease")
-        if times and times[-1] != tail["timestamp"]:
-            raise Violation(f"{self.name}: the tail has timestamp {tail['timestamp']}, but the last record has {times[-1]}")
+        if timestamps and timestamps[-1] != tail["timestamp"]:
+            raise Violation(f"{self.name}: the tail has timestamp {tail['timestamp']}, but the last record has {timestamps[-1]}")
 
-    def _check_record(self, record, places):
+    def _check_record(self, record, positions):
         batch_id, index = identify(record)
         batch = self.batches.get(batch_id)
         where = f"{self.name}: {record['seq_num']} ({batch_id}.{index})"
@@ -140,11 +140,11 @@ class Ledger:
             raise Violation(f"{where}: no client wrote this record")
         if batch.state == Batch.REFUSED:
             raise Violation(f"{where}: was refused with a definite error")
-        if (batch_id, index) in places:
-            raise Violation(f"{where}: is also at {places[batch_id, index]}")
+        if (batch_id, index) in positions:
+            raise Violation(f"{where}: is also at {positions[batch_id, index]}")
         if batch.command is None and record["body"] != body(batch_id, index, batch.sizes[index]):
             raise Violation(f"{where}: has a corrupt body of {len(record['body'])} bytes")
-        places[batch_id, index] = record["seq_num"]
+        positions[batch_id, index] = record["seq_num"]
         known = self.known.get(record["seq_num"])
         if known and known[:2] != (batch_id, index):
             raise Violation(f"{where}: should be {known[0]}.{known[1]}")
@@ -153,9 +153,9 @@ class Ledger:
         if batch.ack and index == 0 and batch.ack["start"]["timestamp"] != record["timestamp"]:
             raise Violation(f"{where}: was acked with time {batch.ack['start']['timestamp']}, has {record['timestamp']}")
 
-    def _check_batch(self, batch, places, first):
+    def _check_batch(self, batch, positions, first):
         """Checks that a batch is whole and contiguous, or absent. Trimmed records of the batch are ignored."""
-        found = {i: places[batch.batch_id, i] for i in range(len(batch.sizes)) if (batch.batch_id, i) in places}
+        found = {i: positions[batch.batch_id, i] for i in range(len(batch.sizes)) if (batch.batch_id, i) in positions}
         if not found:
             if batch.state == Batch.ACKED and batch.ack["end"]["seq_num"] > first:
                 raise Violation(f"{self.name}: acked batch {batch.batch_id} is missing: {batch.ack}")
@@ -167,7 +167,7 @@ class Ledger:
         if set(found) != expected:
             raise Violation(f"{self.name}: only {len(found)} of {len(expected)} records of batch {batch.batch_id}")
 
-    def _adopt(self, records, tail, places, first):
+    def _adopt(self, records, tail, positions, first):
         """Updates the oracle: present records must stay, absent batches must stay absent, trimmed ones are dropped."""
         for record in records:
             batch_id, index = identify(record)
@@ -177,16 +177,16 @@ class Ledger:
                 self.last_fence = max(self.last_fence, (record["seq_num"], command[1]))
             if command and command[0] == "trim":
                 self.trim_acked = max(self.trim_acked, command[1])
-        here = {batch_id for batch_id, _ in places}
+        present = {batch_id for batch_id, _ in positions}
         for batch in list(self.batches.values()):
-            if batch.batch_id in here:
+            if batch.batch_id in present:
                 continue
             if batch.state != Batch.ACKED and not batch.found:
                 self.absent.add(batch.batch_id)
             del self.batches[batch.batch_id]
-        for batch_id in here:
+        for batch_id in present:
             self.batches[batch_id].found = True
-        self.known = {seq_num: what for seq_num, what in self.known.items() if seq_num >= first}
+        self.known = {seq_num: entry for seq_num, entry in self.known.items() if seq_num >= first}
         self.tail = self.verified_tail = tail["seq_num"]
 
 

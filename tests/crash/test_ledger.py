@@ -3,7 +3,7 @@
 import pytest
 
 import ledger
-from ledger import Batch, Ledger, Violation
+from ledger import Batch, StreamOracle, Violation
 
 
 def position(seq_num, timestamp=5):
@@ -15,15 +15,15 @@ def record(batch_id, index, seq_num, size=20, timestamp=5):
 
 
 @pytest.fixture
-def book():
+def oracle():
     """Batch `a` (two records) is acked at 0, `b` (two records) has an unknown outcome, and `c` was rejected."""
-    book = Ledger("s")
+    oracle = StreamOracle("s")
     a, b, c = Batch("a", [20, 20]), Batch("b", [20, 20]), Batch("c", [20])
     for batch in (a, b, c):
-        book.begin(batch)
-    book.acked(a, {"start": position(0), "end": position(2), "tail": position(2)})
-    book.refused(c)
-    return book
+        oracle.begin(batch)
+    oracle.acked(a, {"start": position(0), "end": position(2), "tail": position(2)})
+    oracle.refused(c)
+    return oracle
 
 
 A = [record("a", 0, 0), record("a", 1, 1)]
@@ -31,9 +31,9 @@ B = [record("b", 0, 2), record("b", 1, 3)]
 
 
 @pytest.mark.parametrize("records", [A, A + B])
-def test_an_open_batch_may_be_there_whole_or_not_at_all(book, records):
-    book.verify(records, position(len(records)))
-    assert book.tail == len(records)
+def test_batch_with_unknown_outcome_may_be_whole_or_absent(oracle, records):
+    oracle.verify(records, position(len(records)))
+    assert oracle.tail == len(records)
 
 
 @pytest.mark.parametrize(
@@ -58,33 +58,33 @@ def test_an_open_batch_may_be_there_whole_or_not_at_all(book, records):
         "corrupt", "timestamp changed", "timestamps decrease",
     ],
 )  # fmt: skip
-def test_a_breach_is_found(book, records):
+def test_violation_is_detected(oracle, records):
     tail = records[-1]["seq_num"] + 1 if records else 0
     with pytest.raises(Violation):
-        book.verify(records, position(tail, records[-1]["timestamp"] if records else 0))
+        oracle.verify(records, position(tail, records[-1]["timestamp"] if records else 0))
 
 
-def test_what_was_absent_must_stay_absent(book):
-    book.verify(A, position(2))
+def test_absent_batch_must_stay_absent(oracle):
+    oracle.verify(A, position(2))
     with pytest.raises(Violation, match="absent after an earlier restart"):
-        book.verify(A + B, position(4))
+        oracle.verify(A + B, position(4))
 
 
-def test_what_was_found_must_stay(book):
-    book.verify(A + B, position(4))
+def test_found_batch_must_stay_present(oracle):
+    oracle.verify(A + B, position(4))
     with pytest.raises(Violation):
-        book.verify(A, position(2))
+        oracle.verify(A, position(2))
 
 
-def test_what_a_follower_saw_must_stay(book):
-    book.seen(B[0])
+def test_record_seen_by_a_tailing_reader_must_stay_present(oracle):
+    oracle.seen(B[0])
     with pytest.raises(Violation):
-        book.verify(A, position(2))
+        oracle.verify(A, position(2))
 
 
-def test_nothing_vanishes_that_was_not_trimmed(book):
+def test_only_trimmed_records_may_disappear(oracle):
     with pytest.raises(Violation, match="nothing|begins at 1"):
-        book.verify(A[1:], position(2))
-    book.verify(A, position(2))
-    book.begin(Batch("trim-1", [0], ("trim", 1)))
-    book.verify(A[1:], position(2))
+        oracle.verify(A[1:], position(2))
+    oracle.verify(A, position(2))
+    oracle.begin(Batch("trim-1", [0], ("trim", 1)))
+    oracle.verify(A[1:], position(2))

@@ -13,16 +13,16 @@ import ledger
 import raw_http
 from ledger import Batch
 
-DEAD = (OSError, EOFError, http.client.HTTPException)
+CONNECTION_ERRORS = (OSError, EOFError, http.client.HTTPException)
 
 
 class Writer(threading.Thread):
     """Calls `work` until it raises a connection error or a violation, or until `stop` is set."""
 
-    def __init__(self, basin, books, name, rng, stop):
+    def __init__(self, basin, oracles, name, rng, stop):
         super().__init__(name=name, daemon=True)
         self.basin = basin
-        self.books = books
+        self.oracles = oracles
         self.rng = rng
         self.stop = stop
         self.count = 0
@@ -35,7 +35,7 @@ class Writer(threading.Thread):
                 self.work()
         except TimeoutError as problem:  # A dead server breaks the connection, so a timeout means that it hangs.
             self.problem = problem
-        except DEAD:
+        except CONNECTION_ERRORS:
             pass
         except Exception as problem:  # The main thread raises it again.
             self.problem = problem
@@ -48,20 +48,20 @@ class Writer(threading.Thread):
             count, largest = 1, 700_000
         return Batch(f"{self.name}-{self.count}", [self.rng.randint(0, largest) for _ in range(count)])
 
-    def post(self, connection, book, batch, **conditions):
+    def post(self, connection, oracle, batch, **conditions):
         """Sends one unary protobuf append. Returns None on success, or else the error response."""
-        path = "/v1/streams/" + raw_http.segment(book.name) + "/records"
+        path = "/v1/streams/" + raw_http.segment(oracle.name) + "/records"
         kind = {"content-type": "application/protobuf", "accept": "application/protobuf"}
-        book.begin(batch)
+        oracle.begin(batch)
         data = raw_http.append_input(records_of(batch), **conditions)
-        answer = raw_http.request_on(connection, "POST", path, {"s2-basin": self.basin.name, **kind}, data)
-        if answer.status == 200:
-            book.acked(batch, raw_http.append_ack(answer.body))
+        response = raw_http.request_on(connection, "POST", path, {"s2-basin": self.basin.name, **kind}, data)
+        if response.status == 200:
+            oracle.acked(batch, raw_http.append_ack(response.body))
             self.acked += 1
             return None
-        if answer.status < 500:
-            book.refused(batch)
-        return answer
+        if response.status < 500:
+            oracle.refused(batch)
+        return response
 
     def connect(self):
         host, port = raw_http.host_and_port(self.basin.target)
@@ -84,7 +84,7 @@ class Unary(Writer):
         super().run()
 
     def work(self):
-        refused = self.post(self.connection, self.rng.choice(self.books), self.new_batch())
+        refused = self.post(self.connection, self.rng.choice(self.oracles), self.new_batch())
         if refused and refused.status not in (429, 500, 502, 503, 504):
             raise ledger.Violation(f"{self.name}: an unconditional append failed with {refused}")
 
@@ -93,35 +93,35 @@ class Session(Writer):
     """Pipelined appends on one connection; the first stream is used most."""
 
     def work(self):
-        book = self.books[0] if self.rng.random() < 0.6 else self.rng.choice(self.books)
+        oracle = self.oracles[0] if self.rng.random() < 0.6 else self.rng.choice(self.oracles)
         unacked = collections.deque()
-        with raw_http.Session.append(self.basin.stream(book.name), timeout=60) as session:
+        with raw_http.Session.append(self.basin.stream(oracle.name), timeout=60) as session:
             session.read_head()
             for _ in range(self.rng.randint(1, 200)):
                 batch = self.new_batch()
-                book.begin(batch)
+                oracle.begin(batch)
                 unacked.append(batch)
                 session.send_frame(raw_http.append_input(records_of(batch)))
                 while len(unacked) > self.rng.choice([0, 4, 16]):
-                    if not self.take_ack(session, book, unacked):
+                    if not self.read_ack_frame(session, oracle, unacked):
                         return
             session.finish_body()
-            while unacked and self.take_ack(session, book, unacked):
+            while unacked and self.read_ack_frame(session, oracle, unacked):
                 pass
 
-    def take_ack(self, session, book, unacked):
+    def read_ack_frame(self, session, oracle, unacked):
         """Reads one ack. Returns False if the session ended; a definite error rejects all unacknowledged batches."""
-        got = session.read_frame()
-        if got is None:
+        frame = session.read_frame()
+        if frame is None:
             raise EOFError("the session ended early")
-        flag, payload = got
+        flag, payload = frame
         if flag & raw_http.TERMINAL:
             status, body = raw_http.terminal(payload)
             if status < 500 or body.get("code") == "server_draining":
                 for batch in unacked:
-                    book.refused(batch)
+                    oracle.refused(batch)
             return False
-        book.acked(unacked.popleft(), raw_http.append_ack(payload))
+        oracle.acked(unacked.popleft(), raw_http.append_ack(payload))
         self.acked += 1
         return True
 
@@ -131,24 +131,24 @@ class Match(Writer):
 
     def run(self):
         self.connection = self.connect()
-        self.next_seq_num = self.books[0].verified_tail
+        self.next_seq_num = self.oracles[0].verified_tail
         super().run()
 
     def work(self):
-        book, batch = self.books[0], self.new_batch()
+        oracle, batch = self.oracles[0], self.new_batch()
         if self.rng.random() < 0.05:
             wrong = self.next_seq_num + self.rng.choice([1, 5, 1000])
-            refused = self.post(self.connection, book, batch, match_seq_num=wrong)
+            refused = self.post(self.connection, oracle, batch, match_seq_num=wrong)
             if refused is None or refused.status == 412 and refused.json() != {"seq_num_mismatch": self.next_seq_num}:
                 raise ledger.Violation(f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}")
             if refused.status >= 500:
                 raise EOFError
             return
-        room = book.verified_tail - book.trim_tried
-        if room > 0 and self.rng.random() < 0.05:
-            point = book.trim_tried + self.rng.randint(1, room)
+        trimmable = oracle.verified_tail - oracle.trim_tried
+        if trimmable > 0 and self.rng.random() < 0.05:
+            point = oracle.trim_tried + self.rng.randint(1, trimmable)
             batch = Batch(f"trim-{point}", [0], ("trim", point))
-        refused = self.post(self.connection, book, batch, match_seq_num=self.next_seq_num)
+        refused = self.post(self.connection, oracle, batch, match_seq_num=self.next_seq_num)
         if refused is None:
             if batch.ack["start"]["seq_num"] != self.next_seq_num:
                 raise ledger.Violation(f"{self.name}: wanted {self.next_seq_num}, got {batch.ack}")
@@ -165,17 +165,17 @@ class Fence(Writer):
 
     def run(self):
         self.connection = self.connect()
-        self.token = self.books[0].fencing_token
+        self.token = self.oracles[0].fencing_token
         super().run()
 
     def work(self):
-        book = self.books[0]
+        oracle = self.oracles[0]
         if self.rng.random() < 0.15:
             self.count += 1
             batch = Batch(f"{self.name}-{self.count}"[:36], [0], ("fence", f"{self.name}-{self.count}"[:36]))
         else:
             batch = self.new_batch()
-        refused = self.post(self.connection, book, batch, fencing_token=self.token)
+        refused = self.post(self.connection, oracle, batch, fencing_token=self.token)
         if refused is None:
             if batch.command:
                 self.token = batch.command[1]
@@ -193,31 +193,31 @@ class Trim(Writer):
         super().run()
 
     def work(self):
-        book = self.rng.choice(self.books)
+        oracle = self.rng.choice(self.oracles)
         if self.stop.wait(0.05):
             return
-        room = book.verified_tail - book.trim_tried
-        if room <= 0:
+        trimmable = oracle.verified_tail - oracle.trim_tried
+        if trimmable <= 0:
             return
-        point = book.trim_tried + self.rng.randint(1, room)
-        self.post(self.connection, book, Batch(f"trim-{point}", [0], ("trim", point)))
+        point = oracle.trim_tried + self.rng.randint(1, trimmable)
+        self.post(self.connection, oracle, Batch(f"trim-{point}", [0], ("trim", point)))
 
 
 class Follow(Writer):
     """A tailing reader. Every record that it receives must survive a crash."""
 
     def work(self):
-        book = self.books[0]
-        start = max(book.verified_tail, 0)
-        with raw_http.Session.read(self.basin.stream(book.name), timeout=60, seq_num=start, wait=1) as session:
+        oracle = self.oracles[0]
+        start = max(oracle.verified_tail, 0)
+        with raw_http.Session.read(self.basin.stream(oracle.name), timeout=60, seq_num=start, wait=1) as session:
             if session.read_head() != 200:
                 raise EOFError
-            while not self.stop.is_set() and (got := session.read_frame()) is not None:
-                flag, payload = got
+            while not self.stop.is_set() and (frame := session.read_frame()) is not None:
+                flag, payload = frame
                 if flag & raw_http.TERMINAL:
                     raise EOFError
                 for record in raw_http.read_batch(payload)["records"]:
-                    book.seen(record)
+                    oracle.seen(record)
 
 
 class Create(Writer):
@@ -227,7 +227,7 @@ class Create(Writer):
         self.stop.wait(0.02 + self.rng.random() * 0.3)
         self.count += 1
         name = f"{self.name}-{self.count}"
-        answer = self.basin.send("POST", "/streams", {"stream": name})
-        if answer.status == 201:
-            assert json.loads(answer.body)["name"] == name
-            self.books.add(name)
+        response = self.basin.send("POST", "/streams", {"stream": name})
+        if response.status == 201:
+            assert json.loads(response.body)["name"] == name
+            self.oracles.add(name)

@@ -8,16 +8,16 @@ import pytest
 
 ROOT = pathlib.Path(__file__).parents[2]
 # Messages that come from the operating system or from a client.
-OF_OTHERS = {"Address already in use", "certificate verify failed", "unknown certificate"}
+EXTERNAL_MESSAGES = {"Address already in use", "certificate verify failed", "unknown certificate"}
 
 
-def quoted():
+def quoted_messages():
     """Returns the backtick-quoted messages in the first column of the guide's tables."""
     rows = re.findall(r"^\| (.*?) \| ", (ROOT / "docs" / "trouble.md").read_text(), re.M)
     return [message for row in rows for message in re.findall(r"``? ?(.*?) ?``?(?=[ ,|]|$)", row)]
 
 
-def texts(source):
+def string_literals(source):
     """Yields the string literals of a Rust source file, with continuation lines joined and `…` for each placeholder."""
     source = re.sub(r"^\s*//.*$", "", source, flags=re.M).replace("'\"'", "").replace("'\\\"'", "")
     for raw, plain in re.findall(r'r#"(.*?)"#|"((?:[^"\\]|\\.)*)"', source, re.S):
@@ -25,24 +25,24 @@ def texts(source):
         yield re.sub(r"\{[^{}\"]*\}", "…", text).replace("`", "")
 
 
-ALL = [text for crate in ("server", "api", "engine", "model", "tiering") for path in (ROOT / crate / "src").rglob("*.rs") for text in texts(path.read_text())]
+ALL_LITERALS = [text for crate in ("server", "api", "engine", "model", "tiering") for path in (ROOT / crate / "src").rglob("*.rs") for text in string_literals(path.read_text())]
 
 
-def says(message, text):
+def matches(message, text):
     """Returns whether the parts of `message` occur in `text` in order. `…` matches any text."""
     parts = [part.strip(" :") for part in message.split("…")]
-    pattern = ".*".join(re.escape(part) for part in parts if part not in OF_OTHERS)
+    pattern = ".*".join(re.escape(part) for part in parts if part not in EXTERNAL_MESSAGES)
     return re.search(pattern, text, re.S) is not None
 
 
-@pytest.mark.parametrize("message", [message for message in quoted() if message not in OF_OTHERS])
-def test_what_is_quoted_is_said(message):
-    assert any(says(message, text) for text in ALL)
+@pytest.mark.parametrize("message", [message for message in quoted_messages() if message not in EXTERNAL_MESSAGES])
+def test_quoted_message_exists_in_the_sources(message):
+    assert any(matches(message, text) for text in ALL_LITERALS)
 
 
-def test_what_nobody_says_is_noticed():
-    assert len(quoted()) > 30 and len(ALL) > 1000
-    assert not any(says("the log is half full", text) for text in ALL)
-    assert says("cannot listen on …: Address already in use", "cannot listen on …: …")
-    assert not says("cannot listen on …", "cannot speak on …")
-    assert list(texts('a("one \\\n   two {x}", r#"a "b" `c`"#)')) == ["one two …", 'a "b" c']
+def test_unknown_message_is_detected():
+    assert len(quoted_messages()) > 30 and len(ALL_LITERALS) > 1000
+    assert not any(matches("the log is half full", text) for text in ALL_LITERALS)
+    assert matches("cannot listen on …: Address already in use", "cannot listen on …: …")
+    assert not matches("cannot listen on …", "cannot speak on …")
+    assert list(string_literals('a("one \\\n   two {x}", r#"a "b" `c`"#)')) == ["one two …", 'a "b" c']

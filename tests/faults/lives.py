@@ -9,27 +9,27 @@ BINARY = os.environ.get("MILLRACE_FAULTS_BIN") or binary()
 # One shard and small segments, so that the log spans several files within a second.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
 # The exit statuses are documented in docs/reference/errors.md.
-EXIT_SETTINGS, EXIT_DAMAGED, EXIT_DEVICE, EXIT_SYSTEM = 2, 65, 70, 73
+EXIT_SETTINGS, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SYSTEM = 2, 65, 70, 73
 
 
 class Failure(Exception):
     """The server violated a guarantee."""
 
 
-def expect(holds, otherwise):
-    if not holds:
-        raise Failure(otherwise)
+def expect(condition, message):
+    if not condition:
+        raise Failure(message)
 
 
-def server(place, driver, plan, arguments=()):
-    one = Millrace(place / "data", driver, [*ARGUMENTS, *arguments])
-    one.binary = BINARY
-    one.environment["MILLRACE_FAULTS"] = plan
-    return one
+def server(directory, driver, plan, arguments=()):
+    node = Millrace(directory / "data", driver, [*ARGUMENTS, *arguments])
+    node.binary = BINARY
+    node.environment["MILLRACE_FAULTS"] = plan
+    return node
 
 
-def until(seconds_max, is_so, otherwise):
+def until(seconds_max, condition, message):
     deadline = time.monotonic() + seconds_max
-    while not is_so():
-        expect(time.monotonic() < deadline, otherwise)
+    while not condition():
+        expect(time.monotonic() < deadline, message)
         time.sleep(0.02)

@@ -14,7 +14,7 @@ import subprocess
 import time
 
 import raw_http
-from lives import BINARY, EXIT_DAMAGED, expect, server
+from lives import BINARY, EXIT_CORRUPT, expect, server
 
 SECTOR_BYTES = 512
 SYNC_MS = 600
@@ -23,45 +23,45 @@ BATCHES = 400
 EXTENT = re.compile(r"extent at offset (\d+): lsn (\d+), (\d+) bytes, .* durable before (\d+), good")
 
 
-def ends(place, driver, seed):
+def check_torn_writes(directory, driver, seed):
     rng = random.Random(seed)
-    kept, sent = write(place, driver, rng)
-    extents = inspect(place / "data")
+    acked_batches, sent = write(directory, driver, rng)
+    extents = inspect(directory / "data")
     durable = max(extent.durable for extent in extents)
-    flying = in_flight(place, extents, durable, len(kept))
-    expect(flying, "nothing was in flight")
-    most = 0
+    unacked_extents = in_flight(directory, extents, durable, len(acked_batches))
+    expect(unacked_extents, "nothing was in flight")
+    extra_max = 0
     for trial in range(TRIALS):
-        data = copy(place, f"torn-{trial}")
-        for extent in flying:
+        data = copy(directory, f"torn-{trial}")
+        for extent in unacked_extents:
             missing = rng.choice([0, 0, 0.001, 0.3, 1])
             for sector in range(extent.offset, extent.offset + extent.bytes, SECTOR_BYTES):
                 if rng.random() < missing:
                     zero(data / extent.path, sector)
-        most = max(most, check(place / f"torn-{trial}", driver, kept, sent))
-    refused = [refuse(place, driver, rng, extents, durable, trial) for trial in range(TRIALS)]
-    return f"{len(kept)} batches acked, {len(flying)} extents in flight, up to {most} batches kept; then {refused[0]}"
+        extra_max = max(extra_max, check(directory / f"torn-{trial}", driver, acked_batches, sent))
+    errors = [check_corruption_is_detected(directory, driver, rng, extents, durable, trial) for trial in range(TRIALS)]
+    return f"{len(acked_batches)} batches acked, {len(unacked_extents)} extents in flight, up to {extra_max} batches kept; then {errors[0]}"
 
 
-def in_flight(place, extents, durable, acked):
+def in_flight(directory, extents, durable, acked):
     """Returns the extents without acknowledged batches. An extent can be acked before a later one marks it durable."""
     suspects = [extent for extent in extents if extent.lsn >= durable]
     while suspects:
-        data = copy(place, "without")
+        data = copy(directory, "without")
         for extent in suspects:
             zero(data / extent.path, extent.offset, extent.bytes)
-        done = subprocess.run([BINARY, "inspect", "--streams", str(data)], capture_output=True, text=True, timeout=60)
-        shutil.rmtree(place / "without")
-        if int(re.search(r'"s": records 0\.\.(\d+)', done.stdout)[1]) >= 4 * acked:
+        result = subprocess.run([BINARY, "inspect", "--streams", str(data)], capture_output=True, text=True, timeout=60)
+        shutil.rmtree(directory / "without")
+        if int(re.search(r'"s": records 0\.\.(\d+)', result.stdout)[1]) >= 4 * acked:
             break
         suspects.pop(0)
     return suspects
 
 
-def write(place, driver, rng):
+def write(directory, driver, rng):
     """Pipelines appends and kills the server with extents in flight. Returns the acked and the sent batches."""
-    with server(place, driver, f"sync:slow={SYNC_MS}") as one:
-        stream = raw_http.Account(one.target).create_basin(name="torn-basin").create_stream(name="s")
+    with server(directory, driver, f"sync:slow={SYNC_MS}") as node:
+        stream = raw_http.Account(node.target).create_basin(name="torn-basin").create_stream(name="s")
         sent = [[f"{batch}.{n} ".encode() + b"t" * rng.choice([10, 3000, 40_000]) for n in range(4)] for batch in range(BATCHES)]
         acked = 0
         with raw_http.Session.append(stream, timeout=60) as session:
@@ -76,7 +76,7 @@ def write(place, driver, rng):
             # The first extent is written alone, and the others follow once it is durable.
             first = session.read_ack()
             time.sleep(SYNC_MS / 3000)
-            one.kill()
+            node.kill()
             acked += 1
             try:
                 while session.read_frame() is not None:
@@ -87,13 +87,13 @@ def write(place, driver, rng):
     return sent[:acked], sent
 
 
-def check(place, driver, kept, sent):
+def check(directory, driver, acked_batches, sent):
     """Checks that recovery keeps a prefix of `sent` with all acked batches. Returns the number of extra batches."""
-    with server(place, driver, "") as one:
-        stream = raw_http.Basin(one.target, "torn-basin").stream("s")
+    with server(directory, driver, "") as node:
+        stream = raw_http.Basin(node.target, "torn-basin").stream("s")
         tail = stream.tail()["seq_num"]
         expect(tail % 4 == 0, f"a batch is incomplete: {tail} records")
-        expect(tail // 4 >= len(kept), f"{len(kept)} batches were acked, but only {tail // 4} are stored")
+        expect(tail // 4 >= len(acked_batches), f"{len(acked_batches)} batches were acked, but only {tail // 4} are stored")
         bodies = []
         with raw_http.Session.read(stream, seq_num=0, count=tail) as session:
             expect(session.read_head() == 200, f"the stream is unreadable: {session.status}")
@@ -102,25 +102,25 @@ def check(place, driver, kept, sent):
                 bodies += [record["body"] for record in raw_http.read_batch(payload)["records"]]
         expect(bodies == [body for batch in sent[: tail // 4] for body in batch], "wrong records")
         expect(stream.append("after", match_seq_num=tail).status == 200, "an append after recovery failed")
-        one.kill()
-    shutil.rmtree(place)
-    return tail // 4 - len(kept)
+        node.kill()
+    shutil.rmtree(directory)
+    return tail // 4 - len(acked_batches)
 
 
-def refuse(place, driver, rng, extents, durable, trial):
+def check_corruption_is_detected(directory, driver, rng, extents, durable, trial):
     """Zeroes a non-empty sector of an extent that a later extent marks durable, and expects startup to fail."""
-    data = copy(place, f"lost-{trial}")
+    data = copy(directory, f"lost-{trial}")
     extent = rng.choice([extent for extent in extents if extent.lsn + extent.bytes <= durable])
-    bytes_of = (data / extent.path).read_bytes()[extent.offset : extent.offset + extent.bytes]
-    sectors = [at for at in range(0, extent.bytes, SECTOR_BYTES) if any(bytes_of[at : at + SECTOR_BYTES])]
+    content = (data / extent.path).read_bytes()[extent.offset : extent.offset + extent.bytes]
+    sectors = [at for at in range(0, extent.bytes, SECTOR_BYTES) if any(content[at : at + SECTOR_BYTES])]
     zero(data / extent.path, extent.offset + rng.choice(sectors))
-    one = server(place / f"lost-{trial}", driver, "")
-    one.spawn()
-    expect(one.process.wait(30) == EXIT_DAMAGED, f"exit status {one.process.returncode}: {one.log_end()}")
-    told = next(line for line in one.log_end().splitlines() if line.startswith("millrace: shard"))
-    expect(f"segment {extent.path.name}" in told and "is damaged" in told, told)
-    shutil.rmtree(place / f"lost-{trial}")
-    return told[:90]
+    node = server(directory / f"lost-{trial}", driver, "")
+    node.spawn()
+    expect(node.process.wait(30) == EXIT_CORRUPT, f"exit status {node.process.returncode}: {node.log_end()}")
+    error_line = next(line for line in node.log_end().splitlines() if line.startswith("millrace: shard"))
+    expect(f"segment {extent.path.name}" in error_line and "is damaged" in error_line, error_line)
+    shutil.rmtree(directory / f"lost-{trial}")
+    return error_line[:90]
 
 
 class Extent:
@@ -130,10 +130,10 @@ class Extent:
 
 
 def inspect(data):
-    done = subprocess.run([BINARY, "inspect", "--extents", str(data)], capture_output=True, text=True, timeout=60)
-    expect(done.returncode == 0, f"{done.stdout[-500:]} {done.stderr[-500:]}")
+    result = subprocess.run([BINARY, "inspect", "--extents", str(data)], capture_output=True, text=True, timeout=60)
+    expect(result.returncode == 0, f"{result.stdout[-500:]} {result.stderr[-500:]}")
     extents, path = [], None
-    for line in done.stdout.splitlines():
+    for line in result.stdout.splitlines():
         if name := re.match(r"  ([0-9a-f]{16}\.seg)", line):
             path = next(data.glob(f"log/*/{name[1]}")).relative_to(data)
         elif numbers := EXTENT.search(line):
@@ -141,11 +141,11 @@ def inspect(data):
     return extents
 
 
-def copy(place, name):
+def copy(directory, name):
     """Copies the data directory into the new subdirectory `name`, and returns the copy's path."""
-    (place / name).mkdir()
-    subprocess.run(["cp", "-r", "--sparse=always", str(place / "data"), str(place / name / "data")], check=True)
-    return place / name / "data"
+    (directory / name).mkdir()
+    subprocess.run(["cp", "-r", "--sparse=always", str(directory / "data"), str(directory / name / "data")], check=True)
+    return directory / name / "data"
 
 
 def zero(path, at, count=SECTOR_BYTES):

@@ -11,17 +11,17 @@ circles = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(circles)
 
 
-def found(folder, files):
+def analyze(folder, files):
     """Writes `files` as a crate. Returns the subtrees of each cycle, and the report."""
     for name, text in files.items():
         path = folder / "crate" / "src" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    seen = circles.circles_of(folder / "crate" / "src" / "lib.rs")
-    return [circles.rooms_of(circle) for circle in seen], "\n".join(map(circles.described, seen))
+    cycles = circles.find_cycles(folder / "crate" / "src" / "lib.rs")
+    return [circles.subtree_names(cycle) for cycle in cycles], "\n".join(map(circles.format_cycle, cycles))
 
 
-ROOMS = {"lib.rs": "mod a;\nmod b;\nmod c;\n", "c.rs": "pub struct C;"}
+BASE_FILES = {"lib.rs": "mod a;\nmod b;\nmod c;\n", "c.rs": "pub struct C;"}
 AB = ["a", "b"]
 
 
@@ -38,11 +38,11 @@ AB = ["a", "b"]
         "/* a */ // use it\nuse crate::c::C; use crate::b::B;",
     ],
 )
-def test_a_circle_is_found_however_it_is_written(tmp_path, a):
+def test_cycle_is_found_in_any_import_syntax(tmp_path, a):
     b = "use crate::a::A;\npub struct B;\npub fn make() -> B { B }"
-    rooms, words = found(tmp_path, {**ROOMS, "a.rs": a + "\npub struct A;", "b.rs": b})
-    assert rooms == [AB]
-    assert "cycle in crate: a -> b -> a" in words and "b.rs:1 A" in words
+    subtrees, report = analyze(tmp_path, {**BASE_FILES, "a.rs": a + "\npub struct A;", "b.rs": b})
+    assert subtrees == [AB]
+    assert "cycle in crate: a -> b -> a" in report and "b.rs:1 A" in report
 
 
 @pytest.mark.parametrize(
@@ -58,12 +58,12 @@ def test_a_circle_is_found_however_it_is_written(tmp_path, a):
         "fn f() { let in_use = 1; std::b::make(); }",
     ],
 )
-def test_what_is_no_import_is_none(tmp_path, a):
-    rooms, _ = found(tmp_path, {**ROOMS, "a.rs": a + "\npub struct A;", "b.rs": "use crate::a::A;\npub struct B;"})
-    assert rooms == []
+def test_comments_tests_and_reexports_are_not_imports(tmp_path, a):
+    subtrees, _ = analyze(tmp_path, {**BASE_FILES, "a.rs": a + "\npub struct A;", "b.rs": "use crate::a::A;\npub struct B;"})
+    assert subtrees == []
 
 
-def test_a_name_that_is_handed_on_comes_from_where_it_is_defined(tmp_path):
+def test_reexported_name_resolves_to_its_defining_module(tmp_path):
     files = {
         "lib.rs": "mod a;\nmod b;\npub use a::*;\n",
         "a.rs": "mod deep;\npub use self::deep::Deep as A;\nuse crate::b::B;",
@@ -71,10 +71,10 @@ def test_a_name_that_is_handed_on_comes_from_where_it_is_defined(tmp_path):
         "b.rs": "use crate::A;\npub struct B;",
     }
     # `b` imports from the subtree `a`, even through a re-export at the crate root.
-    assert found(tmp_path, files)[0] == [AB]
+    assert analyze(tmp_path, files)[0] == [AB]
 
 
-def test_rooms_are_judged_at_every_level_and_their_hall_is_no_room(tmp_path):
+def test_cycles_are_found_at_every_level_and_exclude_the_parent_module(tmp_path):
     files = {
         "lib.rs": "mod room;\nmod c;\n",
         "room/mod.rs": "mod a;\nmod b;\npub struct Hall;\nfn f() { a::go(); b::go() }",
@@ -82,13 +82,13 @@ def test_rooms_are_judged_at_every_level_and_their_hall_is_no_room(tmp_path):
         "room/b.rs": "use super::Hall;\nuse super::super::c::C;\npub struct B;\npub fn go() {}",
         "c.rs": "pub struct C;",
     }
-    assert found(tmp_path, files)[0] == []
+    assert analyze(tmp_path, files)[0] == []
     files["room/b.rs"] += "\nfn back() { super::a::go() }"
     files["c.rs"] += "\nuse crate::room::Hall;"
-    assert found(tmp_path, files)[0] == [["c", "room"], AB]
+    assert analyze(tmp_path, files)[0] == [["c", "room"], AB]
 
 
-def test_the_shortest_way_round_is_told_first(tmp_path):
+def test_shortest_cycle_is_reported_first(tmp_path):
     files = {
         "lib.rs": "mod a;\nmod b;\nmod c;\nmod d;\n",
         "a.rs": "use crate::b::B;\nuse crate::c::C;\npub struct A;",
@@ -96,7 +96,7 @@ def test_the_shortest_way_round_is_told_first(tmp_path):
         "c.rs": "use crate::d::D;\nuse crate::a::A;\npub struct C;",
         "d.rs": "pub struct D;",
     }
-    rooms, words = found(tmp_path, files)
-    assert rooms == [["a", "b", "c"]]
-    assert words.splitlines()[0] == "cycle in crate: a -> c -> a"
-    assert "(and) crate::a -> crate::b" in words and "crate::d" not in words
+    subtrees, report = analyze(tmp_path, files)
+    assert subtrees == [["a", "b", "c"]]
+    assert report.splitlines()[0] == "cycle in crate: a -> c -> a"
+    assert "(and) crate::a -> crate::b" in report and "crate::d" not in report

@@ -24,65 +24,65 @@ ARGUMENTS = ["--shards", "2", "--segment-bytes", "16MiB", "--log-bytes-max", "32
 
 
 def main(binary, out):
-    with tempfile.TemporaryDirectory() as work:
-        work = pathlib.Path(work)
-        server = millrace_process.Millrace(work / "data", arguments=ARGUMENTS)
+    with tempfile.TemporaryDirectory() as work_dir:
+        work_dir = pathlib.Path(work_dir)
+        server = millrace_process.Millrace(work_dir / "data", arguments=ARGUMENTS)
         server.binary = binary
         server.start()
-        wanted = fill(raw_http.Account(server.target))
+        expected = fill(raw_http.Account(server.target))
         time.sleep(1.5)
         server.kill()
-        (work / "wanted.json").write_text(json.dumps(wanted))
+        (work_dir / "wanted.json").write_text(json.dumps(expected))
         with tarfile.open(out, "w:xz") as tar:
-            tar.add(work / "data", "data")
-            tar.add(work / "wanted.json", "wanted.json")
+            tar.add(work_dir / "data", "data")
+            tar.add(work_dir / "wanted.json", "wanted.json")
 
 
 def fill(account):
     basin = account.create_basin({"create_stream_on_append": True, "default_stream_config": FOREVER}, name="format-one")
-    gone = account.create_basin(name="format-one-gone")
-    gone.create_stream(name="lost").append("x")
-    done(account.send("DELETE", "/basins/format-one-gone"))
-    sealed = account.create_basin({"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="format-one-sealed")
+    deleted = account.create_basin(name="format-one-gone")
+    deleted.create_stream(name="lost").append("x")
+    expect_success(account.send("DELETE", "/basins/format-one-gone"))
+    encrypted = account.create_basin({"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="format-one-sealed")
     for n in range(12):
         arrival = {"storage_class": "standard", "timestamping": {"mode": "arrival"}}
         stream = basin.create_stream(arrival if n % 3 == 0 else {}, name=f"stream-{n}")
         for m in range(n + 1):
-            done(stream.append_records([{"headers": [["h", f"{n}"]], "body": f"record {n}.{m}"}, {"body": "y" * (m * 50)}]))
-    done(basin.stream("stream-3").fence("a-token"))
-    done(basin.stream("stream-4").trim(3))
-    done(basin.stream("stream-5").send("DELETE"))
-    secret = sealed.create_stream(name="secret")
-    done(secret.append("one", "two", headers=KEY))
-    done(basin.stream("stream-6").send("POST", "/lease", {"holder": "somebody", "duration_ms": 3600000}))
-    bulk = much(basin)
+            expect_success(stream.append_records([{"headers": [["h", f"{n}"]], "body": f"record {n}.{m}"}, {"body": "y" * (m * 50)}]))
+    expect_success(basin.stream("stream-3").fence("a-token"))
+    expect_success(basin.stream("stream-4").trim(3))
+    expect_success(basin.stream("stream-5").send("DELETE"))
+    secret = encrypted.create_stream(name="secret")
+    expect_success(secret.append("one", "two", headers=KEY))
+    expect_success(basin.stream("stream-6").send("POST", "/lease", {"holder": "somebody", "duration_ms": 3600000}))
+    bulk = write_bulk(basin)
     # These records follow the last checkpoint.
-    done(basin.stream("stream-7").append("after the checkpoint"))
-    done(basin.stream("created-late").append("late"))
+    expect_success(basin.stream("stream-7").append("after the checkpoint"))
+    expect_success(basin.stream("created-late").append("late"))
     names = [*(f"stream-{n}" for n in range(12) if n != 5), "created-late"]
-    wanted = {name: read(basin.stream(name), 3 if name == "stream-4" else 0) for name in names}
-    return {**wanted, "bulk": {"tail": bulk.tail()}, "secret": read(secret, 0, KEY)}
+    expected = {name: read(basin.stream(name), 3 if name == "stream-4" else 0) for name in names}
+    return {**expected, "bulk": {"tail": bulk.tail()}, "secret": read(secret, 0, KEY)}
 
 
-def much(basin):
+def write_bulk(basin):
     """Writes enough data to cause checkpoints and segment recycling, and trims most of it."""
     bulk = basin.create_stream(name="bulk")
     for n in range(900):
-        done(bulk.append("z" * 60000 + str(n), *["z" * 60000] * 9))
+        expect_success(bulk.append("z" * 60000 + str(n), *["z" * 60000] * 9))
         if n % 20 == 19:
-            done(bulk.trim((n - 2) * 10 + n // 20))
-    done(bulk.trim(bulk.tail()["seq_num"] - 2))
+            expect_success(bulk.trim((n - 2) * 10 + n // 20))
+    expect_success(bulk.trim(bulk.tail()["seq_num"] - 2))
     return bulk
 
 
 def read(stream, seq_num, headers=()):
-    answer = stream.read({"s2-format": "base64", **dict(headers)}, seq_num=seq_num, count=1000)
-    return {"tail": stream.tail(), "records": done(answer).json()["records"]}
+    response = stream.read({"s2-format": "base64", **dict(headers)}, seq_num=seq_num, count=1000)
+    return {"tail": stream.tail(), "records": expect_success(response).json()["records"]}
 
 
-def done(answer):
-    assert answer.status < 300, answer
-    return answer
+def expect_success(response):
+    assert response.status < 300, response
+    return response
 
 
 if __name__ == "__main__":

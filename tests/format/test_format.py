@@ -16,7 +16,7 @@ import raw_http
 BULK_LEFT = 3
 # The format that this version writes.
 FORMAT = 2
-EXIT_DAMAGED = 65
+EXIT_CORRUPT = 65
 
 
 @pytest.fixture(params=sorted(pathlib.Path(__file__).parent.glob("format-*.tar.xz")), ids=lambda path: path.stem)
@@ -26,77 +26,77 @@ def directory(request, tmp_path):
     return tmp_path / "data", json.loads((tmp_path / "wanted.json").read_text())
 
 
-def check(server, wanted):
+def check(server, expected):
     account = raw_http.Account(server.target)
-    basin, sealed = raw_http.Basin(server.target, "format-one"), raw_http.Basin(server.target, "format-one-sealed")
-    for name, stream in wanted.items():
+    basin, encrypted = raw_http.Basin(server.target, "format-one"), raw_http.Basin(server.target, "format-one-sealed")
+    for name, stream in expected.items():
         if name == "secret":
-            assert make.read(sealed.stream(name), 0, make.KEY) == stream, name
+            assert make.read(encrypted.stream(name), 0, make.KEY) == stream, name
         elif name == "bulk":
             assert basin.stream(name).tail() == stream["tail"]
         else:
             assert make.read(basin.stream(name), stream["records"][0]["seq_num"]) == stream, name
-    left = basin.stream("bulk").read(seq_num=wanted["bulk"]["tail"]["seq_num"] - BULK_LEFT, count=10).json()["records"]
+    left = basin.stream("bulk").read(seq_num=expected["bulk"]["tail"]["seq_num"] - BULK_LEFT, count=10).json()["records"]
     assert left[0]["body"] == "z" * 60000, "the untrimmed records should be readable"
     assert basin.stream("stream-4").read(seq_num=0, count=1).json()["records"][0]["seq_num"] == 3, "it was trimmed"
-    names = {stream["name"] for stream in account_list(basin)}
-    assert set(wanted) - {"secret"} <= names
+    names = {stream["name"] for stream in list_streams(basin)}
+    assert set(expected) - {"secret"} <= names
     assert account.send("GET", "/basins/format-one-gone").status in (404, 409), "it was deleted"
 
 
-def account_list(basin):
-    return make.done(basin.send("GET", "/streams")).json()["streams"]
+def list_streams(basin):
+    return make.expect_success(basin.send("GET", "/streams")).json()["streams"]
 
 
-def test_what_was_written_is_served_and_goes_on(directory):
-    data, wanted = directory
+def test_old_format_is_readable_and_writable(directory):
+    data, expected = directory
     with millrace_process.Millrace(data) as server:
-        check(server, wanted)
+        check(server, expected)
         basin = raw_http.Basin(server.target, "format-one")
         fenced = basin.stream("stream-3")
         assert fenced.append("x", fencing_token="another").status == 412, "the fencing token should still be active"
-        make.done(fenced.append("x", fencing_token="a-token"))
+        make.expect_success(fenced.append("x", fencing_token="a-token"))
         assert basin.stream("stream-5").append("x").status in (200, 409), "it was being deleted"
         for name in ("stream-0", "stream-7", "brand-new"):
-            make.done(basin.stream(name).append("of today"))
+            make.expect_success(basin.stream(name).append("of today"))
         for name in ("stream-0", "stream-3", "stream-7", "brand-new"):
-            wanted[name] = make.read(basin.stream(name), 0)
+            expected[name] = make.read(basin.stream(name), 0)
         server.kill()
         server.start()
-        check(server, wanted)
+        check(server, expected)
         # A clean shutdown writes a checkpoint in the current format.
         server.terminate()
         assert f"format = {FORMAT}\n" in (data / "millrace.toml").read_text()
         inspected = subprocess.run([millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60)
         assert inspected.returncode == 0 and ", format 1, checksums good" in inspected.stdout, inspected
         server.start()
-        check(server, wanted)
+        check(server, expected)
 
 
-def refused(data):
+def failed_start_log(data):
     """Expects startup to fail on `data`, and returns the log."""
     server = millrace_process.Millrace(data)
     server.spawn()
-    assert server.process.wait(60) == EXIT_DAMAGED
+    assert server.process.wait(60) == EXIT_CORRUPT
     return re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
 
 
-def test_a_start_that_is_refused_leaves_the_format(directory):
+def test_failed_start_does_not_upgrade_the_format(directory):
     data, _ = directory
     before = (data / "millrace.toml").read_bytes()
     for checkpoint in data.glob("log/*/checkpoint*"):
         checkpoint.unlink()
-    assert "the server does not start on damaged data" in refused(data)
+    assert "the server does not start on damaged data" in failed_start_log(data)
     assert (data / "millrace.toml").read_bytes() == before
 
 
-def test_a_later_format_is_refused_with_the_version_that_reads_it(directory):
+def test_newer_format_is_rejected_with_the_version_that_reads_it(directory):
     data, _ = directory
     file = data / "millrace.toml"
     text = re.sub(r"format = \d+\n", 'format = 99\nversion = "7.1.0"\n', file.read_text())
     covered = text[: text.rindex("crc32c")]
     file.write_text(f'{covered}crc32c = "{crc32c(covered.encode()):08x}"\n')
-    assert "it has format 99" in (said := refused(data)) and "use version 7.1.0" in said
+    assert "it has format 99" in (output := failed_start_log(data)) and "use version 7.1.0" in output
 
 
 def crc32c(data):

@@ -19,14 +19,14 @@ def attack(function):
     return function
 
 
-def throw(target, data, answer_bytes_max=1 << 20, timeout=5):
+def send_raw(target, data, response_bytes_max=1 << 20, timeout=5):
     """Sends `data` on a new connection and returns the bytes received until it closes or is idle for `timeout` seconds.
     """
     received = b""
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as client:
         try:
             client.sendall(data)
-            while len(received) < answer_bytes_max and (part := client.recv(65536)):
+            while len(received) < response_bytes_max and (part := client.recv(65536)):
                 received += part
         except OSError:
             pass
@@ -57,16 +57,16 @@ def mutate(rng, data):
     return bytes(data)
 
 
-def head(stream, method="POST", content_type="application/json", length=None, more=""):
+def request_head(stream, method="POST", content_type="application/json", length=None, extra=""):
     length = "" if length is None else f"content-length: {length}\r\n"
     return (
         f"{method} /v1{stream.path}/records HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\n"
-        f"content-type: {content_type}\r\n{length}{more}\r\n"
+        f"content-type: {content_type}\r\n{length}{extra}\r\n"
     ).encode()
 
 
-def post(stream, content_type, body, more=""):
-    received = throw(stream.target, head(stream, "POST", content_type, len(body), "connection: close\r\n" + more) + body)
+def post(stream, content_type, body, extra=""):
+    received = send_raw(stream.target, request_head(stream, "POST", content_type, len(body), "connection: close\r\n" + extra) + body)
     expect_no_500(received)
     return received
 
@@ -78,20 +78,20 @@ def post(stream, content_type, body, more=""):
 def random_bytes(rng, stream):
     """Sends random bytes."""
     for size in [1, 2, 16, 100, 1000, 10_000, 100_000] * 4:
-        expect_no_500(throw(stream.target, rng.randbytes(size), timeout=0.2))
+        expect_no_500(send_raw(stream.target, rng.randbytes(size), timeout=0.2))
 
 
 @attack
-def broken_requests(rng, stream):
+def mutated_requests(rng, stream):
     """Sends mutated HTTP/1.1 requests."""
     body = b'{"records":[{"body":"x"}]}'
-    whole = head(stream, length=len(body), more="connection: close\r\n") + body
+    valid_request = request_head(stream, length=len(body), extra="connection: close\r\n") + body
     for _ in range(150):
-        expect_no_500(throw(stream.target, mutate(rng, whole), timeout=0.2))
+        expect_no_500(send_raw(stream.target, mutate(rng, valid_request), timeout=0.2))
 
 
 @attack
-def huge_heads(rng, stream):
+def oversized_headers(rng, stream):
     """Sends oversized request lines and headers, and invalid body lengths."""
     for data in [
         b"GET /" + b"a" * 4_000_000 + b" HTTP/1.1\r\n\r\n",
@@ -104,7 +104,7 @@ def huge_heads(rng, stream):
         b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: -1\r\n\r\n",
         b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: 18446744073709551616\r\n\r\n",
     ]:
-        expect_no_500(throw(stream.target, data, timeout=1))
+        expect_no_500(send_raw(stream.target, data, timeout=1))
 
 
 @attack
@@ -114,11 +114,11 @@ def bad_queries(rng, stream):
     values = ["", "-1", "1e9", "0x10", "18446744073709551615", "18446744073709551616", "NaN", "%00", "%ff%fe", "true", "💥", "%", "a" * 3000]
     for _ in range(200):
         query = "&".join(f"{rng.choice(names)}={rng.choice(values)}" for _ in range(rng.randint(1, 4))).replace("💥", "%F0%9F%92%A5")
-        below = rng.choice(["/records?", "/records/tail?", "?"])
-        more = f"GET /v1{stream.path}{below}{query} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\n"
-        expect_no_500(throw(stream.target, (more + "connection: close\r\n\r\n").encode(), timeout=2))
+        subpath = rng.choice(["/records?", "/records/tail?", "?"])
+        extra = f"GET /v1{stream.path}{subpath}{query} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\n"
+        expect_no_500(send_raw(stream.target, (extra + "connection: close\r\n\r\n").encode(), timeout=2))
     for path in ["/v1/streams/%", "/v1/streams/%zz/records", "/v1/streams/%00", "/v1/streams/%ff", "//", "/v1//streams", "/v1/streams/" + "%2F" * 600]:
-        expect_no_500(throw(stream.target, f"GET {path} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\nconnection: close\r\n\r\n".encode()))
+        expect_no_500(send_raw(stream.target, f"GET {path} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\nconnection: close\r\n\r\n".encode()))
 
 
 # ---------------------------------------------------------------- bodies
@@ -131,23 +131,23 @@ def bad_json(rng, stream):
         post(stream, "application/json", body)
     for text in ['{"records":[{"body":"\\ud800"}]}', '{"records":[{"timestamp":1e400}]}', '{"records":' + "9" * 100_000 + "}", '{"a":"' + "x" * 1_000_000]:
         post(stream, "application/json", text.encode())
-    good = json.dumps({"records": [{"body": "x", "headers": [["a", "b"]], "timestamp": 5}], "match_seq_num": 3, "fencing_token": "t"}).encode()
+    valid = json.dumps({"records": [{"body": "x", "headers": [["a", "b"]], "timestamp": 5}], "match_seq_num": 3, "fencing_token": "t"}).encode()
     for _ in range(150):
-        post(stream, "application/json", mutate(rng, good), rng.choice(["", "s2-format: base64\r\n", "s2-stream-config: {{{\r\n"]))
+        post(stream, "application/json", mutate(rng, valid), rng.choice(["", "s2-format: base64\r\n", "s2-stream-config: {{{\r\n"]))
 
 
 @attack
 def bad_proto(rng, stream):
     """Sends invalid and mutated protobuf messages."""
-    good = append_input([b"a", b"b" * 100], match_seq_num=1 << 40, fencing_token="t")
+    valid = append_input([b"a", b"b" * 100], match_seq_num=1 << 40, fencing_token="t")
     for _ in range(150):
-        post(stream, "application/protobuf", rng.choice([mutate(rng, good), rng.randbytes(rng.randint(0, 300))]))
+        post(stream, "application/protobuf", rng.choice([mutate(rng, valid), rng.randbytes(rng.randint(0, 300))]))
     for body in [b"\x0a" + b"\xff" * 9 + b"\x01", b"\x0a\x80\x80\x80\x80\x10", b"\x0a\x00" * 100_000, b"\x0b" * 100_000]:
         post(stream, "application/protobuf", body)
 
 
 @attack
-def bombs(rng, stream):
+def decompression_bombs(rng, stream):
     """Sends decompression bombs and invalid compressed data."""
     bomb = gzip.compress(b"\0" * (256 << 20), 1)
     post(stream, "application/json", bomb, "content-encoding: gzip\r\n")
@@ -162,11 +162,11 @@ def bombs(rng, stream):
 @attack
 def bad_frames(rng, stream):
     """Sends s2s frames that are random, truncated, oversized, mutated or decompression bombs."""
-    good = frame(append_input([b"x" * 50]))
+    valid = frame(append_input([b"x" * 50]))
     bodies = [b"\xff" * 4, b"\x00\x00\x00", b"\x1f\xff\xff\x00" + b"x" * 1000, b"\x20\x00\x00\x00", frame(gzip.compress(b"\0" * (64 << 20)), GZIP)]
-    bodies += [frame(b"", 0x80), frame(b"x", 0x60), frame(rng.randbytes(500), ZSTD), b"\x00\x00\x01\x00" * 50_000, good[:-1], good[:2]]
+    bodies += [frame(b"", 0x80), frame(b"x", 0x60), frame(rng.randbytes(500), ZSTD), b"\x00\x00\x01\x00" * 50_000, valid[:-1], valid[:2]]
     for _ in range(100):
-        bodies.append(mutate(rng, good * rng.randint(1, 4)) if rng.random() < 0.7 else rng.randbytes(rng.randint(1, 2000)))
+        bodies.append(mutate(rng, valid * rng.randint(1, 4)) if rng.random() < 0.7 else rng.randbytes(rng.randint(1, 2000)))
     for body in bodies:
         try:
             with Session.append(stream, timeout=5) as session:
@@ -193,7 +193,7 @@ def abandoned_sessions(rng, stream):
 
 
 @attack
-def readers_that_do_not_read(rng, stream):
+def stalled_readers(rng, stream):
     """Opens read sessions and never consumes their responses."""
     for _ in range(4):
         assert stream.append("z" * 1_000_000).status == 200
@@ -205,7 +205,7 @@ def readers_that_do_not_read(rng, stream):
 
 
 @attack
-def many_connections(rng, stream):
+def idle_connections(rng, stream):
     """Opens 500 idle connections."""
     address = raw_http.host_and_port(stream.target)
     clients = [socket.create_connection(address, timeout=5) for _ in range(500)]
@@ -225,14 +225,14 @@ def random_h2(rng, stream):
         for _ in range(rng.randint(1, 20)):
             payload = rng.randbytes(rng.choice([0, 4, 5, 8, 100, 5000]))
             data += h2_by_hand.frame(rng.randrange(12), rng.randrange(256), rng.choice([0, 1, 2, 3, 5, 1 << 30]), payload)
-        throw(stream.target, data, timeout=0.1)
-        throw(stream.target, h2_by_hand.PREFACE[: rng.randint(1, 24)] + rng.randbytes(rng.randint(0, 200)), timeout=0.1)
+        send_raw(stream.target, data, timeout=0.1)
+        send_raw(stream.target, h2_by_hand.PREFACE[: rng.randint(1, 24)] + rng.randbytes(rng.randint(0, 200)), timeout=0.1)
 
 
 @attack
 def h2_floods(rng, stream):
     """Floods HTTP/2 with rapid resets, pings, settings, empty DATA frames and endless CONTINUATION frames."""
-    hello = h2_by_hand.PREFACE + h2_by_hand.frame(h2_by_hand.SETTINGS, 0, 0)
+    preface = h2_by_hand.PREFACE + h2_by_hand.frame(h2_by_hand.SETTINGS, 0, 0)
     request = b"\x82\x86" + h2_by_hand.literal(b":path", b"/health") + h2_by_hand.literal(b":authority", b"localhost")
     resets = b"".join(
         h2_by_hand.frame(h2_by_hand.HEADERS, 5, i, request) + h2_by_hand.frame(h2_by_hand.RST_STREAM, 0, i, b"\0\0\0\x08") for i in range(1, 40_001, 2)
@@ -247,4 +247,4 @@ def h2_floods(rng, stream):
         b"\xff\xff\xff\x00\x00\x00\x00\x00\x01" + b"x" * 100_000,
     ]
     for flood in floods:
-        throw(stream.target, hello + flood, answer_bytes_max=1 << 22, timeout=1)
+        send_raw(stream.target, preface + flood, response_bytes_max=1 << 22, timeout=1)

@@ -36,18 +36,18 @@ class Failure(Exception):
 @pytest.fixture(scope="module")
 def original(tmp_path_factory, driver):
     """The data directory that each test copies and then corrupts."""
-    original = Original(tmp_path_factory.mktemp("corruption") / "original", driver)
+    original = OriginalData(tmp_path_factory.mktemp("corruption") / "original", driver)
     original.write()
     yield original
     shutil.rmtree(original.data.parent)
 
 
 def test_a_second_server_on_the_same_directory_refuses_to_start(original):
-    original.second_server()
+    original.check_second_server_fails()
 
 
 def test_an_intact_copy_has_every_record(original):
-    Damaged(original, "whole").expect_all()
+    CorruptedCopy(original, "whole").expect_all()
 
 
 def test_inspect_lists_the_extents(original):
@@ -56,29 +56,29 @@ def test_inspect_lists_the_extents(original):
 
 @pytest.mark.parametrize("fraction", full_except_first([0.5, 0.2, 0.8]))
 def test_a_flipped_byte_in_the_log_prevents_start_up(original, fraction):
-    Damaged(original, "flip").flip_in_log(fraction)
+    CorruptedCopy(original, "flip").flip_in_log(fraction)
 
 
 def test_accept_data_loss_serves_the_log_up_to_the_corruption(original):
-    Damaged(original, "accept").accept_loss()
+    CorruptedCopy(original, "accept").accept_loss()
 
 
 def test_a_torn_last_extent_is_truncated(original):
-    Damaged(original, "torn").tear_last_sector()
+    CorruptedCopy(original, "torn").tear_last_sector()
 
 
 def test_a_truncated_segment_is_rejected_or_read_to_its_end(original):
-    Damaged(original, "short").cut_last_segment()
+    CorruptedCopy(original, "short").truncate_last_segment()
 
 
 def test_a_missing_segment_prevents_start_up(original):
-    Damaged(original, "missing").remove_middle_segment()
+    CorruptedCopy(original, "missing").remove_middle_segment()
 
 
 def test_random_corruption_never_yields_wrong_records(original, seed, rounds):
     rng = random.Random(f"{seed} damage")
     for _ in range(rounds(default=2, full=12)):
-        Damaged(original, "random").random_flip(random.Random(rng.getrandbits(64)))
+        CorruptedCopy(original, "random").random_flip(random.Random(rng.getrandbits(64)))
 
 
 class Unreadable(Exception):
@@ -89,7 +89,7 @@ class Unreadable(Exception):
         self.bodies = bodies
 
 
-class Original:
+class OriginalData:
     """A data directory with about 60 MiB in two streams, written in many commits."""
 
     def __init__(self, data, driver):
@@ -109,9 +109,9 @@ class Original:
             for i in range(600):
                 name = rng.choice(["one", "two"])
                 bodies = [f"{name} {i} {n} " + "d" * rng.randint(0, 80_000) for n in range(rng.randint(1, 4))]
-                answer = basin.stream(name).append(*bodies)
-                if answer.status != 200:
-                    raise Failure(f"{answer}")
+                response = basin.stream(name).append(*bodies)
+                if response.status != 200:
+                    raise Failure(f"{response}")
                 records[name] += [body.encode() for body in bodies]
         finally:
             # A clean shutdown may write a checkpoint. Kill the server instead, so that the tests exercise log recovery.
@@ -122,12 +122,12 @@ class Original:
     def segments(self):
         return log_segments(self.data)
 
-    def second_server(self):
+    def check_second_server_fails(self):
         with Millrace(self.copy("locked"), self.driver, ARGUMENTS) as first:
             second = Millrace(first.data, self.driver, ARGUMENTS)
             second.log_path = first.data.with_name("second.log")
             second.spawn()
-            expect_refusal(second, first.data.name)
+            expect_startup_error(second, first.data.name)
             if not first.healthy():
                 raise Failure("the first server became unhealthy")
 
@@ -136,12 +136,12 @@ class Original:
         return subprocess.run(command, capture_output=True, text=True, timeout=60, errors="replace")
 
     def inspect(self):
-        done = self.run_inspect()
-        if done.returncode != 0:
-            raise Failure(f"exit status {done.returncode}: {done.stderr[-500:]}")
-        lines = done.stdout.splitlines()
+        result = self.run_inspect()
+        if result.returncode != 0:
+            raise Failure(f"exit status {result.returncode}: {result.stderr[-500:]}")
+        lines = result.stdout.splitlines()
         if not any(".seg" in line or "extent" in line for line in lines):
-            raise Failure(f"no extent in {len(lines)} lines: {done.stdout[:500]}")
+            raise Failure(f"no extent in {len(lines)} lines: {result.stdout[:500]}")
         return f"{len(lines)} lines"
 
     def copy(self, name):
@@ -153,7 +153,7 @@ class Original:
         return target
 
 
-class Damaged:
+class CorruptedCopy:
     """A copy of the original data directory, which one test corrupts."""
 
     def __init__(self, original, name):
@@ -163,15 +163,15 @@ class Damaged:
 
     # ------------------------------------------------------------ corruption
 
-    def flip_in_log(self, part):
+    def flip_in_log(self, fraction):
         """Flips a byte that is known to be durable: it is in the middle of the written data, and later extents follow
         it.
         """
         path, end = last_written(log_segments(self.data))
-        at = nonzero_byte(path, int(end * part))
+        at = nonzero_byte(path, int(end * fraction))
         flip(path, at)
         self.server.spawn()
-        expect_refusal(self.server, path.name)
+        expect_startup_error(self.server, path.name)
         return f"{path.name} at {at} of {end}"
 
     def accept_loss(self):
@@ -180,14 +180,14 @@ class Damaged:
         """
         self.flip_in_log(0.5)
         with Millrace(self.data, self.original.driver, [*ARGUMENTS, "--accept-data-loss"]) as server:
-            said = self.check_prefix(server, missing_max=sys.maxsize)
-            kept = [read(server, self.original.basin_name, name) for name in ("one", "two")]
-        if not any(kept):
+            output = self.check_prefix(server, missing_max=sys.maxsize)
+            surviving = [read(server, self.original.basin_name, name) for name in ("one", "two")]
+        if not any(surviving):
             raise Failure("no records survived")
         with self.server as server:
-            if [read(server, self.original.basin_name, name) for name in ("one", "two")] != kept:
+            if [read(server, self.original.basin_name, name) for name in ("one", "two")] != surviving:
                 raise Failure("the records changed after another restart")
-        return said
+        return output
 
     def tear_last_sector(self):
         path, end = last_written(log_segments(self.data))
@@ -197,12 +197,12 @@ class Damaged:
         with self.server as server:
             return self.check_prefix(server)
 
-    def cut_last_segment(self):
+    def truncate_last_segment(self):
         path, end = last_written(log_segments(self.data))
         with open(path, "r+b") as file:
             file.truncate(end - SECTOR_BYTES)
         self.server.spawn()
-        return self.expect_refusal_or_correct()
+        return self.expect_startup_error_or_correct_data()
 
     def remove_middle_segment(self):
         written = [path for path in log_segments(self.data) if last_nonzero(path) > SECTOR_BYTES]
@@ -211,7 +211,7 @@ class Damaged:
         victim = written[len(written) // 2]
         victim.unlink()
         self.server.spawn()
-        return self.expect_refusal_or_correct(missing_max=0)
+        return self.expect_startup_error_or_correct_data(missing_max=0)
 
     def random_flip(self, rng):
         """Flips up to eight non-zero bytes in a random file."""
@@ -221,7 +221,7 @@ class Damaged:
         for at in offsets:
             flip(path, at, rng.randint(1, 255))
         self.server.spawn()
-        return f"{path.relative_to(self.data)} at {offsets[0]}: {self.expect_refusal_or_correct()}"
+        return f"{path.relative_to(self.data)} at {offsets[0]}: {self.expect_startup_error_or_correct_data()}"
 
     # ------------------------------------------------------------ checks
 
@@ -235,24 +235,24 @@ class Damaged:
         """Checks that each stream has its original records, except for a few at the end, and accepts appends."""
         missing = 0
         for name in ("one", "two"):
-            wanted = self.original.records[name]
+            expected = self.original.records[name]
             try:
-                got = read(server, self.original.basin_name, name)
+                actual = read(server, self.original.basin_name, name)
             except Unreadable as unreadable:
-                if unreadable.bodies != wanted[: len(unreadable.bodies)]:
+                if unreadable.bodies != expected[: len(unreadable.bodies)]:
                     raise Failure(f"stream {name}: wrong records before the corruption") from unreadable
                 return f"started, {name} is {unreadable}"
-            if got != wanted[: len(got)]:
-                raise Failure(f"stream {name}: record {next(i for i, (a, b) in enumerate(zip(got, wanted)) if a != b)} is wrong")
-            missing += len(wanted) - len(got)
-            answer = raw_http.Basin(server.target, self.original.basin_name).stream(name).append("after", match_seq_num=len(got))
-            if answer.status != 200:
-                raise Failure(f"stream {name} rejected an append: {answer}")
+            if actual != expected[: len(actual)]:
+                raise Failure(f"stream {name}: record {next(i for i, (a, b) in enumerate(zip(actual, expected)) if a != b)} is wrong")
+            missing += len(expected) - len(actual)
+            response = raw_http.Basin(server.target, self.original.basin_name).stream(name).append("after", match_seq_num=len(actual))
+            if response.status != 200:
+                raise Failure(f"stream {name} rejected an append: {response}")
         if missing > missing_max:
             raise Failure(f"the server started but silently lost {missing} acknowledged records")
         return f"started, {missing} records truncated"
 
-    def expect_refusal_or_correct(self, missing_max=MISSING_RECORDS_MAX):
+    def expect_startup_error_or_correct_data(self, missing_max=MISSING_RECORDS_MAX):
         """Checks that the server either exits with an error message, or serves all records except those in the last
         extents.
         """
@@ -260,7 +260,7 @@ class Damaged:
         try:
             while time.monotonic() < deadline:
                 if not self.server.alive():
-                    return "refused: " + expect_refusal(self.server, None)
+                    return "refused: " + expect_startup_error(self.server, None)
                 if self.server.healthy():
                     return self.check_prefix(self.server, missing_max)
                 time.sleep(0.02)
@@ -269,7 +269,7 @@ class Damaged:
             self.server.kill()
 
 
-def expect_refusal(server, named):
+def expect_startup_error(server, named):
     """Checks that the server exits with an error, without a panic, and mentions `named`. Returns the last line of its
     output.
     """
@@ -279,22 +279,22 @@ def expect_refusal(server, named):
         healthy = server.healthy()
         server.kill()
         raise Failure(f"the server {'is serving' if healthy else 'hangs'} instead of refusing to start: {server.log_end()}") from None
-    said = re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
+    output = re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
     if status <= 0:
-        raise Failure(f"exit status {status} instead of an error: {said}")
-    if "panicked" in said:
-        raise Failure(f"a panic instead of a message: {said}")
-    if named is not None and named not in said:
-        raise Failure(f"exit status {status}, but the message does not name {named}: {said}")
-    return said.strip().splitlines()[-1][:200] if said.strip() else ""
+        raise Failure(f"exit status {status} instead of an error: {output}")
+    if "panicked" in output:
+        raise Failure(f"a panic instead of a message: {output}")
+    if named is not None and named not in output:
+        raise Failure(f"exit status {status}, but the message does not name {named}: {output}")
+    return output.strip().splitlines()[-1][:200] if output.strip() else ""
 
 
 def read(server, basin_name, stream_name):
     stream = raw_http.Basin(server.target, basin_name).stream(stream_name)
-    answer = stream.send("GET", "/records/tail")
-    if answer.status == 404:
+    response = stream.send("GET", "/records/tail")
+    if response.status == 404:
         return []
-    tail = answer.json()["tail"]["seq_num"]
+    tail = response.json()["tail"]["seq_num"]
     if tail == 0:
         return []
     with raw_http.Session.read(stream, seq_num=0, count=tail) as session:

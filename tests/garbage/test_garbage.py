@@ -35,14 +35,14 @@ def plain_server(tmp_path_factory, driver):
         bystander.start()
         before = server.resident_bytes()
         yield basin, lambda: expect_service(server, bystander, before)
-        bystander.leave()
+        bystander.stop()
         bystander.check_stream()
         expect_clean_exit(server)
 
 
 @pytest.mark.xdist_group("garbage-port")
 @pytest.mark.parametrize("attack", attacks.ALL)
-def test_garbage_does_not_disturb_other_clients(plain_server, seed, rounds, attack):
+def test_malformed_input_does_not_affect_other_clients(plain_server, seed, rounds, attack):
     basin, check_service = plain_server
     rng, victim = random.Random(f"{seed} {attack.__name__}"), basin.create_stream()
     for _ in range(rounds()):
@@ -63,7 +63,7 @@ def tls_server(tmp_path_factory, driver):
 
 @pytest.mark.xdist_group("garbage-tls")
 @pytest.mark.parametrize("attack", tls.ALL)
-def test_garbage_at_a_tls_port_does_not_disturb_the_server(tls_server, seed, rounds, attack):
+def test_malformed_input_on_a_tls_port_does_not_affect_the_server(tls_server, seed, rounds, attack):
     server, before = tls_server
     rng = random.Random(f"{seed} tls {attack.__name__}")
     for _ in range(rounds()):
@@ -97,17 +97,17 @@ class Bystander(threading.Thread):
         self.count = 0
         self.slowest_seconds = 0
         self.problem = None
-        self.leaving = threading.Event()
+        self.stopping = threading.Event()
 
     def run(self):
-        while not self.leaving.is_set() and self.problem is None:
+        while not self.stopping.is_set() and self.problem is None:
             started = time.monotonic()
             try:
-                answer = self.stream.append(f"bystander {self.count}", match_seq_num=self.count)
-                if answer.status == 200:
-                    answer = self.stream.read(tail_offset=1)
-                if answer.status != 200:
-                    self.problem = answer
+                response = self.stream.append(f"bystander {self.count}", match_seq_num=self.count)
+                if response.status == 200:
+                    response = self.stream.read(tail_offset=1)
+                if response.status != 200:
+                    self.problem = response
                 self.count += 1
             except Exception as problem:
                 self.problem = problem
@@ -123,8 +123,8 @@ class Bystander(threading.Thread):
         if self.count < count + 2 or self.slowest_seconds > BYSTANDER_SECONDS_MAX:
             raise Failure(f"another client waited {self.slowest_seconds:.1f} s")
 
-    def leave(self):
-        self.leaving.set()
+    def stop(self):
+        self.stopping.set()
         self.join(30)
 
     def check_stream(self):

@@ -35,8 +35,8 @@ class TlsServer(Millrace):
         connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=10, context=self.context())
         with contextlib.closing(connection):
             connection.request(method, path, body, headers or {})
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
 
     def healthy(self):
         try:
@@ -54,43 +54,43 @@ def client_hello(server):
     return outgoing.read()
 
 
-def throw(server, data, timeout=0.2):
-    return attacks.throw(f"http://127.0.0.1:{server.port}", data, timeout=timeout)
+def send_raw(server, data, timeout=0.2):
+    return attacks.send_raw(f"http://127.0.0.1:{server.port}", data, timeout=timeout)
 
 
 @attack
 def random_bytes(rng, server):
     """Sends random bytes instead of a handshake."""
     for size in [1, 2, 5, 16, 100, 1000, 100_000] * 4:
-        throw(server, rng.randbytes(size))
+        send_raw(server, rng.randbytes(size))
     for _ in range(50):
         # The prefix looks like a TLS handshake record.
-        throw(server, b"\x16\x03" + rng.randbytes(1) + rng.randbytes(2) + rng.randbytes(rng.randint(0, 20_000)))
+        send_raw(server, b"\x16\x03" + rng.randbytes(1) + rng.randbytes(2) + rng.randbytes(rng.randint(0, 20_000)))
 
 
 @attack
-def broken_hellos(rng, server):
+def mutated_hellos(rng, server):
     """Sends mutated and truncated ClientHello messages."""
     hello = client_hello(server)
     for _ in range(150):
-        throw(server, attacks.mutate(rng, hello))
-    for cut in range(0, len(hello), 37):
-        throw(server, hello[:cut], timeout=0.05)
+        send_raw(server, attacks.mutate(rng, hello))
+    for length in range(0, len(hello), 37):
+        send_raw(server, hello[:length], timeout=0.05)
 
 
 @attack
-def clear_text(rng, server):
+def plaintext(rng, server):
     """Sends plaintext HTTP and mutations of it."""
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-    whole = b"GET /v1/basins HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\n\r\n"
-    assert throw(server, whole, timeout=5).startswith(b"HTTP/1.1 400"), "a plaintext request must get a 400 response"
-    for data in [preface, whole, b"GET /" + b"a" * 1_000_000]:
+    valid_request = b"GET /v1/basins HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\n\r\n"
+    assert send_raw(server, valid_request, timeout=5).startswith(b"HTTP/1.1 400"), "a plaintext request must get a 400 response"
+    for data in [preface, valid_request, b"GET /" + b"a" * 1_000_000]:
         for _ in range(30):
-            attacks.expect_no_500(throw(server, attacks.mutate(rng, data)))
+            attacks.expect_no_500(send_raw(server, attacks.mutate(rng, data)))
 
 
 @attack
-def garbage_behind_the_handshake(rng, server):
+def malformed_input_after_the_handshake(rng, server):
     """Sends malformed TLS records and malformed HTTP after a valid handshake."""
     for i in range(60):
         stream = server.connect()

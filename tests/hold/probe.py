@@ -22,16 +22,16 @@ class Probe(threading.Thread):
         self.seconds = []
         self.statuses = {}
         self.connection = None
-        self.is_over = threading.Event()
+        self.stopped = threading.Event()
 
     def __enter__(self):
-        self.ask("POST", "/records", {"records": [{"body": "first"}]})
+        self.timed_request("POST", "/records", {"records": [{"body": "first"}]})
         self.seconds.clear()
         self.start()
         return self
 
     def __exit__(self, *_):
-        self.is_over.set()
+        self.stopped.set()
         self.join(60)
         # Close the connection, so that a draining server does not wait for it.
         if self.connection is not None:
@@ -39,20 +39,20 @@ class Probe(threading.Thread):
 
     def run(self):
         # Run at least once, because the attack may end before the first pause does.
-        is_over = False
-        while not is_over:
-            self.ask("POST", "/records", {"records": [{"body": "x"}]})
-            self.ask("GET", "/records?seq_num=0&count=1")
-            self.ask("GET", "/records/tail")
-            is_over = self.is_over.wait(PAUSE_SECONDS)
+        stopped = False
+        while not stopped:
+            self.timed_request("POST", "/records", {"records": [{"body": "x"}]})
+            self.timed_request("GET", "/records?seq_num=0&count=1")
+            self.timed_request("GET", "/records/tail")
+            stopped = self.stopped.wait(PAUSE_SECONDS)
 
-    def ask(self, method, below, value=None):
+    def timed_request(self, method, subpath, value=None):
         started = time.monotonic()
         try:
             if self.connection is None:
                 self.connection = http.client.HTTPConnection(*raw_http.host_and_port(self.stream.target), timeout=20)
             body = None if value is None else json.dumps(value)
-            status = raw_http.request_on(self.connection, method, "/v1" + self.stream.path + below, self.headers, body).status
+            status = raw_http.request_on(self.connection, method, "/v1" + self.stream.path + subpath, self.headers, body).status
         except (OSError, http.client.HTTPException) as error:
             self.connection = None
             status = type(error).__name__

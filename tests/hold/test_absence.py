@@ -13,7 +13,7 @@ import millrace_process
 import pytest
 import raw_http
 
-EXIT_DAMAGED, EXIT_IN_USE = 65, 75
+EXIT_CORRUPT, EXIT_IN_USE = 65, 75
 ARGUMENTS = ["--shards", "2", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
 
 
@@ -43,13 +43,13 @@ def remove_superblock_and_log(data):
     shutil.rmtree(data / "log")
 
 
-def spawned(server):
+def run_until_exit(server):
     server.spawn()
     status = server.process.wait(60)
     return status, re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
 
 
-def filled(serve):
+def server_with_data(serve):
     server = serve(*ARGUMENTS)
     basin = raw_http.Account(server.target).create_basin()
     for number in range(8):
@@ -75,16 +75,16 @@ def filled(serve):
     ],
 )
 def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
-    server, basin = filled(serve)
+    server, basin = server_with_data(serve)
     assert server.terminate() == 0
     copy = server.data.with_name("copy")
     shutil.copytree(server.data, copy)
     corrupt(server.data)
     before = sorted(path.relative_to(server.data) for path in server.data.rglob("*"))
-    status, said = spawned(server)
-    assert status == EXIT_DAMAGED and message in said and "panicked" not in said, said
+    status, output = run_until_exit(server)
+    assert status == EXIT_CORRUPT and message in output and "panicked" not in output, output
     inspected = subprocess.run([millrace_process.binary(), "inspect", server.data], capture_output=True, text=True, timeout=60)
-    assert inspected.returncode == EXIT_DAMAGED and message in inspected.stderr, inspected
+    assert inspected.returncode == EXIT_CORRUPT and message in inspected.stderr, inspected
     assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, "the directory was modified"
     shutil.rmtree(server.data)
     copy.rename(server.data)
@@ -93,27 +93,27 @@ def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
     assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["kept"]
 
 
-def test_a_directory_of_an_older_version_is_taken_and_remembered(serve):
-    server, _ = filled(serve)
+def test_directory_of_an_older_version_is_accepted_and_gets_marker_files(serve):
+    server, _ = server_with_data(serve)
     assert server.terminate() == 0
-    marks = sorted(server.data.glob("*.begun"))
-    assert [path.name for path in marks] == ["log-00.begun", "log-01.begun"]
-    for path in marks:
+    marker_files = sorted(server.data.glob("*.begun"))
+    assert [path.name for path in marker_files] == ["log-00.begun", "log-01.begun"]
+    for path in marker_files:
         path.unlink()
     server.start()
     assert server.terminate() == 0
-    assert sorted(server.data.glob("*.begun")) == marks
+    assert sorted(server.data.glob("*.begun")) == marker_files
     remove_segments(server.data)
-    assert spawned(server)[0] == EXIT_DAMAGED
+    assert run_until_exit(server)[0] == EXIT_CORRUPT
 
 
-def test_without_its_lock_file_a_directory_still_has_one_server(serve):
-    server, basin = filled(serve)
+def test_directory_stays_locked_without_its_lock_file(serve):
+    server, basin = server_with_data(serve)
     (server.data / "millrace.lock").unlink()
     second = millrace_process.Millrace(server.data, server.driver, ARGUMENTS)
     second.log_path = server.data.with_name("second.log")
-    status, said = spawned(second)
-    assert status == EXIT_IN_USE and f"process {server.pid}" in said, said
+    status, output = run_until_exit(second)
+    assert status == EXIT_IN_USE and f"process {server.pid}" in output, output
     assert basin.stream("s0").append("more").status == 200
     drained = subprocess.run(
         [millrace_process.binary(), "drain", "--data", server.data], capture_output=True, text=True, timeout=60
@@ -123,16 +123,16 @@ def test_without_its_lock_file_a_directory_still_has_one_server(serve):
 
 
 def test_a_drain_signals_servers_only(serve):
-    stranger = subprocess.Popen(["sleep", "60"])
+    unrelated_process = subprocess.Popen(["sleep", "60"])
     try:
         refused = subprocess.run(
-            [millrace_process.binary(), "drain", "--pid", str(stranger.pid)], capture_output=True, text=True, timeout=60
+            [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)], capture_output=True, text=True, timeout=60
         )
         assert refused.returncode != 0 and "no millrace server" in refused.stderr, refused
-        assert stranger.poll() is None
+        assert unrelated_process.poll() is None
     finally:
-        stranger.kill()
-        stranger.wait()
+        unrelated_process.kill()
+        unrelated_process.wait()
     server = serve(*ARGUMENTS)
     drained = subprocess.run(
         [millrace_process.binary(), "drain", "--pid", str(server.pid)], capture_output=True, text=True, timeout=60
@@ -141,19 +141,19 @@ def test_a_drain_signals_servers_only(serve):
     assert server.process.wait(10) == 0
 
 
-def test_a_refused_start_leaves_no_directory(tmp_path):
+def test_failed_start_leaves_no_directory(tmp_path):
     for arguments in (
         ["--log-bytes-max", "64MiB", "--segment-bytes", "128MiB"],
         ["--tls-cert", str(tmp_path / "none.pem"), "--tls-key", str(tmp_path / "none.key")],
     ):
         server = millrace_process.Millrace(tmp_path / "data", "auto", arguments)
-        status, said = spawned(server)
-        assert status == 2, said
+        status, output = run_until_exit(server)
+        assert status == 2, output
         assert not server.data.exists(), arguments
 
 
-def test_nobody_else_may_look_into_a_data_directory(serve):
-    server, _ = filled(serve)
+def test_data_directory_is_private_to_its_owner(serve):
+    server, _ = server_with_data(serve)
     assert server.terminate() == 0
     for path in [server.data, *server.data.rglob("*")]:
         assert path.stat().st_mode & 0o077 == 0, path

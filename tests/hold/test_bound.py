@@ -11,25 +11,25 @@ import raw_http
 import test_memory
 import test_received
 from h2_client import Client
-from test_memory import MIB, Ground
+from test_memory import MIB, AttackTarget
 from test_permission import ROOT, issue
 
 ATTACKS = [
-    test_memory.bodies_that_are_only_announced,
-    test_memory.bodies_that_never_end,
-    test_memory.frames_that_never_end,
-    test_memory.reads_that_nobody_takes,
-    test_memory.sessions_that_take_nothing,
-    test_memory.pages_that_nobody_takes,
-    test_memory.requests_that_stay_open,
-    test_memory.acks_that_nobody_takes,
+    test_memory.declared_but_unsent_bodies,
+    test_memory.incomplete_bodies,
+    test_memory.incomplete_frames,
+    test_memory.unread_responses,
+    test_memory.stalled_read_sessions,
+    test_memory.unread_pages,
+    test_memory.open_requests,
+    test_memory.unread_acks,
 ]
-RECEIVED = [test_received.heads_that_wait_for_bodies, test_received.heads_of_http1_without_end, test_received.crumbs]
-FRONT_MIB = 32
+RECEIVE_BUFFER_ATTACKS = [test_received.headers_without_bodies, test_received.incomplete_http1_headers, test_received.one_byte_frames]
+WORKER_MIB = 32
 
 
-def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
-    server = serve("--fronts", "1", "--front-bytes-max", f"{FRONT_MIB}MiB", "--cache-bytes-max", "16MiB")
+def test_all_attacks_at_once_stay_within_the_memory_limit(serve):
+    server = serve("--fronts", "1", "--front-bytes-max", f"{WORKER_MIB}MiB", "--cache-bytes-max", "16MiB")
     peak, connections = 0, []
 
     def run(attack, *arguments):
@@ -37,9 +37,9 @@ def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
             attack(*arguments)
 
     with contextlib.ExitStack() as stack:
-        ground = Ground(server, stack)
-        threads = [threading.Thread(target=run, args=(attack, ground), daemon=True) for attack in ATTACKS]
-        threads += [threading.Thread(target=run, args=(attack, ground.stream, connections), daemon=True) for attack in RECEIVED]
+        victim = AttackTarget(server, stack)
+        threads = [threading.Thread(target=run, args=(attack, victim), daemon=True) for attack in ATTACKS]
+        threads += [threading.Thread(target=run, args=(attack, victim.stream, connections), daemon=True) for attack in RECEIVE_BUFFER_ATTACKS]
         for thread in threads:
             thread.start()
         deadline = time.monotonic() + 12
@@ -48,7 +48,7 @@ def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
             time.sleep(0.02)
         for connection in connections:
             connection.close()
-    served = [status for _ in range(50) if (status := ask(server, ground)) == 200 or time.sleep(0.2)]
+    served = [status for _ in range(50) if (status := read_status(server, victim)) == 200 or time.sleep(0.2)]
     assert served, "the server should recover after the attacks end"
     bound = millrace_process.memory_bound(server)
     print(f"{peak / MIB:.0f} MiB of {bound / MIB:.0f}")
@@ -56,14 +56,14 @@ def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
     assert server.alive()
 
 
-def ask(server, ground):
+def read_status(server, victim):
     with contextlib.suppress(OSError, raw_http.http.client.HTTPException):
-        return raw_http.request(server.target, "GET", ground.records + "?seq_num=0&count=1", ground.basin).status
+        return raw_http.request(server.target, "GET", victim.records + "?seq_num=0&count=1", victim.basin).status
     return 0
 
 
 @pytest.mark.parametrize("kind", ["bodies", "frames"])
-def test_one_token_leaves_room_for_another_however_many_connections_it_has(serve, kind):
+def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serve, kind):
     """A token may hold four times what it leaves free, which is four fifths of the memory that others do not use."""
     server = serve("--auth", "required", "--root-token", ROOT, "--fronts", "1", "--front-bytes-max", "64MiB")
     pool = 32 * MIB
@@ -71,18 +71,18 @@ def test_one_token_leaves_room_for_another_however_many_connections_it_has(serve
     basin = {token: raw_http.unique("basin") for token in (greedy, modest)}
     for token, name in basin.items():
         value = b'{"basin":"%s","config":{"create_stream_on_append":true}}' % name.encode()
-        made = raw_http.request(server.target, "POST", "/v1/basins", headers_of(token, None, "application/json"), value)
-        assert made.status == 201, made
+        created = raw_http.request(server.target, "POST", "/v1/basins", headers_of(token, None, "application/json"), value)
+        assert created.status == 201, created
     path = "/v1/streams/some-stream/records"
     purpose, content_type = {"bodies": ("bodies", "application/json"), "frames": ("inputs", "s2s/proto")}[kind]
-    begun = b" " * 2 * MIB if kind == "bodies" else raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
+    partial_body = b" " * 2 * MIB if kind == "bodies" else raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
     with contextlib.ExitStack() as stack:
         for _ in range(30):
             client = stack.enter_context(Client(server.target))
             for _ in range(2):
                 with contextlib.suppress(OSError, EOFError):
                     headers = headers_of(greedy, basin[greedy], content_type)
-                    test_memory.push(client, client.open("POST", path, headers, ends=False), begun, 0.05)
+                    test_memory.push(client, client.open("POST", path, headers, ends=False), partial_body, 0.05)
         held = server.metric(f'millrace_front_buffered_bytes{{purpose="{purpose}"')
         assert held > pool / 4, f"{held / MIB:.1f} MiB of {pool // MIB}"
         started = time.monotonic()

@@ -35,17 +35,17 @@ def test_the_soft_limit_is_raised_to_the_hard_one(serve):
 
 
 @pytest.mark.parametrize("descriptors", [(256, 256), (512, 512), (256, 1024)])
-def test_silent_connections_take_no_descriptor_that_the_server_needs(serve, descriptors):
+def test_idle_connections_leave_descriptors_for_the_log(serve, descriptors):
     """Appends continue, although segments must be opened and recycled meanwhile."""
     server = serve(
         "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB", "--fronts", "1", "--shards", "1", descriptors=descriptors
     )
     deadline = time.monotonic() + 10
-    while not (carries := re.search(rf"carries (\d+) connections.*descriptor limit {descriptors[1]}", server.log_end())):
+    while not (capacity_match := re.search(rf"carries (\d+) connections.*descriptor limit {descriptors[1]}", server.log_end())):
         assert time.monotonic() < deadline, server.log_end()
         time.sleep(0.02)
-    carried = int(carries.group(1))
-    assert 32 <= carried < descriptors[1]
+    capacity = int(capacity_match.group(1))
+    assert 32 <= capacity < descriptors[1]
     stream = raw_http.Account(server.target).create_basin().create_stream()
     connection = raw_http.http.client.HTTPConnection("127.0.0.1", server.port, timeout=20)
     headers = {"s2-basin": stream.basin.name, "content-type": "application/json"}
@@ -53,7 +53,7 @@ def test_silent_connections_take_no_descriptor_that_the_server_needs(serve, desc
     append = lambda: raw_http.request_on(connection, "POST", "/v1" + stream.path + "/records", headers, body).status
     assert append() == 200
     with Probe(stream) as probe:
-        silent = connect_many(server, descriptors[1] + 200)
+        idle = connect_many(server, descriptors[1] + 200)
         try:
             until = time.monotonic() + float(os.environ.get("HOLD_SECONDS", 3))
             appended = 0
@@ -62,25 +62,25 @@ def test_silent_connections_take_no_descriptor_that_the_server_needs(serve, desc
                 appended += 1
             assert len(os.listdir(f"/proc/{server.pid}/fd")) < descriptors[1]
         finally:
-            for one in silent:
-                one.close()
+            for idle_connection in idle:
+                idle_connection.close()
     probe.check(p99_ms_max=2000)
     deadline = time.monotonic() + 20
-    while server.metric("millrace_connections ") > carried // 2:
+    while server.metric("millrace_connections ") > capacity // 2:
         assert time.monotonic() < deadline
         time.sleep(0.05)
     assert server.terminate() == 0
 
 
-def test_a_server_without_a_descriptor_left_accepts_again_and_says_so_once(serve):
+def test_descriptor_exhaustion_is_logged_once_and_accepting_resumes(serve):
     server = serve("--fronts", "1", "--shards", "1")
     # Lower the limit below the one that the server planned for.
     open_now = len(os.listdir(f"/proc/{server.pid}/fd"))
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (open_now + 5, open_now + 5))
-    silent = connect_many(server, 100)
+    idle = connect_many(server, 100)
     time.sleep(1)
-    for one in silent:
-        one.close()
+    for idle_connection in idle:
+        idle_connection.close()
     deadline = time.monotonic() + 20
     while not server.healthy():
         assert server.alive() and time.monotonic() < deadline, server.log_end()
@@ -90,6 +90,6 @@ def test_a_server_without_a_descriptor_left_accepts_again_and_says_so_once(serve
     assert server.terminate() == 0
 
 
-def test_a_server_that_would_soon_accept_nobody_does_not_start(serve):
+def test_server_does_not_start_with_too_low_a_descriptor_limit(serve):
     with pytest.raises(RuntimeError, match="the descriptor limit is 40, and a server needs"):
         serve("--fronts", "1", descriptors=(40, 40))

@@ -3,7 +3,7 @@
 import raw_http
 
 
-def test_a_single_read_has_all_that_is_there(serve):
+def test_single_read_returns_records_that_are_far_apart(serve):
     arguments = ["--segment-bytes", "16MiB", "--log-bytes-max", "256MiB", "--fronts", "1", "--shards", "1"]
     server = serve(*arguments)
     basin = raw_http.Account(server.target).create_basin()

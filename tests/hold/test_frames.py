@@ -15,12 +15,12 @@ MIB = 1 << 20
 FOLLOW = "/v1/streams/{}/records?tail_offset=0&wait=60"
 
 
-def windows_up_and_down():
+def alternating_window_sizes():
     return b"".join(frame(SETTINGS, 0, 0, setting(INITIAL_WINDOW_SIZE, 65535 + turn % 2)) for turn in range(1000))
 
 
 FLOODS = {
-    "settings": windows_up_and_down(),
+    "settings": alternating_window_sizes(),
     "pings": frame(PING, 0, 0, b"flooding") * 1000,
     "ping acks": frame(PING, 1, 0, b"flooding") * 1000,
     "priorities": frame(PRIORITY, 0, 1, bytes([0, 0, 0, 0, 16])) * 1000,
@@ -38,49 +38,49 @@ def follow(connection, stream, count):
 class Flood(threading.Thread):
     """Sends the same bytes until the server closes the connection, then reconnects."""
 
-    def __init__(self, stream, flood, streams_count, is_over):
+    def __init__(self, stream, flood, streams_count, stop):
         super().__init__(daemon=True)
-        self.stream, self.flood, self.streams_count, self.is_over = stream, flood, streams_count, is_over
-        self.cuts_count = 0
+        self.stream, self.flood, self.streams_count, self.stop = stream, flood, streams_count, stop
+        self.disconnects_count = 0
         self.sent_bytes = 0
 
     def run(self):
-        while not self.is_over.is_set():
+        while not self.stop.is_set():
             with h2_by_hand.Connection(self.stream.target, timeout=5) as connection:
                 try:
                     follow(connection, self.stream, self.streams_count)
                     threading.Thread(target=connection.frames_until_end, args=(60,), daemon=True).start()
-                    while not self.is_over.is_set():
+                    while not self.stop.is_set():
                         connection.send(self.flood)
                         self.sent_bytes += len(self.flood)
                 except OSError:
-                    self.cuts_count += 1
+                    self.disconnects_count += 1
                 connection.socket.close()
 
 
 @pytest.mark.parametrize("kind", FLOODS)
-def test_a_flood_of_control_frames_costs_its_connection_and_nobody_else(serve, kind):
+def test_control_frame_flood_closes_only_its_own_connection(serve, kind):
     server = serve("--fronts=1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
-    is_over = threading.Event()
-    floods = [Flood(stream, FLOODS[kind], 250, is_over) for _ in range(4)]
+    stop = threading.Event()
+    floods = [Flood(stream, FLOODS[kind], 250, stop) for _ in range(4)]
     with Probe(stream) as probe:
         for flood in floods:
             flood.start()
         time.sleep(1.5)
-        is_over.set()
+        stop.set()
     for flood in floods:
         flood.join(20)
     probe.check(p99_ms_max=500)
     ordered = sorted(probe.seconds)
     assert ordered[len(ordered) // 2] < 0.5, f"median {ordered[len(ordered) // 2] * 1000:.0f} ms"
-    assert all(flood.cuts_count > 0 for flood in floods), [flood.sent_bytes for flood in floods]
+    assert all(flood.disconnects_count > 0 for flood in floods), [flood.sent_bytes for flood in floods]
     assert server.metric("millrace_connections_flooding_total") >= 4
     lines = server.log_path.read_bytes().count(b"floods")
     assert lines == 1, "all floods should share one log line"
 
 
-def test_a_flood_of_cancelled_requests_costs_its_connection(serve):
+def test_flood_of_cancelled_requests_closes_its_connection(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     path = FOLLOW.format(raw_http.segment(stream.name))
@@ -99,7 +99,7 @@ def test_a_flood_of_cancelled_requests_costs_its_connection(serve):
 
 
 @pytest.mark.parametrize("count", [20, 21, 120, 500])
-def test_requests_that_are_opened_and_cancelled_at_once_end_no_other(serve, count):
+def test_burst_of_cancelled_requests_does_not_affect_other_streams(serve, count):
     """Browsers do this when the user leaves a page. The append session on the same connection must continue."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -125,7 +125,7 @@ def test_requests_that_are_opened_and_cancelled_at_once_end_no_other(serve, coun
     assert stream.tail()["seq_num"] == 1
 
 
-def test_what_clients_do_in_earnest_is_no_flood(serve):
+def test_legitimate_traffic_is_not_treated_as_a_flood(serve):
     """Simulates an eager keepalive, repeated page navigation, and a reader that sends many window updates."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -141,21 +141,21 @@ def test_what_clients_do_in_earnest_is_no_flood(serve):
                 connection.send(frame(RST_STREAM, 0, stream_id, (8).to_bytes(4, "big")))
             time.sleep(0.02)
         reader = connection.open("GET", f"/v1{stream.path}/records?seq_num=0", {**headers, "content-type": "s2s/proto"})
-        taken = 0
-        while taken < 3_600_000:
+        received_bytes = 0
+        while received_bytes < 3_600_000:
             kind, flags, stream_id, payload = connection.read_frame()
             assert kind != GOAWAY, payload
             if kind == SETTINGS and not flags & 1:
                 connection.send(frame(SETTINGS, 1, 0))
             if kind == DATA and payload:
-                taken += len(payload) if stream_id == reader else 0
+                received_bytes += len(payload) if stream_id == reader else 0
                 for at in range(0, len(payload), 4096):
                     part = min(4096, len(payload) - at).to_bytes(4, "big")
                     connection.send(frame(WINDOW_UPDATE, 0, 0, part) + frame(WINDOW_UPDATE, 0, reader, part))
     assert server.metric("millrace_connections_flooding_total") == 0
 
 
-def test_a_head_in_parts_without_end_is_bounded(serve):
+def test_endless_continuation_frames_are_bounded(serve):
     """Endless small CONTINUATION frames close the connection, and its memory is released."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()

@@ -14,7 +14,7 @@ def eventually(check, seconds=30):
     return found
 
 
-def test_a_full_log_says_so_everywhere(serve):
+def test_full_log_is_reported_everywhere(serve):
     server = serve("--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "64MiB")
     health = lambda path="/health": raw_http.request(server.target, "GET", path)
     stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -24,15 +24,15 @@ def test_a_full_log_says_so_everywhere(serve):
     body = raw_http.append_input([b"x" * (MIB - 100)])
     proto = {"content-type": "application/protobuf"}
     for _ in range(100):
-        answer = stream.send("POST", "/records", None, proto, body)
-        if answer.status != 200:
+        response = stream.send("POST", "/records", None, proto, body)
+        if response.status != 200:
             break
-    assert (answer.status, answer.code) == (502, "hot_server")
+    assert (response.status, response.code) == (502, "hot_server")
     assert eventually(lambda: server.metric("millrace_shard_log_full") == 1)
     assert server.metric("millrace_shard_log_bytes_used") > 0.7 * 32 * MIB
     for path in ("/health", "/readyz"):
-        answer = health(path)
-        assert answer.status == 200 and answer.body.startswith(b"OK\nshard 0: its log is full"), answer
+        response = health(path)
+        assert response.status == 200 and response.body.startswith(b"OK\nshard 0: its log is full"), response
     assert health("/livez").body == b"OK"
     assert eventually(lambda: "WARN" in server.log_end() and "its log is full" in server.log_end())
     assert stream.read(seq_num=0, count=1).status == 200

@@ -12,7 +12,7 @@ from probe import Probe
 
 MIB = 1 << 20
 CONNECTION_MAX = 16
-FRONT_MAX = 1024
+WORKER_MAX = 1024
 HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 HEADERS = {"content-type": "application/grpc", "te": "trailers"}
@@ -43,12 +43,12 @@ def authorised(serve):
     return server, {"authorization": f"Bearer {secret}"}
 
 
-def test_watches_take_no_place_from_sessions(authorised):
+def test_health_watches_do_not_use_session_slots(authorised):
     server, token = authorised
     account = raw_http.Account(server.target)
     basin = raw_http.unique("basin")
     assert account.send("POST", "/basins", {"basin": basin}, token).status == 201
-    stream = account_stream(server, basin, token)
+    stream = create_probed_stream(server, basin, token)
     before = server.resident_bytes()
     clients = []
     try:
@@ -68,11 +68,11 @@ def test_watches_take_no_place_from_sessions(authorised):
             for client in clients:
                 client.receive(0.01)
             ended = sum(len(client.ended) for client in clients)
-            assert ended == 70 * CONNECTION_MAX - FRONT_MAX, ended
-            newcomer = Client(server.target)
-            lone = watch(newcomer)
-            newcomer.receive(0.2)
-            assert lone not in newcomer.ended
+            assert ended == 70 * CONNECTION_MAX - WORKER_MAX, ended
+            new_client = Client(server.target)
+            new_watch = watch(new_client)
+            new_client.receive(0.2)
+            assert new_watch not in new_client.ended
         probe.check(p99_ms_max=500)
         assert server.resident_bytes() - before < 64 * MIB
     finally:
@@ -80,27 +80,27 @@ def test_watches_take_no_place_from_sessions(authorised):
             client.socket.close()
 
 
-def account_stream(server, basin, token):
+def create_probed_stream(server, basin, token):
     account = raw_http.Basin(server.target, basin)
     assert account.send("POST", "/streams", {"stream": "probed"}, token).status == 201
     return account.stream("probed")
 
 
 @pytest.mark.parametrize("path", [HEALTH_WATCH, REFLECTION])
-def test_one_connection_has_few_of_them(serve, path):
+def test_anonymous_calls_are_limited_per_connection(serve, path):
     server = serve()
     with Client(server.target) as client:
         held = fill(client, CONNECTION_MAX, path)
-        beyond = watch(client, path)
-        assert client.heads[beyond]["grpc-status"] == "8", client.heads[beyond]
-        assert client.ask("GET", "/health") == 200
+        excess = watch(client, path)
+        assert client.heads[excess]["grpc-status"] == "8", client.heads[excess]
+        assert client.request("GET", "/health") == 200
         client.connection.reset_stream(held[0], 8)
         client.flush()
-        assert client.ask("GET", "/health") == 200
+        assert client.request("GET", "/health") == 200
         assert "grpc-status" not in client.heads[watch(client, path)]
 
 
-def test_large_heads_of_sessions_that_do_not_begin_are_not_kept(serve):
+def test_large_headers_of_idle_sessions_are_not_retained(serve):
     """Each session has 56 KB of metadata that is no longer needed, and never sends its first message."""
     server = serve()
     basin = raw_http.Account(server.target).create_basin()

@@ -17,10 +17,10 @@ import raw_http
 from probe import Probe
 
 STOP_SECONDS_MAX = 30
-QUICK_MS_MAX = 1000
+P99_MS_MAX = 1000
 
 
-class Bad:
+class BlockedOutput:
     """A stdout or stderr that accepts no writes."""
 
     def __init__(self, kind):
@@ -50,52 +50,52 @@ KINDS = ["a closed pipe", "a full disk", "an unread pipe"]
 @pytest.fixture
 def serve_into(tmp_path):
     """A function that starts a server with the given stdout and stderr."""
-    servers, bad = [], []
+    servers, blocked = [], []
 
     def start(stdout, stderr, *arguments, data="data"):
         server = millrace_process.Millrace(tmp_path / data, os.environ.get("MILLRACE_DRIVER", "auto"), arguments)
         server.port = millrace_process.free_port()
         command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
         command += ["--driver", server.driver, *arguments]
-        ends = {end: Bad(end) for end in {stdout, stderr} & set(KINDS)}
-        bad.extend(ends.values())
-        file = lambda end: ends[end].writer if end in ends else end
+        outputs = {end: BlockedOutput(end) for end in {stdout, stderr} & set(KINDS)}
+        blocked.extend(outputs.values())
+        file = lambda end: outputs[end].writer if end in outputs else end
         server.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file(stdout), stderr=file(stderr))
         servers.append(server)
         deadline = time.monotonic() + millrace_process.START_SECONDS_MAX
         while not server.healthy():
             assert server.alive() and time.monotonic() < deadline, server.process.poll()
             time.sleep(0.02)
-        return server, ends
+        return server, outputs
 
     yield start
     for server in servers:
         server.kill()
-    for end in bad:
+    for end in blocked:
         end.close()
 
 
 @pytest.mark.parametrize("level", ["info", "trace"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_log_that_takes_nothing_neither_stops_nor_delays_the_server(serve_into, kind, level):
+def test_blocked_log_output_neither_stops_nor_delays_the_server(serve_into, kind, level):
     server, _ = serve_into(subprocess.DEVNULL, kind, "--log", level)
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Probe(stream) as probe:
         until = time.monotonic() + float(os.environ.get("HOLD_SECONDS", 1))
         while time.monotonic() < until:
             raw_http.request(server.target, "GET", "/v1/basins")
-    probe.check(p99_ms_max=QUICK_MS_MAX)
+    probe.check(p99_ms_max=P99_MS_MAX)
     assert server.terminate() == 0
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_stdout_that_takes_nothing_does_not_stop_the_start(serve_into, kind):
+def test_blocked_stdout_does_not_prevent_startup(serve_into, kind):
     server, _ = serve_into(kind, subprocess.DEVNULL)
     assert server.healthy() and server.terminate() == 0
 
 
-def test_what_was_dropped_is_counted_and_told_once_somebody_reads_again(serve_into):
-    server, ends = serve_into(subprocess.DEVNULL, "an unread pipe", "--log", "trace")
+def test_dropped_lines_are_counted_and_reported_when_output_resumes(serve_into):
+    server, outputs = serve_into(subprocess.DEVNULL, "an unread pipe", "--log", "trace")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     deadline = time.monotonic() + 30
     connection = http.client.HTTPConnection(*raw_http.host_and_port(server.target), timeout=30)
@@ -105,7 +105,7 @@ def test_what_was_dropped_is_counted_and_told_once_somebody_reads_again(serve_in
         for _ in range(1000):
             raw_http.request_on(connection, "GET", f"/v1{stream.path}/records/tail", headers)
     # Reading frees space in the pipe.
-    reader, text = ends["an unread pipe"].reader, b""
+    reader, text = outputs["an unread pipe"].reader, b""
     os.set_blocking(reader, False)
     while b"of this log were dropped" not in text:
         assert time.monotonic() < deadline, text[-2000:]
@@ -119,25 +119,25 @@ def lines_of(server):
     return server.log_path.read_text().splitlines()
 
 
-def test_start_recovery_listening_and_stop_are_lines_without_colour_codes(serve):
+def test_lifecycle_events_are_logged_without_colour_codes(serve):
     server = serve()
     assert server.terminate() == 0
     text = server.log_path.read_text()
     assert "\x1b" not in text
-    said = [line for line in text.splitlines() if " INFO " in line]
+    info_lines = [line for line in text.splitlines() if " INFO " in line]
     for expected in ["millrace starts", "recovered", "listening", "SIGTERM: draining", "stopped: all that was accepted is durable"]:
-        assert any(expected in line for line in said), (expected, said)
-    start = next(line for line in said if "millrace starts" in line)
+        assert any(expected in line for line in info_lines), (expected, info_lines)
+    start = next(line for line in info_lines if "millrace starts" in line)
     assert f"pid={server.pid}" in start and "version=" in start and "commit=" in start
 
 
-def test_what_a_start_has_to_notice_is_said_once(serve):
+def test_startup_notice_is_logged_once(serve):
     assert serve().terminate() == 0
     server = serve("--segment-bytes", "16MiB")
     assert server.log_path.read_text().count("segments of 134217728 bytes; that does not change") == 1
 
 
-def test_the_log_in_json_is_an_object_per_line(tmp_path):
+def test_json_log_has_one_object_per_line(tmp_path):
     server = millrace_process.Millrace(tmp_path / "data", arguments=["--log-format", "json", "--log", "debug"])
     server.port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
@@ -164,14 +164,14 @@ def test_the_log_in_json_is_an_object_per_line(tmp_path):
 
 
 @pytest.mark.parametrize("no_colour", [False, True])
-def test_a_terminal_gets_colours_unless_it_wants_none_and_is_shown_the_root_token(tmp_path, no_colour):
-    terminal, ours = pty.openpty()
+def test_terminal_shows_the_root_token_and_respects_no_color(tmp_path, no_colour):
+    terminal, child_terminal = pty.openpty()
     server = millrace_process.Millrace(tmp_path / "data")
     server.port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
     environment = {**os.environ, "NO_COLOR": "1" if no_colour else ""}
-    server.process = subprocess.Popen([*command, "--auth", "required"], stdin=ours, stdout=ours, stderr=ours, env=environment)
-    os.close(ours)
+    server.process = subprocess.Popen([*command, "--auth", "required"], stdin=child_terminal, stdout=child_terminal, stderr=child_terminal, env=environment)
+    os.close(child_terminal)
     try:
         seen, deadline = b"", time.monotonic() + 20
         while b"listening" not in seen or b"export S2_ACCESS_TOKEN" not in seen:

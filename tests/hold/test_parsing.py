@@ -34,37 +34,37 @@ PROTO = {"content-type": "application/protobuf"}
 
 
 def rest(below, body, headers, coding, status):
-    packed = gzip.compress(body, 9) if coding == "gzip" else zstandard.compress(body)
-    assert len(packed) < 20_000
+    compressed = gzip.compress(body, 9) if coding == "gzip" else zstandard.compress(body)
+    assert len(compressed) < 20_000
 
-    def once(stream):
+    def send_once(stream):
         path = f"/v1{stream.path}/records" if below is None else below.format(stream.basin.name)
         headers_sent = {"s2-basin": stream.basin.name, "content-encoding": coding, **headers}
-        answer = raw_http.request(stream.target, "POST", path, headers_sent, packed)
-        assert answer.status == status, answer
+        response = raw_http.request(stream.target, "POST", path, headers_sent, compressed)
+        assert response.status == status, response
 
-    return once
+    return send_once
 
 
 def session(body):
-    packed = gzip.compress(body, 9)
+    compressed = gzip.compress(body, 9)
 
-    def once(stream):
+    def send_once(stream):
         with raw_http.Session.append(stream) as session:
-            session.send_frame(packed, raw_http.GZIP)
+            session.send_frame(compressed, raw_http.GZIP)
             assert session.read_head() == 200 and session.read_terminal()[0] == 422
 
-    return once
+    return send_once
 
 
 def call(path, message, status):
     framed = raw_grpc.framed(gzip.compress(message, 9), raw_grpc.COMPRESSED)
 
-    def once(stream):
+    def send_once(stream):
         headers = {"grpc-encoding": "gzip", "s2-basin": stream.basin.name}
         assert raw_grpc.call(stream.target, path, framed, headers).status == status
 
-    return once
+    return send_once
 
 
 def repeated(head, item, tail=b"", bytes_max=1 << 20):
@@ -103,14 +103,14 @@ def cpu_seconds(pid):
     return (int(fields[11]) + int(fields[12])) / 100
 
 
-def attack(stream, once, seconds, connections=CONNECTIONS):
+def attack(stream, send_once, seconds, connections=CONNECTIONS):
     """Repeats the attack on parallel connections, and returns the number of repetitions."""
     counts, errors, until = [], [], time.monotonic() + seconds
 
     def run():
         try:
             while time.monotonic() < until:
-                once(stream)
+                send_once(stream)
                 counts.append(1)
         except Exception as error:  # noqa: BLE001 - asserted below
             errors.append(error)
@@ -125,22 +125,22 @@ def attack(stream, once, seconds, connections=CONNECTIONS):
 
 
 @pytest.mark.parametrize("name", ATTACKS)
-def test_a_small_body_with_millions_of_parts_is_refused_soon(stream, name):
-    once = ATTACKS[name]
-    once(stream)
+def test_decompression_bomb_is_rejected_cheaply(stream, name):
+    send_once = ATTACKS[name]
+    send_once(stream)
     peak = stream.server.resident_bytes()
-    before, started = cpu_seconds(stream.server.pid), 6
-    for _ in range(started):
-        once(stream)
+    before, repetitions = cpu_seconds(stream.server.pid), 6
+    for _ in range(repetitions):
+        send_once(stream)
     # The kernel reports CPU time in hundredths of a second. A debug build on a slow machine takes 0.08 s.
-    assert (cpu_seconds(stream.server.pid) - before) / started <= 0.15
+    assert (cpu_seconds(stream.server.pid) - before) / repetitions <= 0.15
     assert stream.server.resident_bytes() - peak < 64 << 20
 
 
 @pytest.mark.parametrize("name", ["JSON records", "legacy append", "protobuf records", "gRPC records"])
-def test_a_client_beside_eight_such_connections_is_served(stream, name):
-    beside = stream.basin.create_stream()
-    with Probe(beside) as probe:
+def test_client_is_served_during_eight_parallel_attacks(stream, name):
+    probed = stream.basin.create_stream()
+    with Probe(probed) as probe:
         assert attack(stream, ATTACKS[name], SECONDS) > CONNECTIONS
     probe.check(p99_ms_max=500)
     assert stream.tail()["seq_num"] == 0

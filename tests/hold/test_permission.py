@@ -23,7 +23,7 @@ EVERYTHING = {"basins": {"prefix": ""}, "streams": {"prefix": ""}, "access_token
 ALL_GROUPS = {group: {"read": True, "write": True} for group in ("account", "basin", "stream")}
 
 
-def ask(server, token, method, path, value=None, basin=None):
+def send(server, token, method, path, value=None, basin=None):
     headers = {"authorization": f"Bearer {token}", **({"s2-basin": basin} if basin else {})}
     body = None
     if value is not None:
@@ -33,16 +33,16 @@ def ask(server, token, method, path, value=None, basin=None):
 
 def issue(server, token, name, **fields):
     scope = {**EVERYTHING, "op_groups": ALL_GROUPS, **fields.pop("scope", {})}
-    answer = ask(server, token, "POST", "/access-tokens", {"id": name, "scope": scope, **fields})
-    assert answer.status == 201, answer
-    return answer.json()["access_token"]
+    response = send(server, token, "POST", "/access-tokens", {"id": name, "scope": scope, **fields})
+    assert response.status == 201, response
+    return response.json()["access_token"]
 
 
-def soon(seconds):
+def time_in(seconds):
     return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=seconds)).isoformat()
 
 
-class Begun:
+class PartialRequest:
     """An HTTP/1.1 request whose last two body bytes are withheld until `finish`."""
 
     def __init__(self, server, token, method, path, value, basin):
@@ -60,7 +60,7 @@ class Begun:
             return conversation.read_head(), conversation.received_body()
 
 
-class BegunCall:
+class PartialCall:
     """A gRPC call that withholds the end of its message, or the first message of a session, until `finish`."""
 
     def __init__(self, server, token, path, message, basin, keep=2):
@@ -81,47 +81,47 @@ class BegunCall:
         """Sends the withheld bytes and returns the gRPC status."""
         self.connection.send_data(1, self.rest, end_stream=True)
         self.socket.sendall(self.connection.data_to_send())
-        answer = raw_grpc.Answer()
+        response = raw_grpc.Response()
         with self.socket:
             while True:
                 for event in self.connection.receive_data(self.socket.recv(65536)):
                     if isinstance(event, h2.events.ResponseReceived):
-                        answer.head = dict(event.headers)
+                        response.head = dict(event.headers)
                     elif isinstance(event, h2.events.TrailersReceived):
-                        answer.trailers = dict(event.headers)
+                        response.trailers = dict(event.headers)
                     elif isinstance(event, h2.events.StreamEnded):
-                        return answer.status
+                        return response.status
 
 
 @pytest.fixture
 def server(serve):
     server = serve(environment={"MILLRACE_ROOT_TOKEN": ROOT})
-    assert ask(server, ROOT, "POST", "/basins", {"basin": "the-basin"}).status == 201
+    assert send(server, ROOT, "POST", "/basins", {"basin": "the-basin"}).status == 201
     for stream in ("rest", "first", "call", "session", "changed", "leased"):
-        assert ask(server, ROOT, "POST", "/streams", {"stream": stream}, "the-basin").status == 201
+        assert send(server, ROOT, "POST", "/streams", {"stream": stream}, "the-basin").status == 201
     return server
 
 
 def revoked(server):
     """Returns a token and a function that revokes it."""
     def end():
-        assert ask(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
+        assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
     return issue(server, ROOT, "victim"), end
 
 
 def expired(server):
-    token = issue(server, ROOT, "victim", expires_at=soon(2.5))
+    token = issue(server, ROOT, "victim", expires_at=time_in(2.5))
     return token, lambda: time.sleep(2.6)
 
 
 @pytest.mark.parametrize("ending", [revoked, expired])
-def test_what_a_token_began_before_its_end_is_not_done_after_it(server, ending):
+def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
     token, end = ending(server)
     record = {"records": [{"body": "too late"}]}
     scope = {**EVERYTHING, "op_groups": ALL_GROUPS}
     config = {"default_stream_config": {"retention_policy": {"age": 77}}}
     requests = {
-        name: Begun(server, token, method, path, value, "the-basin")
+        name: PartialRequest(server, token, method, path, value, "the-basin")
         for name, method, path, value in [
             ("append", "POST", "/streams/rest/records", record),
             ("legacy append", "POST", "/the-basin/first", {"records": [{"body": "bGF0ZQ=="}]}),
@@ -137,7 +137,7 @@ def test_what_a_token_began_before_its_end_is_not_done_after_it(server, ending):
     }
     block = raw_http.block
     calls = {
-        name: BegunCall(server, token, path, message, "the-basin", keep)
+        name: PartialCall(server, token, path, message, "the-basin", keep)
         for name, path, message, keep in [
             ("append", "StreamService/Append", block(1, block(1, b"call") + block(2, block(3, b"late"))), 2),
             ("session", "StreamService/AppendSession",
@@ -150,27 +150,27 @@ def test_what_a_token_began_before_its_end_is_not_done_after_it(server, ending):
     }
     time.sleep(0.2)
     end()
-    answers = {name: begun.finish() for name, begun in requests.items()}
-    assert {name: status for name, (status, _) in answers.items()} == dict.fromkeys(requests, 401)
-    assert all(json.loads(body)["code"] == "authn" for _, body in answers.values()), answers
+    responses = {name: partial.finish() for name, partial in requests.items()}
+    assert {name: status for name, (status, _) in responses.items()} == dict.fromkeys(requests, 401)
+    assert all(json.loads(body)["code"] == "authn" for _, body in responses.values()), responses
     assert {name: call.finish() for name, call in calls.items()} == dict.fromkeys(calls, 16)
     for stream in ("rest", "first", "call", "session"):
-        tail = ask(server, ROOT, "GET", f"/streams/{stream}/records/tail", basin="the-basin").json()["tail"]
+        tail = send(server, ROOT, "GET", f"/streams/{stream}/records/tail", basin="the-basin").json()["tail"]
         assert tail["seq_num"] == 0, stream
-    names = [basin["name"] for basin in ask(server, ROOT, "GET", "/basins").json()["basins"]]
+    names = [basin["name"] for basin in send(server, ROOT, "GET", "/basins").json()["basins"]]
     assert names == ["the-basin"]
-    streams = [stream["name"] for stream in ask(server, ROOT, "GET", "/streams", basin="the-basin").json()["streams"]]
+    streams = [stream["name"] for stream in send(server, ROOT, "GET", "/streams", basin="the-basin").json()["streams"]]
     assert streams == sorted(["rest", "first", "call", "session", "changed", "leased"])
-    assert "77" not in str(ask(server, ROOT, "GET", "/basins/the-basin").json())
-    assert ask(server, ROOT, "GET", "/streams/changed", basin="the-basin").json()["retention_policy"]["age"] != 77
-    tokens = [token["id"] for token in ask(server, ROOT, "GET", "/access-tokens").json()["access_tokens"]]
+    assert "77" not in str(send(server, ROOT, "GET", "/basins/the-basin").json())
+    assert send(server, ROOT, "GET", "/streams/changed", basin="the-basin").json()["retention_policy"]["age"] != 77
+    tokens = [token["id"] for token in send(server, ROOT, "GET", "/access-tokens").json()["access_tokens"]]
     assert "child" not in tokens
-    assert ask(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
+    assert send(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
 
 
-def test_a_lease_that_was_waited_for_is_not_given_to_a_token_that_ended(server):
+def test_lease_is_not_granted_to_a_waiter_whose_token_was_revoked(server):
     token = issue(server, ROOT, "victim")
-    held = ask(server, ROOT, "POST", "/streams/leased/lease", {"holder": "first", "duration_ms": 1500}, "the-basin")
+    held = send(server, ROOT, "POST", "/streams/leased/lease", {"holder": "first", "duration_ms": 1500}, "the-basin")
     assert held.status == 200, held
     body = json.dumps({"holder": "second", "duration_ms": 60000, "wait_ms": 20000})
     with raw_http.Conversation(server.target) as waiting:
@@ -178,10 +178,10 @@ def test_a_lease_that_was_waited_for_is_not_given_to_a_token_that_ended(server):
                           "content-type": "application/json", "content-length": len(body)})
         waiting.socket.sendall(body.encode())
         time.sleep(0.2)
-        assert ask(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
+        assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
         assert (waiting.read_head(), json.loads(waiting.received_body())["code"]) == (401, "authn")
     time.sleep(1.5)
-    assert ask(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
+    assert send(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
 
 
 def test_inputs_of_a_session_that_come_after_the_revocation_are_not_appended(server):
@@ -193,88 +193,88 @@ def test_inputs_of_a_session_that_come_after_the_revocation_are_not_appended(ser
         # Send the next input except for its last byte.
         frame = raw_http.frame(raw_http.append_input([b"too late"]))
         session.send_chunk(frame[:-1])
-        assert ask(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
+        assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
         session.send_chunk(frame[-1:])
         status, body = session.read_terminal()
         assert (status, body["code"]) == (401, "authn")
-    tail = ask(server, ROOT, "GET", "/streams/session/records/tail", basin="the-basin").json()["tail"]
+    tail = send(server, ROOT, "GET", "/streams/session/records/tail", basin="the-basin").json()["tail"]
     assert tail["seq_num"] == 1
 
 
 # ---------------------------------------------------------------- lockout protection
 
 
-def said(server, beginning):
+def printed_after(server, prefix):
     """Returns the rest of the last output line with this prefix. Waits, because serving may start before printing."""
     until = time.monotonic() + 10
     while time.monotonic() < until:
-        lines = [line for line in server.log_path.read_text().splitlines() if line.startswith(beginning)]
+        lines = [line for line in server.log_path.read_text().splitlines() if line.startswith(prefix)]
         if lines:
-            return lines[-1].removeprefix(beginning)
+            return lines[-1].removeprefix(prefix)
         time.sleep(0.05)
     raise AssertionError(server.log_end())
 
 
-def made_token(server):
-    return said(server, "export S2_ACCESS_TOKEN=")
+def generated_token(server):
+    return printed_after(server, "export S2_ACCESS_TOKEN=")
 
 
-def test_the_last_token_that_may_do_everything_stays(serve):
+def test_last_administrator_token_cannot_be_revoked(serve):
     server = serve("--auth", "required", "--root-token-out", "-")
-    root = made_token(server)
-    manages = {"op_groups": {}, "ops": ["issue-access-token", "revoke-access-token"]}
-    manager = issue(server, root, "manager", scope=manages)
+    root = generated_token(server)
+    manager_scope = {"op_groups": {}, "ops": ["issue-access-token", "revoke-access-token"]}
+    manager = issue(server, root, "manager", scope=manager_scope)
     narrow = issue(server, root, "narrow", scope={"basins": {"prefix": "a"}})
-    for who in (manager, narrow, root):
-        answer = ask(server, who, "DELETE", "/access-tokens/root")
-        assert (answer.status, answer.code) == (422, "invalid") and "last" in answer.json()["message"], answer
-    assert ask(server, root, "POST", "/basins", {"basin": "still-possible"}).status == 201
-    issue(server, root, "short", expires_at=soon(1))
+    for caller in (manager, narrow, root):
+        response = send(server, caller, "DELETE", "/access-tokens/root")
+        assert (response.status, response.code) == (422, "invalid") and "last" in response.json()["message"], response
+    assert send(server, root, "POST", "/basins", {"basin": "still-possible"}).status == 201
+    issue(server, root, "short", expires_at=time_in(1))
     time.sleep(1.1)
-    assert ask(server, manager, "DELETE", "/access-tokens/root").status == 422, "an expired token must not count"
+    assert send(server, manager, "DELETE", "/access-tokens/root").status == 422, "an expired token must not count"
     second = issue(server, root, "second")
-    assert ask(server, manager, "DELETE", "/access-tokens/root").status == 204
-    assert ask(server, manager, "DELETE", "/access-tokens/second").status == 422
-    assert ask(server, root, "GET", "/basins").status == 401
-    assert ask(server, second, "POST", "/basins", {"basin": "possible-again"}).status == 201
+    assert send(server, manager, "DELETE", "/access-tokens/root").status == 204
+    assert send(server, manager, "DELETE", "/access-tokens/second").status == 422
+    assert send(server, root, "GET", "/basins").status == 401
+    assert send(server, second, "POST", "/basins", {"basin": "possible-again"}).status == 201
 
 
-def test_recovery_by_a_root_token_of_the_settings_revokes_the_lost_one(serve, tmp_path):
+def test_configured_root_token_revokes_the_generated_one(serve, tmp_path):
     server = serve("--auth", "required", "--root-token-out", "-")
-    lost = made_token(server)
+    lost = generated_token(server)
     other = issue(server, lost, "other")
     assert server.terminate() == 0
     (tmp_path / "root").write_text(ROOT + "\n")
     server = serve("--root-token-file", str(tmp_path / "root"))
-    assert "was revoked" in said(server, "the root token that was made at an earlier start")
-    assert [ask(server, token, "GET", "/basins").status for token in (lost, other, ROOT)] == [401, 200, 200]
+    assert "was revoked" in printed_after(server, "the root token that was made at an earlier start")
+    assert [send(server, token, "GET", "/basins").status for token in (lost, other, ROOT)] == [401, 200, 200]
     # A configured root token prevents lockout, so the last stored token can be revoked.
-    assert ask(server, ROOT, "DELETE", "/access-tokens/other").status == 204
+    assert send(server, ROOT, "DELETE", "/access-tokens/other").status == 204
     assert server.terminate() == 0
     server.log_path.unlink()
     server = serve("--auth", "required", "--root-token-out", "-")
-    assert ask(server, lost, "GET", "/basins").status == 401, "the token should stay revoked"
-    assert ask(server, made_token(server), "POST", "/basins", {"basin": "created-again"}).status == 201
+    assert send(server, lost, "GET", "/basins").status == 401, "the token should stay revoked"
+    assert send(server, generated_token(server), "POST", "/basins", {"basin": "created-again"}).status == 201
 
 
-def test_the_file_of_a_root_token_goes_with_it(serve, tmp_path):
+def test_root_token_file_is_removed_when_its_token_is_revoked(serve, tmp_path):
     server = serve("--auth", "required")
-    said(server, "export S2_ACCESS_TOKEN")
+    printed_after(server, "export S2_ACCESS_TOKEN")
     file = server.data / "root-token"
-    assert ask(server, file.read_text().strip(), "GET", "/basins").status == 200
+    assert send(server, file.read_text().strip(), "GET", "/basins").status == 200
     assert server.terminate() == 0
     server.start()
     assert file.exists(), "the root token is still valid, so its file should remain"
     assert server.terminate() == 0
     (tmp_path / "root").write_text(ROOT + "\n")
     server = serve("--root-token-file", str(tmp_path / "root"))
-    said(server, "the root token that was made at an earlier start")
+    printed_after(server, "the root token that was made at an earlier start")
     assert "root-token held a root token that was revoked, and was removed" in server.log_end(1 << 20)
     assert not file.exists() and (tmp_path / "root").exists()
 
 
 @pytest.mark.parametrize("given", ["variable", "flag", "file", "variable of a file", "settings"])
-def test_a_root_token_that_is_given_but_empty_refuses_the_start(tmp_path, given):
+def test_empty_root_token_prevents_startup(tmp_path, given):
     (tmp_path / "empty").write_text("\n")
     (tmp_path / "millrace.toml").write_text('root-token = ""\n')
     arguments, environment = {

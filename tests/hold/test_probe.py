@@ -6,7 +6,7 @@ import raw_http
 from probe import Probe
 
 
-def test_a_client_beside_no_attack_is_served(serve):
+def test_probe_is_served_without_an_attack(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Probe(stream) as probe:

@@ -25,7 +25,7 @@ def run(*arguments, environment=None):
     )
 
 
-def until(server, text, seconds_max=20):
+def wait_for_log(server, text, seconds_max=20):
     """Waits until the log contains `text`."""
     deadline = time.monotonic() + seconds_max
     while text not in server.log_end(100_000):
@@ -33,7 +33,7 @@ def until(server, text, seconds_max=20):
         time.sleep(0.02)
 
 
-def keep_open(server):
+def open_session(server):
     """Opens a tailing session, which a drain waits for."""
     stream = raw_http.Account(server.target).create_basin().create_stream()
     session = socket.create_connection(("127.0.0.1", server.port), 10)
@@ -46,47 +46,47 @@ def keep_open(server):
 # ---------------------------------------------------------------- signals
 
 
-def test_sighup_is_answered_in_the_log_and_ends_nothing(serve):
+def test_sighup_is_logged_and_does_not_stop_the_server(serve):
     server = serve()
     for _ in range(2):
         server.process.send_signal(signal.SIGHUP)
-    until(server, "no certificates and no settings file to read again")
+    wait_for_log(server, "no certificates and no settings file to read again")
     assert server.healthy() and server.terminate() == 0
 
 
-def test_sighup_reads_certificates_and_the_settings_file_again(serve, tmp_path):
+def test_sighup_reloads_certificates_and_the_settings_file(serve, tmp_path):
     file = tmp_path / "millrace.toml"
     file.write_text('log = "info"\nsessions-max = 100\n')
     server = serve("--config", str(file))
     assert "DEBUG" not in server.log_end(1 << 20)
     file.write_text('log = "debug"\nsessions-max = 200\n')
     server.process.send_signal(signal.SIGHUP)
-    until(server, "the log's filter is `debug`; only a restart puts in force what else has changed: sessions-max")
+    wait_for_log(server, "the log's filter is `debug`; only a restart puts in force what else has changed: sessions-max")
     raw_http.request(server.target, "GET", "/v1/basins")
-    until(server, "DEBUG")
+    wait_for_log(server, "DEBUG")
     file.write_text("log = 7\n")
     server.process.send_signal(signal.SIGHUP)
-    until(server, "the settings before stay in force")
+    wait_for_log(server, "the settings before stay in force")
     assert server.healthy() and server.terminate() == 0
 
 
-def test_a_repeat_within_two_seconds_is_the_same_signal(serve):
+def test_repeated_signal_within_two_seconds_is_ignored(serve):
     server = serve()
-    session = keep_open(server)
+    session = open_session(server)
     server.process.send_signal(signal.SIGTERM)
-    until(server, "SIGTERM: draining")
+    wait_for_log(server, "SIGTERM: draining")
     server.process.send_signal(signal.SIGTERM)
-    until(server, "is taken for the same one")
+    wait_for_log(server, "is taken for the same one")
     session.close()
     assert server.process.wait(30) == 0
     assert "stopped: all that was accepted is durable" in server.log_end()
 
 
-def test_a_second_signal_later_stops_at_once_and_says_so(serve):
+def test_later_second_signal_stops_immediately_and_is_logged(serve):
     server = serve()
-    session = keep_open(server)
+    session = open_session(server)
     server.process.send_signal(signal.SIGTERM)
-    until(server, "SIGTERM: draining")
+    wait_for_log(server, "SIGTERM: draining")
     time.sleep(2.1)
     server.process.send_signal(signal.SIGINT)
     assert server.process.wait(10) == 1
@@ -94,7 +94,7 @@ def test_a_second_signal_later_stops_at_once_and_says_so(serve):
     session.close()
 
 
-def test_a_drain_by_number_asks_no_process_that_is_not_a_server(serve):
+def test_drain_by_pid_signals_only_a_server(serve):
     sleeper = subprocess.Popen(["sleep", "60"])
     try:
         refused = run("drain", "--pid", str(sleeper.pid))
@@ -104,8 +104,8 @@ def test_a_drain_by_number_asks_no_process_that_is_not_a_server(serve):
         sleeper.kill()
         sleeper.wait()
     server = serve()
-    asked = run("drain", "--pid", str(server.pid), "--wait", "30s")
-    assert asked.returncode == 0, asked.stderr
+    drained = run("drain", "--pid", str(server.pid), "--wait", "30s")
+    assert drained.returncode == 0, drained.stderr
     assert server.process.wait(5) == 0
 
 
@@ -116,7 +116,7 @@ def test_a_drain_by_number_asks_no_process_that_is_not_a_server(serve):
     ("listen", "host"),
     [("localhost:{}", "127.0.0.1"), ("{}", "127.0.0.1"), ("[::1]:{}", "::1"), (":{}", "127.0.0.1")],
 )
-def test_an_address_may_be_written_as_people_do(tmp_path, listen, host):
+def test_listen_address_accepts_common_forms(tmp_path, listen, host):
     port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", listen.format(port), "--data", str(tmp_path / "data")]
     command += ["--insecure"] if listen.startswith(":") else []
@@ -137,7 +137,7 @@ def test_an_address_may_be_written_as_people_do(tmp_path, listen, host):
         process.wait()
 
 
-def shown(*arguments, environment=None):
+def printed_config(*arguments, environment=None):
     """Returns the output of `--print-config` as a dictionary of settings."""
     printed = run("serve", "--print-config", *arguments, environment=environment)
     assert printed.returncode == 0, printed.stderr
@@ -161,8 +161,8 @@ def shown(*arguments, environment=None):
         ("MILLRACE_LISTEN", "", "listen", '"127.0.0.1:8080"'),
     ],
 )
-def test_a_variable_may_be_written_as_people_do(variable, value, name, expected):
-    line = shown(environment={variable: value})[name]
+def test_environment_variable_accepts_common_forms(variable, value, name, expected):
+    line = printed_config(environment={variable: value})[name]
     assert line.split("#")[0].strip() == expected
     assert ("default" if value == "" else f"environment {variable}") in line
 
@@ -181,21 +181,21 @@ def test_a_variable_may_be_written_as_people_do(variable, value, name, expected)
         (["--log-bytes-max", "1MiB"], {}, ["log-bytes-max is 1MiB", "at least", "flag --log-bytes-max"]),
     ],
 )
-def test_a_value_that_is_none_is_refused_by_name_with_its_source(tmp_path, arguments, environment, named):
+def test_invalid_value_is_rejected_with_its_name_and_source(tmp_path, arguments, environment, named):
     refused = run("serve", "--data", str(tmp_path / "data"), *arguments, environment=environment)
     assert refused.returncode == 2
     assert all(part in refused.stderr for part in named), refused.stderr
     assert not (tmp_path / "data").exists()
 
 
-def test_a_value_of_the_file_is_refused_with_its_line(tmp_path):
+def test_invalid_value_in_the_file_is_rejected_with_its_line(tmp_path):
     file = tmp_path / "millrace.toml"
     file.write_text('log = "info"\nfronts = "many"\n')
     refused = run("serve", "--config", str(file))
     assert refused.returncode == 2 and str(file) in refused.stderr and "line 2" in refused.stderr
 
 
-def test_an_unknown_variable_is_warned_of_with_the_nearest_name(tmp_path):
+def test_unknown_variable_causes_a_warning_with_a_suggestion(tmp_path):
     environment = {"MILLRACE_LISEN": "1", "MILLRACE_SERVICE_HOST": "10.0.0.1", "MILLRACE_PORT": "tcp://10.0.0.1:80"}
     checked = run("serve", "--check-config", environment=environment)
     assert checked.returncode == 0
@@ -204,7 +204,7 @@ def test_an_unknown_variable_is_warned_of_with_the_nearest_name(tmp_path):
     assert "MILLRACE_SERVICE_HOST" not in checked.stderr and "MILLRACE_PORT" not in checked.stderr
 
 
-def test_check_config_checks_all_and_touches_nothing(tmp_path):
+def test_check_config_validates_everything_and_writes_nothing(tmp_path):
     data, key = tmp_path / "data", tmp_path / "tls.key"
     good = run("serve", "--check-config", "--data", str(data))
     assert good.returncode == 0 and "good" in good.stdout
@@ -224,8 +224,8 @@ def test_check_config_checks_all_and_touches_nothing(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["init.json", "tls.key"]
 
 
-def test_print_config_says_what_is_in_force_and_is_a_settings_file(tmp_path):
-    lines = shown("--data", str(tmp_path / "data"), "--auth", "AUTO")
+def test_print_config_shows_effective_values_as_a_valid_settings_file(tmp_path):
+    lines = printed_config("--data", str(tmp_path / "data"), "--auth", "AUTO")
     assert re.search(r"in force: \d+", lines["fronts"]) and re.search(r"in force: \d+", lines["shards"])
     assert "in force: off" in lines["auth"]
     printed = run("serve", "--print-config", "--data", str(tmp_path / "data")).stdout
@@ -247,12 +247,12 @@ def test_help_shows_defaults_under_headings_and_the_version_its_commit():
 # ---------------------------------------------------------------- startup
 
 
-def test_a_refused_start_leaves_nothing_behind(tmp_path):
-    taken = socket.create_server(("127.0.0.1", 0))
+def test_failed_start_leaves_no_files(tmp_path):
+    occupied = socket.create_server(("127.0.0.1", 0))
     key = tmp_path / "key.pem"
     key.write_text("no key")
     for arguments, status in [
-        (["--listen", f"127.0.0.1:{taken.getsockname()[1]}"], 69),
+        (["--listen", f"127.0.0.1:{occupied.getsockname()[1]}"], 69),
         (["--listen", "127.0.0.1:0", "--tls-cert", str(key), "--tls-key", str(key)], 2),
         (["--listen", "127.0.0.1:0", "--init-file", str(tmp_path / "none.json")], 2),
         (["--listen", "127.0.0.1:0", "--auth", "required", "--root-token-out", str(tmp_path / "no/where")], 2),
@@ -260,7 +260,7 @@ def test_a_refused_start_leaves_nothing_behind(tmp_path):
         refused = run("serve", "--data", str(tmp_path / "data"), *arguments)
         assert refused.returncode == status, (arguments, refused.stderr)
         assert [path.name for path in tmp_path.iterdir()] == ["key.pem"], arguments
-    taken.close()
+    occupied.close()
 
 
 def root_token_of(path):
@@ -268,52 +268,52 @@ def root_token_of(path):
     return path.read_text().strip()
 
 
-def may_list(server, token):
+def list_status(server, token):
     return raw_http.request(server.target, "GET", "/v1/basins", {"authorization": f"Bearer {token}"}).status
 
 
 @pytest.mark.parametrize("chosen", [False, True])
-def test_a_made_root_token_goes_to_a_file_that_the_banner_names(serve, tmp_path, chosen):
+def test_generated_root_token_is_written_to_the_file_in_the_banner(serve, tmp_path, chosen):
     path = tmp_path / "elsewhere" if chosen else tmp_path / "data" / "root-token"
     server = serve("--auth", "required", *(["--root-token-out", str(path)] if chosen else []))
-    until(server, "export S2_ACCESS_TOKEN")
+    wait_for_log(server, "export S2_ACCESS_TOKEN")
     token = root_token_of(path)
-    assert may_list(server, token) == 200 and may_list(server, "other") == 401
-    said = server.log_end(1 << 20)
-    assert token not in said and f"\"$(cat '{path}')\"" in said
+    assert list_status(server, token) == 200 and list_status(server, "other") == 401
+    output = server.log_end(1 << 20)
+    assert token not in output and f"\"$(cat '{path}')\"" in output
     assert server.terminate() == 0
     path.unlink()
     server.start()
-    assert may_list(server, token) == 200 and not path.exists(), "the root token should be generated only once"
+    assert list_status(server, token) == 200 and not path.exists(), "the root token should be generated only once"
 
 
-def test_a_made_root_token_is_shown_where_that_is_asked_for(serve):
+def test_generated_root_token_is_printed_on_request(serve):
     server = serve("--auth", "required", "--root-token-out", "-")
-    until(server, "export S2_ACCESS_TOKEN=mr_")
+    wait_for_log(server, "export S2_ACCESS_TOKEN=mr_")
     token = re.search("S2_ACCESS_TOKEN=(mr_.*)", server.log_end()).group(1)
-    assert may_list(server, token) == 200
+    assert list_status(server, token) == 200
 
 
-def test_no_file_is_written_over_with_a_root_token(tmp_path):
-    kept = tmp_path / "kept"
-    kept.write_text("mine")
-    refused = run("serve", "--listen", "127.0.0.1:0", "--data", str(tmp_path / "data"), "--auth", "required", "--root-token-out", str(kept))
-    assert refused.returncode != 0 and str(kept) in refused.stderr and kept.read_text() == "mine"
+def test_root_token_never_overwrites_a_file(tmp_path):
+    existing = tmp_path / "kept"
+    existing.write_text("mine")
+    refused = run("serve", "--listen", "127.0.0.1:0", "--data", str(tmp_path / "data"), "--auth", "required", "--root-token-out", str(existing))
+    assert refused.returncode != 0 and str(existing) in refused.stderr and existing.read_text() == "mine"
 
 
-def test_secrets_that_others_may_read_are_warned_of(serve, tmp_path):
+def test_secret_readable_by_others_causes_a_warning(serve, tmp_path):
     secret = tmp_path / "root-token"
     secret.write_text(ROOT_TOKEN)
     secret.chmod(0o640)
     server = serve("--root-token-file", str(secret))
-    until(server, "chmod 600")
+    wait_for_log(server, "chmod 600")
     assert str(secret) in server.log_end() and ROOT_TOKEN not in server.log_end(1 << 20)
     secret.chmod(0o600)
     server = serve("--root-token-file", str(secret), data="other")
     assert "chmod" not in server.log_end(1 << 20)
 
 
-def test_an_empty_variable_that_names_the_settings_file_is_none():
+def test_empty_config_variable_is_ignored():
     assert run("serve", "--print-config", environment={"MILLRACE_CONFIG": ""}).returncode == 0
 
 
@@ -335,7 +335,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 """
 
 
-def test_a_clock_before_1970_is_told_to_whoever_asks_until_it_is_set(tmp_path):
+def test_clock_before_1970_is_reported_until_it_is_corrected(tmp_path):
     (tmp_path / "clock.c").write_text(SHIFTED_CLOCK)
     subprocess.run(["cc", "-shared", "-fPIC", "-o", tmp_path / "clock.so", tmp_path / "clock.c", "-ldl"], check=True)
     wrong = tmp_path / "wrong"
@@ -345,9 +345,9 @@ def test_a_clock_before_1970_is_told_to_whoever_asks_until_it_is_set(tmp_path):
     server.environment = {"LD_PRELOAD": str(tmp_path / "clock.so"), "CLOCK_IS_WRONG": str(wrong)}
     server.spawn()
     try:
-        until(server, "listening on")
-        answer = raw_http.request(server.target, "GET", "/health", timeout=5)
-        assert (answer.status, answer.code) == (500, "other") and "before 1970" in answer.json()["message"]
+        wait_for_log(server, "listening on")
+        response = raw_http.request(server.target, "GET", "/health", timeout=5)
+        assert (response.status, response.code) == (500, "other") and "before 1970" in response.json()["message"]
         wrong.unlink()
         assert server.healthy(), "the server should recover without a restart"
         stream = raw_http.Account(server.target).create_basin().create_stream()

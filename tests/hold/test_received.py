@@ -12,10 +12,10 @@ from h2_by_hand import DATA, WINDOW_UPDATE, frame
 from probe import Probe
 
 MIB = 1 << 20
-FRONT_BYTES = 64 * MIB
+WORKER_BYTES = 64 * MIB
 
 
-def heads_that_wait_for_bodies(stream, connections):
+def headers_without_bodies(stream, connections):
     """Sends 56 KB of headers without a token or a body. The server stops reading a connection that exceeds its share.
     """
     headers = {"s2-basin": stream.basin.name, "content-type": "application/json", **{f"x-{n}": "y" * 7000 for n in range(8)}}
@@ -27,14 +27,14 @@ def heads_that_wait_for_bodies(stream, connections):
                 connection.open("POST", f"/v1{stream.path}/records", headers, ends=False)
 
 
-def heads_of_http1_without_end(stream, connections):
+def incomplete_http1_headers(stream, connections):
     for _ in range(600):
         conversation = raw_http.Conversation(stream.target)
         connections.append(conversation.socket)
         conversation.socket.sendall(b"GET /health HTTP/1.1\r\nx: " + b"y" * 60_000)
 
 
-def windows_that_nobody_reads(stream, connections):
+def unread_windows(stream, connections):
     """Opens rate-limited sessions. The second batch waits, and later ones stay in the flow-control window."""
     batch = raw_http.frame(raw_http.append_input([b"k" * 15_000]))
     for _ in range(6):
@@ -49,7 +49,7 @@ def windows_that_nobody_reads(stream, connections):
             connection.send(frame(DATA, 0, session, batch) * 4)
 
 
-def crumbs(stream, connections):
+def one_byte_frames(stream, connections):
     """Sends one-byte DATA frames, whose overhead exceeds their payload."""
     for _ in range(8):
         connection = h2_by_hand.Connection(stream.target)
@@ -63,23 +63,23 @@ def crumbs(stream, connections):
             connection.send(frame(DATA, 0, session, b"\0") * 15_000)
 
 
-class Watcher(threading.Thread):
+class MemorySampler(threading.Thread):
     """Samples the server's peak resident memory and peak memory budget usage."""
 
     def __init__(self, server):
         super().__init__(daemon=True)
-        self.server, self.peak, self.held, self.is_over = server, 0, 0, threading.Event()
+        self.server, self.peak, self.held, self.stopped = server, 0, 0, threading.Event()
 
     def __enter__(self):
         self.start()
         return self
 
     def __exit__(self, *_):
-        self.is_over.set()
+        self.stopped.set()
         self.join()
 
     def run(self):
-        while not self.is_over.wait(0.05):
+        while not self.stopped.wait(0.05):
             self.peak = max(self.peak, self.server.resident_bytes())
             with contextlib.suppress(OSError, AssertionError):
                 self.held = max(self.held, held_bytes(self.server))
@@ -90,25 +90,25 @@ def held_bytes(server):
     return server.metric("millrace_front_buffered_bytes")
 
 
-@pytest.mark.parametrize("attack", [heads_that_wait_for_bodies, heads_of_http1_without_end, windows_that_nobody_reads, crumbs])
+@pytest.mark.parametrize("attack", [headers_without_bodies, incomplete_http1_headers, unread_windows, one_byte_frames])
 def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
-    server = serve("--fronts=1", f"--front-bytes-max={FRONT_BYTES}", "--stream-limits=appends-per-second=100")
+    server = serve("--fronts=1", f"--front-bytes-max={WORKER_BYTES}", "--stream-limits=appends-per-second=100")
     account = raw_http.Account(server.target)
     stream, probed = account.create_basin().create_stream(), account.create_basin().create_stream()
     before = server.resident_bytes()
     connections = []
     try:
-        with Probe(probed) as probe, Watcher(server) as watcher:
+        with Probe(probed) as probe, MemorySampler(server) as sampler:
             with contextlib.suppress(OSError):  # A disconnect also bounds the memory.
                 attack(stream, connections)
             time.sleep(1)
     finally:
         for connection in connections:
             connection.close()
-    grown = watcher.peak - before
-    assert grown < 2 * FRONT_BYTES, f"{grown // MIB} MiB"
+    grown = sampler.peak - before
+    assert grown < 2 * WORKER_BYTES, f"{grown // MIB} MiB"
     floods = server.metric("millrace_connections_flooding_total")
-    assert watcher.held > MIB or floods > 0, "the data must be accounted for, unless its sender was disconnected first"
+    assert sampler.held > MIB or floods > 0, "the data must be accounted for, unless its sender was disconnected first"
     probe.check(p99_ms_max=2000)
     # The server notices that a paused connection has closed only when the one-second pause ends.
     until = time.monotonic() + 5

@@ -29,16 +29,16 @@ def flood(server, count):
     return connections
 
 
-def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
+def test_idle_connections_up_to_the_limit_do_not_break_the_log(serve):
     server = serve(*ARGUMENTS, "--log-bytes-max", "96MiB", descriptors=(160, 160))
     stream = raw_http.Account(server.target).create_basin().create_stream()
-    account = raw_http.host_and_port(server.target)
-    writer = http.client.HTTPConnection(*account, timeout=20)
+    address = raw_http.host_and_port(server.target)
+    writer = http.client.HTTPConnection(*address, timeout=20)
     headers = {"s2-basin": stream.basin.name, "content-type": "application/json"}
 
-    def ask(method, below, value=None):
+    def send(method, subpath, value=None):
         body = None if value is None else json.dumps(value)
-        return raw_http.request_on(writer, method, "/v1" + stream.path + below, headers, body)
+        return raw_http.request_on(writer, method, "/v1" + stream.path + subpath, headers, body)
 
     last = 0
 
@@ -46,10 +46,10 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
         nonlocal last
         statuses = {}
         for number in range(rounds):
-            answer = ask("POST", "/records", {"records": [{"body": BODY}]})
-            statuses[answer.status] = statuses.get(answer.status, 0) + 1
-            if answer.status == 200:
-                last = answer.json()["start"]["seq_num"]
+            response = send("POST", "/records", {"records": [{"body": BODY}]})
+            statuses[response.status] = statuses.get(response.status, 0) + 1
+            if response.status == 200:
+                last = response.json()["start"]["seq_num"]
             if number % 20 == 0:
                 point = last.to_bytes(8, "big")
                 trim = {"headers": [["", "dHJpbQ=="]], "body": base64.b64encode(point).decode()}
@@ -65,11 +65,11 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
     statuses = append_and_trim(400)
     assert server.alive(), server.log_end()
     assert set(statuses) <= {200, 429}, statuses
-    assert ask("GET", "/records?tail_offset=1&count=1").status in (200, 429)
+    assert send("GET", "/records?tail_offset=1&count=1").status in (200, 429)
     for connection in connections:
         connection.close()
     deadline = time.monotonic() + 20
-    while ask("POST", "/records", {"records": [{"body": "small"}]}).status != 200:
+    while send("POST", "/records", {"records": [{"body": "small"}]}).status != 200:
         assert time.monotonic() < deadline, "appends did not resume"
         time.sleep(0.1)
     assert append_and_trim(100) == {200: 100}
@@ -80,24 +80,24 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
 @pytest.fixture
 def small_disk(tmp_path):
     """A 96 MiB file system that the test fills and frees."""
-    place = tmp_path / "disk"
-    place.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", place], capture_output=True).returncode != 0:
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", mount_point], capture_output=True).returncode != 0:
         pytest.skip("cannot mount a tmpfs")
-    yield place
-    subprocess.run(["umount", "-l", place], check=False)
+    yield mount_point
+    subprocess.run(["umount", "-l", mount_point], check=False)
 
 
-def fill(place):
+def fill(mount_point):
     """Uses up every free block."""
-    with open(place / "filler", "ab", buffering=0) as filler, contextlib.suppress(OSError):
+    with open(mount_point / "filler", "ab", buffering=0) as filler, contextlib.suppress(OSError):
         while True:
             filler.write(bytes(4096))
 
 
 @pytest.mark.parametrize("driver", ["inline", "threads"])
 @pytest.mark.parametrize("stop", ["kill", "terminate"])
-def test_a_file_system_without_a_free_block(small_disk, driver, stop):
+def test_server_survives_a_completely_full_file_system(small_disk, driver, stop):
     server = millrace_process.Millrace(small_disk / "data", driver, [*ARGUMENTS, "--log-bytes-max", "1GiB"])
     server.log_path = small_disk.parent / "server.log"
     try:
@@ -106,30 +106,30 @@ def test_a_file_system_without_a_free_block(small_disk, driver, stop):
         basin = raw_http.Account(server.target).create_basin()
         stream = basin.create_stream(name="s")
         count = 0
-        while (answer := stream.append(BODY)).status == 200:
+        while (response := stream.append(BODY)).status == 200:
             count += 1
-        assert answer.status == 502 and "the log is full" in answer.json()["message"], answer
+        assert response.status == 502 and "the log is full" in response.json()["message"], response
         fill(small_disk)
-        check_what_goes_on(server, stream, count)
+        check_still_served(server, stream, count)
         getattr(server, stop)()
         fill(small_disk)
         server.start()
         stream.target = stream.basin.target = server.target
         assert "less than a segment takes" in server.log_end(), server.log_end()
-        check_what_goes_on(server, stream, count)
+        check_still_served(server, stream, count)
         assert stream.append(BODY).status in (200, 502)
         stopped = server.terminate()
         assert stopped == 0, server.log_end()
         os.unlink(small_disk / "filler")
         server.start()
         stream.target = stream.basin.target = server.target
-        trim_until_room(stream, count)
+        trim_and_wait_for_space(stream, count)
     finally:
         if server.alive():
             server.kill()
 
 
-def test_a_new_directory_for_which_there_is_no_room_is_not_left_behind(small_disk):
+def test_new_directory_is_removed_if_the_disk_is_full(small_disk):
     fill(small_disk)
     server = millrace_process.Millrace(small_disk / "data", arguments=[*ARGUMENTS, "--log-bytes-max", "64MiB"])
     server.log_path = small_disk.parent / "server.log"
@@ -141,16 +141,16 @@ def test_a_new_directory_for_which_there_is_no_room_is_not_left_behind(small_dis
     assert not server.data.exists()
 
 
-def check_what_goes_on(server, stream, count):
+def check_still_served(server, stream, count):
     assert server.alive(), server.log_end()
-    answer = stream.read(seq_num=count - 2, count=1)
-    assert answer.status == 200 and answer.json()["records"][0]["body"] == BODY, answer
+    response = stream.read(seq_num=count - 2, count=1)
+    assert response.status == 200 and response.json()["records"][0]["body"] == BODY, response
     assert stream.trim(1).status == 200
     assert stream.basin.stream("other").send("GET", "/records/tail").status == 404
     assert raw_http.request(server.target, "GET", "/health").status == 200
 
 
-def trim_until_room(stream, count):
+def trim_and_wait_for_space(stream, count):
     assert stream.trim(count - 1).status == 200
     deadline = time.monotonic() + 20
     while stream.append(BODY).status != 200:

@@ -44,7 +44,7 @@ def test_the_defaults_fit_a_small_memory_limit(serve):
     assert int(re.search(r"in all at most (\d+) MiB", server.log_path.read_text())[1]) <= 192
 
 
-def test_too_little_memory_is_refused_and_oversized_settings_are_warned_of(tmp_path):
+def test_too_little_memory_is_rejected_and_oversized_settings_cause_a_warning(tmp_path):
     refused = run(tmp_path, "--memory-bytes-max", "128MiB")
     assert refused.returncode == 2 and "not enough memory: the limit is 128 MiB" in refused.stderr
     assert not (tmp_path / "data").exists()

@@ -33,7 +33,7 @@ def appending(stream, pause_seconds):
 
 @pytest.mark.full
 @pytest.mark.exclusive
-def test_beside_slow_appends_a_session_catches_up_at_the_rate_and_then_follows(tmp_path, driver):
+def test_catch_up_is_throttled_during_slow_appends_and_then_tails(tmp_path, driver):
     slow_disk = tmp_path / "slow-disk"
     server = Millrace(tmp_path / "data", driver, ["--shards", "1", "--catch-up-rate", "4MiB"])
     server.binary = os.environ["MILLRACE_FAULTS_BIN"]

@@ -21,19 +21,19 @@ def batch(kind, stream):
     return raw_grpc.framed(raw_http.block(1, raw_http.block(1, stream.name.encode()) + raw_http.block(2, record)))
 
 
-def hold_back(client, kind, streams):
+def fill_windows(client, kind, streams):
     """Opens an append session for each stream and sends batches until the flow-control windows are exhausted."""
-    left = []
+    sessions = []
     for stream in streams:
         headers = {"s2-basin": stream.basin.name, **(S2S if kind == "s2s" else GRPC)}
         path = f"/v1{stream.path}/records" if kind == "s2s" else "/s2.v1alpha.StreamService/AppendSession"
-        left.append((client.open("POST", path, headers, ends=False), stream, b""))
+        sessions.append((client.open("POST", path, headers, ends=False), stream, b""))
     quiet_since = time.monotonic()
     while time.monotonic() - quiet_since < 0.4:
-        for index, (stream_id, stream, rest) in enumerate(left):
+        for index, (stream_id, stream, rest) in enumerate(sessions):
             rest = rest or batch(kind, stream)
             sent = client.send_some(stream_id, rest)
-            left[index] = (stream_id, stream, rest[sent:])
+            sessions[index] = (stream_id, stream, rest[sent:])
             if sent > 20_000:
                 quiet_since = time.monotonic()
         client.receive(0.02)
@@ -48,21 +48,21 @@ def hold_back(client, kind, streams):
         ("--stream-limits=appends-per-second=1", "grpc", 6),
     ],
 )
-def test_sessions_that_a_limit_holds_back_hold_back_nothing_else(serve, limit, kind, count):
+def test_rate_limited_sessions_do_not_block_other_requests(serve, limit, kind, count):
     server = serve(limit)
     account = raw_http.Account(server.target)
     basin, other = account.create_basin(), account.create_basin().create_stream()
     streams = [basin.create_stream() for _ in range(count)]
     with Client(server.target) as client:
-        hold_back(client, kind, streams)
-        begun = time.monotonic()
+        fill_windows(client, kind, streams)
+        started_at = time.monotonic()
         headers = {"s2-basin": other.basin.name, "content-type": "application/json"}
-        status = client.ask("POST", f"/v1{other.path}/records", headers, b'{"records":[{"body":"beside them"}]}')
-        seconds = time.monotonic() - begun
+        status = client.request("POST", f"/v1{other.path}/records", headers, b'{"records":[{"body":"beside them"}]}')
+        seconds = time.monotonic() - started_at
     assert status == 200 and seconds < 1, f"{status} after {seconds:.1f} s"
 
 
-def test_a_body_that_nobody_reads_is_bounded_by_the_window_of_its_stream(serve):
+def test_unread_body_is_bounded_by_the_stream_window(serve):
     """A throttled session stops reading its body, so flow control must also stop the client."""
     server = serve("--stream-limits=appends-per-second=1", "--front-bytes-max=64MiB")
     stream = raw_http.Account(server.target).create_basin().create_stream()

@@ -74,17 +74,17 @@ class Disk:
                     continue
                 return
             _, opcode, unique = struct.unpack_from("<IIQ", request)
-            answer = self._answer(opcode, memoryview(request)[40:])
-            if answer is None:
+            reply = self._handle_request(opcode, memoryview(request)[40:])
+            if reply is None:
                 continue
-            error, data = (answer, b"") if isinstance(answer, int) else (0, answer)
+            error, data = (reply, b"") if isinstance(reply, int) else (0, reply)
             try:
                 os.write(self.device, struct.pack("<IiQ", 16 + len(data), -error, unique) + data)
             except OSError:
                 # The kernel has abandoned the request.
                 pass
 
-    def _answer(self, opcode, body):
+    def _handle_request(self, opcode, body):
         """Handles a FUSE request. Returns the reply bytes, an error number, or None if no reply is expected."""
         if opcode == INIT:
             return struct.pack("<IIIIHHIIHH", 7, 31, 1 << 17, BIG_WRITES | MAX_PAGES, 64, 48, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX >> 12, 0).ljust(64, b"\0")
@@ -123,20 +123,20 @@ class PowerCut:
         # Writes before this log position are in `image`.
         self.done = 0
 
-    def flushed_before(self, place):
+    def flushed_before(self, position):
         """Returns the log position after the last flush before `position`."""
-        return next((at + 1 for at in range(place - 1, -1, -1) if self.log[at] is None), 0)
+        return next((at + 1 for at in range(position - 1, -1, -1) if self.log[at] is None), 0)
 
-    def write_image(self, path, place, rng):
+    def write_image(self, path, position, rng):
         """Writes the image for `position`, which must increase between calls. Returns the number of unflushed writes.
         """
-        flushed = self.flushed_before(place)
+        flushed = self.flushed_before(position)
         for entry in self.log[self.done : flushed]:
             if entry is not None:
                 offset, data = entry
                 self.image[offset : offset + len(data)] = data
         self.done = max(self.done, flushed)
-        cached = [entry for entry in self.log[flushed:place] if entry is not None]
+        cached = [entry for entry in self.log[flushed:position] if entry is not None]
         # The previous image's file system may still be unmounting, and must not write into the new image.
         pathlib.Path(path).unlink(missing_ok=True)
         with open(path, "wb") as file:
@@ -172,7 +172,7 @@ class Mounted:
         run("losetup", "-d", self.loop, check=False)
 
 
-def is_possible():
+def unsupported_reason():
     """Returns the reason why this machine cannot run the disk, or an empty string if it can."""
     if os.geteuid() != 0:
         return "needs root"

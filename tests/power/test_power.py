@@ -34,10 +34,10 @@ DISK_BYTES = 160 << 20
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "112MiB", "--cache-bytes-max", "16MiB"]
 # Streams by record size. All are trimmed, so that segments are recycled after checkpoints.
 STREAMS = ["small", "mixed", "churn"]
-EXIT_DAMAGED = 65
-FLUSHES_FORGOTTEN = 10
+EXIT_CORRUPT = 65
+FLUSHES_DROPPED = 10
 # The number of a client's most recent acknowledged batches that its trims retain.
-KEPT_COUNT = 20
+RETAINED_BATCHES = 20
 LOAD_SECONDS = 8
 
 
@@ -47,7 +47,7 @@ class Failure(Exception):
 
 @pytest.fixture(autouse=True)
 def skip_without_loop_devices():
-    if reason := disk.is_possible():
+    if reason := disk.unsupported_reason():
         pytest.skip(f"cannot simulate power loss: {reason}")
 
 
@@ -59,15 +59,15 @@ def test_acknowledged_records_survive_power_loss(tmp_path, driver, seed, rounds)
         history = History(live)
         print(append(live, history, driver, rng))
         cut = disk.PowerCut(live)
-        print(lose_a_sector(live, driver))
-    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(rounds(default=2, full=12))):
-        print(f"power lost at write {place}:", cut_at(tmp_path, cut, place, history, driver, rng))
-    print(forget(tmp_path, disk.PowerCut(live), history, driver, rng))
+        print(check_bad_sector(live, driver))
+    for position in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(rounds(default=2, full=12))):
+        print(f"power lost at write {position}:", check_power_loss_at(tmp_path, cut, position, history, driver, rng))
+    print(check_dropped_flushes_are_detected(tmp_path, disk.PowerCut(live), history, driver, rng))
 
 
 @pytest.mark.full
 def test_a_follower_keeps_acknowledged_records_after_power_loss(tmp_path, driver, seed, rounds):
-    cut_follower(tmp_path, driver, rounds(default=3, full=3), random.Random(seed))
+    check_follower_power_loss(tmp_path, driver, rounds(default=3, full=3), random.Random(seed))
 
 
 class History:
@@ -86,7 +86,7 @@ class History:
         # Statuses of a log that is full or being cleaned. The client continues.
         self.may_fail = {429, 502}
 
-    def place(self):
+    def position(self):
         return len(self.live.log)
 
 
@@ -96,7 +96,7 @@ def append(live, history, driver, rng):
     return load(server.start(), history, LOAD_SECONDS, rng)
 
 
-def cut_follower(folder, driver, cuts, rng):
+def check_follower_power_loss(folder, driver, cuts, rng):
     cluster = Cluster(folder, driver, ARGUMENTS)
     leader, follower, behind = cluster.nodes
     with disk.Disk(folder / "disk", DISK_BYTES) as live:
@@ -105,16 +105,16 @@ def cut_follower(folder, driver, cuts, rng):
         # The only possible quorum is lost whenever this disk stalls.
         history.may_fail.add(503)
         with cluster:
-            cluster.lead_by(leader)
+            cluster.move_all_leaders_to(leader)
             behind.kill_running()
             print(load(leader, history, LOAD_SECONDS / 2, rng))
         cut = disk.PowerCut(live)
-    as_it_was = behind.data.rename(folder / "behind")
+    stale_copy = behind.data.rename(folder / "behind")
 
     @contextlib.contextmanager
     def serve(data, _driver):
         follower.data = data
-        shutil.copytree(as_it_was, behind.data)
+        shutil.copytree(stale_copy, behind.data)
         try:
             follower.spawn()
             behind.spawn()
@@ -123,14 +123,14 @@ def cut_follower(folder, driver, cuts, rng):
             # than a request's timeout.
             basin, deadline = raw_http.Basin(follower.target, "power-basin"), time.monotonic() + READY_SECONDS_MAX
             while any(basin.stream(name).send("GET", "/records/tail").status == 502 for name in STREAMS):
-                cluster.look_alive(deadline)
+                cluster.sleep_and_check(deadline)
             yield follower
         finally:
             cluster.__exit__()
             shutil.rmtree(behind.data)
 
-    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(cuts)):
-        cut_at(folder, cut, place, history, driver, rng, serve=serve)
+    for position in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(cuts)):
+        check_power_loss_at(folder, cut, position, history, driver, rng, serve=serve)
 
 
 def load(server, history, seconds, rng):
@@ -139,21 +139,21 @@ def load(server, history, seconds, rng):
     basin = raw_http.Account(server.target).create_basin(name="power-basin")
     for name in STREAMS:
         basin.create_stream(name=name)
-    history.ready = history.place()
+    history.ready = history.position()
     stop = threading.Event()
     seeds = [rng.getrandbits(64) for _ in range(6)]
-    crew = [
+    clients = [
         threading.Thread(target=client, args=(basin, STREAMS[n % 3], n, history, random.Random(seeds[n]), stop), daemon=True)
         for n in range(6)
     ]
-    for worker in crew:
+    for worker in clients:
         worker.start()
     time.sleep(seconds)
     metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
     checkpoints = next(line.split()[-1] for line in metrics.splitlines() if line.startswith("millrace_shard_checkpoints_total{"))
     server.kill()
     stop.set()
-    for worker in crew:
+    for worker in clients:
         worker.join(30)
     if history.problems:
         raise Failure(history.problems[0])
@@ -170,40 +170,40 @@ def client(basin, name, number, history, rng, stop):
         bodies = [f"{number}-{count}.{n}|" + "p" * rng.randint(0, largest) for n in range(rng.randint(1, 3))]
         history.sent[name, f"{number}-{count}"] = bodies
         try:
-            answer = stream.append(*bodies)
-            if answer.status == 200:
-                start = answer.json()["start"]["seq_num"]
-                history.acked.append((history.place(), name, start, bodies))
+            response = stream.append(*bodies)
+            if response.status == 200:
+                start = response.json()["start"]["seq_num"]
+                history.acked.append((history.position(), name, start, bodies))
                 starts.append(start)
-                if count % 8 == 0 and count > KEPT_COUNT:
-                    history.trims[name].append((history.place(), starts[-KEPT_COUNT]))
-                    stream.trim(starts[-KEPT_COUNT])
-            elif answer.status not in history.may_fail:
-                history.problems.append(f"an append failed with {answer}")
+                if count % 8 == 0 and count > RETAINED_BATCHES:
+                    history.trims[name].append((history.position(), starts[-RETAINED_BATCHES]))
+                    stream.trim(starts[-RETAINED_BATCHES])
+            elif response.status not in history.may_fail:
+                history.problems.append(f"an append failed with {response}")
         except (OSError, EOFError, raw_http.http.client.HTTPException):
             return
 
 
-def alone(data, driver):
+def single_node(data, driver):
     server = Millrace(data, driver, ARGUMENTS)
     server.log_path = data.parent.with_name("cut.log")
     server.log_path.unlink(missing_ok=True)
     return server
 
 
-def cut_at(folder, cut, place, history, driver, rng, shown=None, serve=alone):
+def check_power_loss_at(folder, cut, position, history, driver, rng, image_position=None, serve=single_node):
     """Checks recovery after a power loss at `position`. If given, the image ends earlier, at `image_position`."""
     image = folder / "image"
-    cached = cut.write_image(image, place if shown is None else shown, rng)
+    cached = cut.write_image(image, position if image_position is None else image_position, rng)
     with disk.Mounted(image, folder / "root") as root, serve(root / "data", driver) as server:
         basin = raw_http.Basin(server.target, "power-basin")
         found = {name: read(basin.stream(name)) for name in STREAMS}
     count = 0
     for name in STREAMS:
-        trimmed = max((point for at, point in history.trims[name] if at <= place), default=0)
+        trimmed = max((point for at, point in history.trims[name] if at <= position), default=0)
         check_sent(name, found[name], history)
         for at, stream, start, bodies in history.acked:
-            if stream != name or at > place:
+            if stream != name or at > position:
                 continue
             count += 1
             for seq_num, body in enumerate(bodies, start):
@@ -238,15 +238,15 @@ def check_sent(name, found, history):
 
 def last_extent(data):
     """Returns the file and offset of the last extent in the log."""
-    told = subprocess.run([binary(), "inspect", "--extents", data], capture_output=True, text=True, timeout=60).stdout
+    output = subprocess.run([binary(), "inspect", "--extents", data], capture_output=True, text=True, timeout=60).stdout
     found = segment = None
-    for name, offset in re.findall(r"^  ([0-9a-f]{16}\.seg)|extent at offset (\d+): .*, good$", told, re.M):
+    for name, offset in re.findall(r"^  ([0-9a-f]{16}\.seg)|extent at offset (\d+): .*, good$", output, re.M):
         segment = name or segment
         found = (next(data.glob(f"log/*/{segment}")), int(offset)) if offset else found
     return found
 
 
-def lose_a_sector(live, driver):
+def check_bad_sector(live, driver):
     """Makes a sector that recovery needs fail with EIO, and expects startup to fail."""
     # Use the last extent, because a checkpoint may cover all earlier ones.
     path, offset = last_extent(live.root / "data")
@@ -262,23 +262,23 @@ def lose_a_sector(live, driver):
     server.spawn()
     status = server.process.wait(30)
     live.lost = range(0)
-    said = server.log_end().strip().splitlines()
-    if status != EXIT_DAMAGED or ".seg at offset " not in said[-1] or "Input/output error" not in said[-1]:
-        raise Failure(f"exit status {status}: {said[-1:]}")
+    lines = server.log_end().strip().splitlines()
+    if status != EXIT_CORRUPT or ".seg at offset " not in lines[-1] or "Input/output error" not in lines[-1]:
+        raise Failure(f"exit status {status}: {lines[-1:]}")
     with server:
-        return said[-1][said[-1].index("log/") :][:70]
+        return lines[-1][lines[-1].index("log/") :][:70]
 
 
-def forget(folder, cut, history, driver, rng):
+def check_dropped_flushes_are_detected(folder, cut, history, driver, rng):
     """Control experiment: the checks must fail if the disk drops flushes."""
     for _ in range(10):
-        place = rng.randrange(max(history.ready, len(cut.log) * 2 // 3), len(cut.log))
-        shown = place
-        for _ in range(FLUSHES_FORGOTTEN):
-            shown = cut.flushed_before(shown - 1)
+        position = rng.randrange(max(history.ready, len(cut.log) * 2 // 3), len(cut.log))
+        image_position = position
+        for _ in range(FLUSHES_DROPPED):
+            image_position = cut.flushed_before(image_position - 1)
         cut.done, cut.image = 0, bytearray(DISK_BYTES)
         try:
-            cut_at(folder, cut, place, history, driver, rng, shown)
-        except (Failure, crash.ledger.Violation) as noticed:
-            return f"{noticed}"[:80]
+            check_power_loss_at(folder, cut, position, history, driver, rng, image_position)
+        except (Failure, crash.ledger.Violation) as failure:
+            return f"{failure}"[:80]
     raise Failure("no record was missing although the disk dropped flushes")

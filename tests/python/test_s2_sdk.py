@@ -72,7 +72,7 @@ async def bodies(stream, **limits):
     return found
 
 
-async def code_of(awaitable):
+async def status_and_code(awaitable):
     with pytest.raises(S2ServerError) as caught:
         await awaitable
     return caught.value.status_code, caught.value.code
@@ -118,16 +118,16 @@ async def test_follow_while_another_task_appends(sdk_stream):
 
     async with sdk_stream.read_session(start=SeqNum(0)) as session:
         writer = asyncio.create_task(append())
-        seen = []
+        received = []
         async for read in session:
-            seen += read.records
-            if len(seen) >= 50:
+            received += read.records
+            if len(received) >= 50:
                 break
         await writer
-        assert [(r.seq_num, r.body) for r in seen] == [(i, b"%d" % i) for i in range(50)]
+        assert [(r.seq_num, r.body) for r in received] == [(i, b"%d" % i) for i in range(50)]
 
 
-async def test_a_follower_learns_that_it_has_caught_up(sdk_stream):
+async def test_tailing_reader_is_notified_when_it_has_caught_up(sdk_stream):
     await sdk_stream.append(batch(b"a", b"b"))
     async with sdk_stream.read_session(start=TailOffset(1)) as session:
         read = await anext(session)
@@ -213,7 +213,7 @@ async def test_timestamp_modes(sdk_basin):
     assert (await (await stream_with(mode=TimestampingMode.CLIENT_PREFER)).append(timed)).start.timestamp == 5
     assert (await (await stream_with(mode=TimestampingMode.ARRIVAL)).append(timed)).start.timestamp > 10**12
     require = await stream_with(mode=TimestampingMode.CLIENT_REQUIRE)
-    assert await code_of(require.append(batch(b"a"))) == (422, "invalid")
+    assert await status_and_code(require.append(batch(b"a"))) == (422, "invalid")
     assert (await require.append(timed)).start.timestamp == 5
     future = AppendInput(records=[Record(body=b"", timestamp=10**15)])
     assert (await (await stream_with(uncapped=True)).append(future)).start.timestamp == 10**15
@@ -224,17 +224,17 @@ async def test_timestamp_modes(sdk_basin):
 
 
 async def test_errors_have_their_codes(s2, sdk_basin, basin, sdk_stream):
-    assert await code_of(s2.create_basin(basin.name)) == (409, "resource_already_exists")
-    assert await code_of(sdk_basin.create_stream(sdk_stream.name)) == (409, "resource_already_exists")
-    assert await code_of(s2.get_basin_config(raw_http.unique("nowhere"))) == (404, "basin_not_found")
+    assert await status_and_code(s2.create_basin(basin.name)) == (409, "resource_already_exists")
+    assert await status_and_code(sdk_basin.create_stream(sdk_stream.name)) == (409, "resource_already_exists")
+    assert await status_and_code(s2.get_basin_config(raw_http.unique("nowhere"))) == (404, "basin_not_found")
     missing = sdk_basin.stream("missing")
     for awaitable in [missing.check_tail(), missing.append(batch(b"a")), missing.read(start=SeqNum(0))]:
-        assert await code_of(awaitable) == (404, "stream_not_found")
+        assert await status_and_code(awaitable) == (404, "stream_not_found")
     unknown_command = Record(body=b"", headers=[(b"", b"burn")])
-    assert await code_of(sdk_stream.append(AppendInput(records=[unknown_command]))) == (422, "invalid")
+    assert await status_and_code(sdk_stream.append(AppendInput(records=[unknown_command]))) == (422, "invalid")
     async with missing.append_session() as session:
         ticket = await session.submit(batch(b"a"))
-        assert await code_of(ticket) == (404, "stream_not_found")
+        assert await status_and_code(ticket) == (404, "stream_not_found")
         with pytest.raises(S2Error):
             await session.close()
 
@@ -284,7 +284,7 @@ async def test_auto_create(s2):
         assert (await basin.get_stream_config(stream)).retention_policy == 55
 
 
-async def test_a_deleted_stream_made_again_starts_from_zero(s2):
+async def test_recreated_stream_starts_from_zero(s2):
     name = raw_http.unique("again")
     await s2.create_basin(name)
     basin = s2.basin(name)
@@ -306,7 +306,7 @@ async def test_a_deleted_stream_made_again_starts_from_zero(s2):
     await s2.delete_basin(raw_http.unique("nowhere"), ignore_not_found=True)
 
 
-async def test_many_streams_at_once_on_one_client(sdk_basin):
+async def test_one_client_uses_many_streams_concurrently(sdk_basin):
     async def use(i):
         name = raw_http.unique("many")
         await sdk_basin.create_stream(name)

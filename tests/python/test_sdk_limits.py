@@ -29,7 +29,7 @@ def client(request, server):
     return client
 
 
-async def a_stream(client, name):
+async def new_stream(client, name):
     await client.create_basin(name)
     basin = client.basin(name)
     await basin.create_stream("s")
@@ -41,30 +41,30 @@ async def bodies(stream):
     return [record.body for record in batch.records]
 
 
-async def test_single_appends_are_tried_again_as_told(client):
-    stream = await a_stream(client, "sdk-limits-single")
-    begun = time.monotonic()
+async def test_unary_appends_are_retried_after_the_servers_delay(client):
+    stream = await new_stream(client, "sdk-limits-single")
+    started_at = time.monotonic()
     for number in range(10):
         await stream.append(AppendInput(records=[Record(body=b"%d" % number)]))
-    assert time.monotonic() - begun >= 9 / 20
+    assert time.monotonic() - started_at >= 9 / 20
     assert await bodies(stream) == [b"%d" % number for number in range(10)]
 
 
-async def test_many_at_once_all_get_in(client):
-    stream = await a_stream(client, "sdk-limits-many")
-    begun = time.monotonic()
+async def test_concurrent_appends_all_succeed(client):
+    stream = await new_stream(client, "sdk-limits-many")
+    started_at = time.monotonic()
     appends = [stream.append(AppendInput(records=[Record(body=b"%d" % number)])) for number in range(10)]
     await asyncio.gather(*appends)
-    assert time.monotonic() - begun >= 9 / 20
+    assert time.monotonic() - started_at >= 9 / 20
     assert sorted(await bodies(stream)) == [b"%d" % number for number in range(10)]
 
 
-async def test_a_session_is_slowed_down_and_nothing_is_lost(client):
-    stream = await a_stream(client, "sdk-limits-session")
-    begun = time.monotonic()
+async def test_session_is_throttled_without_losing_records(client):
+    stream = await new_stream(client, "sdk-limits-session")
+    started_at = time.monotonic()
     async with stream.append_session() as session:
         tickets = [await session.submit(AppendInput(records=[Record(body=b"%d" % number)])) for number in range(20)]
         acks = [await ticket for ticket in tickets]
     assert [ack.start.seq_num for ack in acks] == list(range(20))
-    assert time.monotonic() - begun >= 19 / 20
+    assert time.monotonic() - started_at >= 19 / 20
     assert await bodies(stream) == [b"%d" % number for number in range(20)]

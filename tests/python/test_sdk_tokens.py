@@ -30,7 +30,7 @@ def connect(request, server):
     return make
 
 
-async def refusal(awaitable):
+async def status_and_code(awaitable):
     with pytest.raises(S2ServerError) as caught:
         await awaitable
     return caught.value.status_code, caught.value.code
@@ -53,8 +53,8 @@ async def test_the_sdk_issues_lists_uses_and_revokes_tokens(connect):
     )
     page = await root.list_access_tokens()
     assert [info.id for info in page.items] == ["sdk"]
-    ours = connect(secret)
-    basin = ours.basin("a-basin-of-the-sdk")
+    scoped_client = connect(secret)
+    basin = scoped_client.basin("a-basin-of-the-sdk")
     await basin.create_stream("s")
     stream = basin.stream("s")
     ack = await stream.append(AppendInput(records=[Record(body=b"x")]))
@@ -63,7 +63,7 @@ async def test_the_sdk_issues_lists_uses_and_revokes_tokens(connect):
     assert [record.body for record in batch.records] == [b"x"]
     assert [info.name for info in (await basin.list_streams()).items] == ["s"]
     assert [i.name for i in (await root.basin("a-basin-of-the-sdk").list_streams()).items] == ["sdk/s"]
-    assert await refusal(ours.list_basins()) == (403, "permission_denied")
+    assert await status_and_code(scoped_client.list_basins()) == (403, "permission_denied")
     await root.revoke_access_token("sdk")
-    assert await refusal(basin.list_streams()) == (401, "authn")
-    assert await refusal(connect("other").list_basins()) == (401, "authn")
+    assert await status_and_code(basin.list_streams()) == (401, "authn")
+    assert await status_and_code(connect("other").list_basins()) == (401, "authn")

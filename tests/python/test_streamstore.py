@@ -25,7 +25,7 @@ from streamstore.schemas import AppendInput, BasinConfig, ReadLimit, Record, Seq
 BASE = "b.localhost"
 
 
-class Tls(millrace_process.Millrace):
+class TlsServer(millrace_process.Millrace):
     def healthy(self):
         command = ["curl", "-fsS", "-m", "5", "--cacert", str(self.data.parent / "server.crt"), f"https://localhost:{self.port}/health"]
         return subprocess.run(command, capture_output=True).returncode == 0
@@ -40,7 +40,7 @@ def server(tmp_path_factory):
     command += ["-addext", f"subjectAltName=DNS:localhost,DNS:{BASE},DNS:*.{BASE}"]
     subprocess.run(command, check=True, capture_output=True)
     os.environ["GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"] = str(certificate)
-    with Tls(folder / "data", arguments=["--tls-cert", str(certificate), "--tls-key", str(key)]) as server:
+    with TlsServer(folder / "data", arguments=["--tls-cert", str(certificate), "--tls-key", str(key)]) as server:
         yield server
 
 
@@ -76,7 +76,7 @@ async def test_basins_and_streams(connect):
             await s2.create_basin(name)
 
 
-async def test_what_was_never_set_can_be_read(connect):
+async def test_unset_config_fields_are_readable(connect):
     async with connect() as s2:
         name = raw_http.unique("streamstore-")
         await s2.create_basin(name)

@@ -13,8 +13,8 @@ use s2_sdk::producer::ProducerConfig;
 use s2_sdk::types::{
     AppendInput, AppendRecord, AppendRecordBatch, BasinConfig, BasinName, BasinReconfiguration, CommandRecord,
     Compression, CreateBasinInput, CreateStreamInput, DeleteBasinInput, DeleteStreamInput, EnsureOutput,
-    EnsureStreamInput, FencingToken, Header, ListAllStreamsInput, ListBasinsInput, ListStreamsInput, ReadFrom,
-    ReadInput, ReadLimits, ReadSessionConfig, ReadStart, ReadStop, ReconfigureBasinInput, ReconfigureStreamInput,
+    EnsureStreamInput, FencingToken, HeaderSeed, ListAllStreamsInput, ListBasinsInput, ListStreamsInput, ReadInput,
+    ReadLimits, ReadSessionConfig, ReadSource, ReadStart, ReadStop, ReconfigureBasinInput, ReconfigureStreamInput,
     RetentionPolicy, S2Config, S2Endpoints, StreamConfig, StreamName, StreamReconfiguration, TimestampingConfig,
     TimestampingMode,
 };
@@ -59,7 +59,7 @@ fn command(record: CommandRecord) -> AppendInput {
 }
 
 fn from_seq_num(seq_num: u64) -> ReadInput {
-    ReadInput::new().with_start(ReadStart::new().with_from(ReadFrom::SeqNum(seq_num)))
+    ReadInput::new().with_start(ReadStart::new().with_from(ReadSource::SeqNum(seq_num)))
 }
 
 async fn bodies(stream: &S2Stream) -> Vec<String> {
@@ -78,7 +78,7 @@ fn code(error: RequestError) -> String {
 async fn appends_are_acked_and_read_back() {
     let stream = new_stream().await;
     assert_eq!(stream.check_tail().await.unwrap().seq_num, 0);
-    let headers = vec![Header::new("k", "v"), Header::new("k", "")];
+    let headers = vec![HeaderSeed::new("k", "v"), HeaderSeed::new("k", "")];
     let record = AppendRecord::new(vec![0u8, 255]).unwrap().with_headers(headers.clone()).unwrap();
     let ack = stream.append(AppendInput::new(AppendRecordBatch::try_from_iter([record]).unwrap())).await.unwrap();
     assert_eq!((ack.start.seq_num, ack.end.seq_num, ack.tail.seq_num), (0, 1, 1));
@@ -180,7 +180,7 @@ async fn full_batches_flow_through_a_session() {
 }
 
 #[tokio::test]
-async fn a_producer_batches_by_itself() {
+async fn producer_batches_automatically() {
     let stream = new_stream().await;
     let producer = stream.producer(ProducerConfig::default());
     let mut tickets = Vec::new();
@@ -194,7 +194,7 @@ async fn a_producer_batches_by_itself() {
 }
 
 #[tokio::test]
-async fn a_follower_catches_up_and_then_sees_what_others_append() {
+async fn read_session_catches_up_and_then_follows_new_appends() {
     let stream = new_stream().await;
     stream.append(batch(&["old"])).await.unwrap();
     let mut session = stream.read_session(from_seq_num(0), ReadSessionConfig::default()).await.unwrap();
@@ -273,7 +273,7 @@ async fn timestamping_modes() {
 }
 
 #[tokio::test]
-async fn what_is_missing_or_taken_has_its_code() {
+async fn missing_and_duplicate_resources_have_the_right_error_codes() {
     let s2 = client(Compression::None);
     let (name, basin) = new_basin(&s2, BasinConfig::new()).await;
     let taken = s2.create_basin(CreateBasinInput::new(name)).await.unwrap_err();
@@ -340,7 +340,7 @@ async fn streams_and_basins_are_listed_in_pages() {
 }
 
 #[tokio::test]
-async fn a_deleted_stream_made_again_starts_from_zero() {
+async fn recreated_stream_starts_from_zero() {
     let s2 = client(Compression::None);
     let (basin_name, basin) = new_basin(&s2, BasinConfig::new()).await;
     let name: StreamName = "again".parse().unwrap();
@@ -358,7 +358,7 @@ async fn a_deleted_stream_made_again_starts_from_zero() {
 }
 
 #[tokio::test]
-async fn more_requests_at_once_than_one_connection_takes() {
+async fn concurrent_appends_beyond_one_connection_succeed() {
     let stream = new_stream().await;
     let appends = (0..300).map(|i| {
         let stream = stream.clone();

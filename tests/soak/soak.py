@@ -19,20 +19,20 @@ import raw_http  # noqa: E402
 from s2_sdk import S2, AppendInput, Endpoints, Record, SeqNum  # noqa: E402
 
 # Time limit from the append of a record until every tailing reader has received it.
-ARRIVES_SECONDS_MAX = 10
+DELIVERY_SECONDS_MAX = 10
 # The longest permitted interval between heartbeats. Clients time out after 20 s.
 HEARTBEAT_SECONDS_MAX = 20
 BODY = "after the silence"
 
 
-class Silence:
+class GapTracker:
     """Tracks the longest interval between frames."""
 
     def __init__(self):
         self.last = time.monotonic()
         self.longest = 0.0
 
-    def broken(self):
+    def record_frame(self):
         now = time.monotonic()
         self.longest = max(self.longest, now - self.last)
         self.last = now
@@ -59,14 +59,14 @@ async def python_appender(target, basin, name, quiet_seconds):
 
 def raw_follower(target, basin, name, _):
     stream = raw_http.Basin(target, basin).stream(name)
-    silence = Silence()
+    gaps = GapTracker()
     with raw_http.Session.read(stream, timeout=HEARTBEAT_SECONDS_MAX, seq_num=1) as session:
         session.read_head()
         while True:
             _, payload = session.read_frame()
-            silence.broken()
+            gaps.record_frame()
             if BODY.encode() in payload:
-                return f"{BODY}|longest silence {silence.longest:.1f} s"
+                return f"{BODY}|longest silence {gaps.longest:.1f} s"
 
 
 async def process_follower(*command):
@@ -119,7 +119,7 @@ async def main():
             tasks["python SDK, append session"] = asyncio.create_task(appender)
             await asyncio.wait(tasks.values(), timeout=quiet_seconds, return_when=asyncio.FIRST_EXCEPTION)
             assert stream.append(BODY).status == 200
-            await asyncio.wait(tasks.values(), timeout=ARRIVES_SECONDS_MAX)
+            await asyncio.wait(tasks.values(), timeout=DELIVERY_SECONDS_MAX)
             failed = 0
             for kind, task in tasks.items():
                 if not task.done():
@@ -129,9 +129,9 @@ async def main():
                     result = repr(task.exception())
                 else:
                     result = task.result()
-                held = result.startswith(BODY)
-                failed += not held
-                print(f"{kind:42}{'ok' if held else 'FAILED'}  {result.removeprefix(BODY).lstrip('|')}")
+                passed = result.startswith(BODY)
+                failed += not passed
+                print(f"{kind:42}{'ok' if passed else 'FAILED'}  {result.removeprefix(BODY).lstrip('|')}")
             print(f"{len(tasks) - failed} passed, {failed} failed, after {quiet_seconds / 60:g} minutes of silence")
             return failed > 0
 

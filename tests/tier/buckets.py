@@ -26,14 +26,14 @@ import raw_http
 BUCKET = "records"
 
 
-def wait_for(what, seconds_max, is_so):
+def wait_for(what, seconds_max, condition):
     deadline = time.monotonic() + seconds_max
-    while not is_so():
+    while not condition():
         assert time.monotonic() < deadline, f"{what}: not within {seconds_max} s"
         time.sleep(0.2)
 
 
-class Played:
+class Emulator:
     """An object store that an external emulator process provides."""
 
     process = None
@@ -42,11 +42,11 @@ class Played:
         self.process = subprocess.Popen(
             program, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, **(environment or {})}
         )
-        wait_for(program[0], 30, self.makes_bucket)
+        wait_for(program[0], 30, self.try_create_bucket)
 
-    def makes_bucket(self):
+    def try_create_bucket(self):
         try:
-            return self.ask_for_bucket().status in (200, 201)
+            return self.request_bucket().status in (200, 201)
         except OSError:
             return False
 
@@ -56,7 +56,7 @@ class Played:
             self.process.wait()
 
 
-class S3(Played):
+class S3(Emulator):
     SCHEME = "s3"
 
     def __init__(self, port, _=None):
@@ -69,7 +69,7 @@ class S3(Played):
     def start(self, *arguments):
         self.run([sys.executable, pathlib.Path(__file__).with_name("honest_moto.py"), "-H", "127.0.0.1", "-p", str(self.port), *arguments])
 
-    def ask_for_bucket(self):
+    def request_bucket(self):
         us_east = {"authorization": "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"}
         return raw_http.request(f"http://127.0.0.1:{self.port}", "PUT", f"/{BUCKET}", us_east)
 
@@ -88,25 +88,25 @@ class PrivateS3(S3):
     def start(self):
         super().start("-c", self.directory / "s3.pem", "-k", self.directory / "s3.key")
 
-    def makes_bucket(self):
+    def try_create_bucket(self):
         try:
             return self.client.create_bucket(Bucket=BUCKET)
         except botocore.exceptions.ConnectionError:
             return False
 
 
-class Storm:
+class FaultyProxy:
     """A proxy for S3 that injects the errors, delays and corruption of an unreliable provider."""
 
     def __init__(self, port, s3):
         self.environment = s3.environment | {"AWS_ENDPOINT": f"http://127.0.0.1:{port}"}
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), StormHandler)
-        self.server.storm, self.server.handle_error = self, lambda *_: None
-        self.behind, self.rng = s3.port, random.Random(1)
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), FaultyProxyHandler)
+        self.server.proxy, self.server.handle_error = self, lambda *_: None
+        self.upstream, self.rng = s3.port, random.Random(1)
         # If set, every request gets this fault.
         self.always = None
         # Otherwise, only requests whose path contains this text get faults.
-        self.about = "chunk"
+        self.path_filter = "chunk"
         self.seen, self.garbled = collections.Counter(), set()
 
     def fault(self, method, path, size):
@@ -116,7 +116,7 @@ class Storm:
         if method == "GET" and size > 300_000 and path not in self.garbled:
             faults.append("garbled")
         new = [fault for fault in faults if not self.seen[method, fault]]
-        has_fault = self.about in path and self.rng.random() < (1 / 2 if new else 1 / 8)
+        has_fault = self.path_filter in path and self.rng.random() < (1 / 2 if new else 1 / 8)
         fault = self.always or (self.rng.choice(new or faults) if has_fault else None)
         self.seen[method, fault] += 1
         self.garbled.update([path] if fault == "garbled" else [])
@@ -137,7 +137,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 
-    def answer(self, status, body=b"", headers=None):
+    def respond(self, status, body=b"", headers=None):
         self.send_response(status)
         for name, value in {"content-length": len(body), **(headers or {})}.items():
             self.send_header(name, str(value))
@@ -145,32 +145,32 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-class StormHandler(Handler):
+class FaultyProxyHandler(Handler):
     CODES = {"403": "ExpiredToken", "404": "NoSuchBucket", "409": "ConditionalRequestConflict", "500": "InternalError", "503": "SlowDown"}
 
-    def pass_on(self):
-        storm, body = self.server.storm, self.rfile.read(int(self.headers["content-length"] or 0))
+    def forward(self):
+        proxy, body = self.server.proxy, self.rfile.read(int(self.headers["content-length"] or 0))
         first, _, last = (self.headers["range"] or "bytes=0-0").removeprefix("bytes=").partition("-")
-        fault = storm.fault(self.command, self.path, int(last) - int(first))
+        fault = proxy.fault(self.command, self.path, int(last) - int(first))
         if fault in self.CODES:
-            return self.answer(int(fault), f"<Error><Code>{self.CODES[fault]}</Code></Error>".encode())
+            return self.respond(int(fault), f"<Error><Code>{self.CODES[fault]}</Code></Error>".encode())
         time.sleep(1 if fault == "slow" else 0)
-        behind = http.client.HTTPConnection("127.0.0.1", storm.behind)
-        behind.request(self.command, self.path, body, dict(self.headers))
-        response = behind.getresponse()
+        upstream = http.client.HTTPConnection("127.0.0.1", proxy.upstream)
+        upstream.request(self.command, self.path, body, dict(self.headers))
+        response = upstream.getresponse()
         body, headers = response.read(), {name.lower(): value for name, value in response.getheaders()}
-        behind.close()
+        upstream.close()
         self.close_connection = fault in ("no response", "truncated")
         if fault == "garbled":
             body = body[:1000] + bytes(1000) + body[2000:]
         if fault != "no response":
-            kept = {name: headers[name] for name in ("content-length", "content-range", "etag", "last-modified") if name in headers}
-            self.answer(response.status, body[: len(body) // 2] if fault == "truncated" else body, kept)
+            forwarded_headers = {name: headers[name] for name in ("content-length", "content-range", "etag", "last-modified") if name in headers}
+            self.respond(response.status, body[: len(body) // 2] if fault == "truncated" else body, forwarded_headers)
 
-    do_GET = do_PUT = do_POST = do_DELETE = pass_on
+    do_GET = do_PUT = do_POST = do_DELETE = forward
 
 
-class Azure(Played):
+class Azure(Emulator):
     SCHEME = "az"
     KEY = base64.b64encode(b"a key of this test alone").decode()
 
@@ -184,15 +184,15 @@ class Azure(Played):
     def start(self):
         program = pathlib.Path(__file__).with_name("node_modules") / ".bin" / "azurite-blob"
         assert program.exists(), "run `npm ci` in tests/tier"
-        place = ["--blobHost", "127.0.0.1", "--blobPort", str(self.port), "--location", str(self.directory / "azurite")]
-        self.run([program, *place, "--silent", "--skipApiVersionCheck", "--disableTelemetry"], {"AZURITE_ACCOUNTS": f"test:{self.KEY}"})
+        options = ["--blobHost", "127.0.0.1", "--blobPort", str(self.port), "--location", str(self.directory / "azurite")]
+        self.run([program, *options, "--silent", "--skipApiVersionCheck", "--disableTelemetry"], {"AZURITE_ACCOUNTS": f"test:{self.KEY}"})
 
-    def ask_for_bucket(self):
+    def request_bucket(self):
         headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2021-08-06"}
         signed = "PUT" + 12 * "\n" + "".join(f"{name}:{value}\n" for name, value in headers.items())
         signed += f"/test/test/{BUCKET}\nrestype:container"
-        proof = hmac.new(base64.b64decode(self.KEY), signed.encode(), hashlib.sha256).digest()
-        headers["authorization"] = f"SharedKey test:{base64.b64encode(proof).decode()}"
+        signature = hmac.new(base64.b64decode(self.KEY), signed.encode(), hashlib.sha256).digest()
+        headers["authorization"] = f"SharedKey test:{base64.b64encode(signature).decode()}"
         return raw_http.request(f"http://127.0.0.1:{self.port}", "PUT", f"/test/{BUCKET}?restype=container", headers)
 
 
@@ -208,7 +208,7 @@ class Google:
         }))
         self.environment = {"GOOGLE_SERVICE_ACCOUNT": str(account), "GOOGLE_ALLOW_HTTP": "true"}
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), GoogleHandler)
-        self.server.objects, self.server.lock, self.server.is_honest = {}, threading.Lock(), True
+        self.server.objects, self.server.lock, self.server.enforces_conditions = {}, threading.Lock(), True
 
     def start(self):
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
@@ -228,52 +228,52 @@ class GoogleHandler(Handler):
         body = self.rfile.read(int(self.headers["content-length"]))
         with self.server.lock:
             exists = self.name() in self.server.objects
-            if exists and self.headers["x-goog-if-generation-match"] == "0" and self.server.is_honest:
-                return self.answer(412)
+            if exists and self.headers["x-goog-if-generation-match"] == "0" and self.server.enforces_conditions:
+                return self.respond(412)
             self.server.objects[self.name()] = (body, time.time())
-        return self.answer(200, headers=version_headers(body))
+        return self.respond(200, headers=version_headers(body))
 
     def do_GET(self):
         if not self.name():
             return self.list()
         found = self.server.objects.get(self.name())
         if found is None:
-            return self.answer(404)
+            return self.respond(404)
         body, written = found
         headers = {**version_headers(body), "last-modified": email.utils.formatdate(written, usegmt=True)}
         if "range" not in self.headers:
-            return self.answer(200, body, headers)
+            return self.respond(200, body, headers)
         first, last = self.headers["range"].removeprefix("bytes=").split("-")
         first = int(first) if first else len(body) - int(last)
         last = min(int(last), len(body) - 1) if last and not self.headers["range"].startswith("bytes=-") else len(body) - 1
-        return self.answer(206, body[first : last + 1], {**headers, "content-range": f"bytes {first}-{last}/{len(body)}"})
+        return self.respond(206, body[first : last + 1], {**headers, "content-range": f"bytes {first}-{last}/{len(body)}"})
 
     def do_DELETE(self):
         with self.server.lock:
             found = self.server.objects.pop(self.name(), None)
-        self.answer(404 if found is None else 204)
+        self.respond(404 if found is None else 204)
 
     def list(self):
         """Lists ten entries per page, so that clients must paginate."""
-        asked = {name: values[0] for name, values in urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query).items()}
-        prefix, delimiter = asked.get("prefix", ""), asked.get("delimiter")
-        start_after = asked.get("continuation-token", asked.get("start-after", ""))
+        parameters = {name: values[0] for name, values in urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query).items()}
+        prefix, delimiter = parameters.get("prefix", ""), parameters.get("delimiter")
+        start_after = parameters.get("continuation-token", parameters.get("start-after", ""))
         with self.server.lock:
             objects = sorted((name, body, written) for name, (body, written) in self.server.objects.items())
         parts = []
         for name, body, written in objects:
             end = name.find(delimiter, len(prefix)) if delimiter else -1
-            shown = name if end < 0 else name[: end + 1]
-            if not name.startswith(prefix) or shown <= start_after or (parts and parts[-1][0] == shown):
+            entry = name if end < 0 else name[: end + 1]
+            if not name.startswith(prefix) or entry <= start_after or (parts and parts[-1][0] == entry):
                 continue
             if end < 0:
                 at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(written))
-                parts.append((shown, f"<Contents><Key>{escape(name)}</Key><Size>{len(body)}</Size><LastModified>{at}</LastModified></Contents>"))
+                parts.append((entry, f"<Contents><Key>{escape(name)}</Key><Size>{len(body)}</Size><LastModified>{at}</LastModified></Contents>"))
             else:
-                parts.append((shown, f"<CommonPrefixes><Prefix>{escape(shown)}</Prefix></CommonPrefixes>"))
+                parts.append((entry, f"<CommonPrefixes><Prefix>{escape(entry)}</Prefix></CommonPrefixes>"))
         more = f"<NextContinuationToken>{escape(parts[9][0])}</NextContinuationToken>" if len(parts) > 10 else ""
         page = "".join(part for _, part in parts[:10])
-        self.answer(200, f"<ListBucketResult>{more}{page}</ListBucketResult>".encode(), {"content-type": "application/xml"})
+        self.respond(200, f"<ListBucketResult>{more}{page}</ListBucketResult>".encode(), {"content-type": "application/xml"})
 
 
 def version_headers(body):

@@ -8,13 +8,13 @@ import threading
 import moto.server
 from moto.s3.responses import S3Response
 
-turn, put_object = threading.Lock(), S3Response.put_object
+lock, put_object = threading.Lock(), S3Response.put_object
 
 
-def put_object_in_turn(*arguments):
-    with turn:
+def put_object_locked(*arguments):
+    with lock:
         return put_object(*arguments)
 
 
-S3Response.put_object = put_object_in_turn
+S3Response.put_object = put_object_locked
 moto.server.main()

@@ -13,10 +13,10 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, Storm, wait_for
+from buckets import BUCKET, S3, FaultyProxy, wait_for
 from millrace_cluster import Cluster
 from millrace_process import Millrace
-from test_tier import DRIVER, SMALL, again, append, check
+from test_tier import DRIVER, SMALL, reopen, append, check
 
 CLASSES = ["standard", "express"]
 
@@ -50,9 +50,9 @@ def metric(server, name, shard):
 def bodies(stream):
     """Returns all record bodies, waiting if the shard is being taken over."""
     found, deadline = [], time.monotonic() + 60
-    while (answer := stream.read(seq_num=len(found))).status != 416:
-        assert answer.status == 200 or (answer.status == 502 and time.monotonic() < deadline), answer
-        found += [record["body"] for record in answer.json().get("records", [])]
+    while (response := stream.read(seq_num=len(found))).status != 416:
+        assert response.status == 200 or (response.status == 502 and time.monotonic() < deadline), response
+        found += [record["body"] for record in response.json().get("records", [])]
     return found
 
 
@@ -60,30 +60,30 @@ class Writers:
     """Appends unique records to one stream through the given nodes, and records each outcome."""
 
     def __init__(self, stream, nodes):
-        self.acknowledged, self.refused, self.errors, self.is_over = [], set(), [], threading.Event()
+        self.acknowledged, self.refused, self.errors, self.stopped = [], set(), [], threading.Event()
         self.threads = [threading.Thread(target=self.write, args=(stream, node, n)) for n, node in enumerate(nodes)]
         for thread in self.threads:
             thread.start()
 
     def write(self, stream, node, writer):
         for count in itertools.count():
-            if self.is_over.is_set():
+            if self.stopped.is_set():
                 return
             body = f"{writer} {count}"
             try:
-                answer = again(stream, node).append(body)
+                response = reopen(stream, node).append(body)
             except (OSError, http.client.HTTPException):
                 time.sleep(0.05)
                 continue
-            if answer.status == 200:
-                self.acknowledged.append((answer.json()["start"]["seq_num"], body))
-            elif answer.status == 502:
+            if response.status == 200:
+                self.acknowledged.append((response.json()["start"]["seq_num"], body))
+            elif response.status == 502:
                 self.refused.add(body)
                 time.sleep(0.05)
-            elif answer.status != 503:
-                self.errors.append(answer)
+            elif response.status != 503:
+                self.errors.append(response)
 
-    def go_on(self):
+    def wait_for_progress(self):
         count = len(self.acknowledged) + 10
         wait_for("appends are acknowledged", 60, lambda: len(self.acknowledged) >= count)
 
@@ -91,18 +91,18 @@ class Writers:
         return self
 
     def __exit__(self, *_):
-        self.is_over.set()
+        self.stopped.set()
         for thread in self.threads:
             thread.join()
 
-    def prove(self, stream):
+    def verify(self, stream):
         found = bodies(stream)
         assert not self.errors and len(set(found)) == len(found) and not self.refused & set(found), self.errors
         assert [(seq_num, body) for seq_num, body in self.acknowledged if found[seq_num : seq_num + 1] != [body]] == []
 
 
 @pytest.mark.parametrize("storage_class", CLASSES)
-def test_a_class_needs_no_log_on_any_disk(server, tmp_path, storage_class):
+def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     assert not (tmp_path / "bucket" / "journal").exists(), "an unused class should have no journal"
     stream, count = basin_of(server, storage_class).create_stream(), 300
     for start in (0, count // 2):
@@ -111,22 +111,22 @@ def test_a_class_needs_no_log_on_any_disk(server, tmp_path, storage_class):
         assert server.resident_bytes() < millrace_process.memory_bound(server)
         server.kill()
         shutil.rmtree(tmp_path / "data" / f"{storage_class}.tmp")
-        stream = again(stream, server.start())
+        stream = reopen(stream, server.start())
     check(stream, 0, count)
     assert metric(server, "tier_reads_total", storage_class) > 0, "the records exceed the log, so some must come from the tier"
     end = int(time.time()) + 30
-    for of in (stream.basin.name, f"{stream.basin.name}/{stream.name}"):
-        stored = stream.basin.send("GET", f"/metrics/{of}?set=storage&start={end - 3600}&end={end}")
+    for resource in (stream.basin.name, f"{stream.basin.name}/{stream.name}"):
+        stored = stream.basin.send("GET", f"/metrics/{resource}?set=storage&start={end - 3600}&end={end}")
         assert stored.status == 200 and max(value for _, value in stored.json()["values"][0]["gauge"]["values"]) > 250_000_000, stored
     # The journal holds no more than the log does.
-    in_journal = lambda: sum(path.stat().st_size for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*"))
-    assert in_journal() < 16 * (16 << 20)
+    journal_bytes = lambda: sum(path.stat().st_size for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*"))
+    assert journal_bytes() < 16 * (16 << 20)
     assert stream.basin.send("DELETE", f"/basins/{stream.basin.name}").status == 202
     wait_for("the streams are deleted with their basin", 30, lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0)
     wait_for("the basin is deleted", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
 
 
-def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server):
+def test_concurrent_creates_with_different_classes_yield_one_stream(server):
     basin = basin_of(server, "native")
     classes = ["native", *CLASSES] * 3
     with concurrent.futures.ThreadPoolExecutor(len(classes)) as pool:
@@ -134,10 +134,10 @@ def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server)
             # A native stream would usually win the race, so it takes part in only some rounds.
             wanted = [each for each in classes if each != "native" or round_ % 3 == 1]
             create = lambda each: basin.send("POST", "/streams", {"stream": "s", "config": {"storage_class": each}})
-            answers = list(pool.map(create, wanted))
-            assert sorted(answer.status for answer in answers) == [201] + [409] * (len(wanted) - 1), answers
+            responses = list(pool.map(create, wanted))
+            assert sorted(response.status for response in responses) == [201] + [409] * (len(wanted) - 1), responses
             stream = basin.stream("s")
-            assert stream.send("GET").json()["storage_class"] == wanted[[answer.status for answer in answers].index(201)]
+            assert stream.send("GET").json()["storage_class"] == wanted[[response.status for response in responses].index(201)]
             assert stream.append("first").json()["start"]["seq_num"] == 0 and names(basin) == (["s"], False)
             other = next(each for each in CLASSES if each != stream.send("GET").json()["storage_class"])
             changed = stream.send("PATCH", value={"storage_class": other})
@@ -147,14 +147,14 @@ def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server)
             wait_for("the stream is deleted", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False))
 
 
-def test_many_who_append_to_a_new_name_get_one_stream(server):
+def test_concurrent_appends_to_a_new_name_create_one_stream(server):
     basin = basin_of(server, "standard", create_stream_on_append=True)
     with concurrent.futures.ThreadPoolExecutor(20) as pool:
-        answers = list(pool.map(lambda n: basin.stream("s").append(str(n)), range(20)))
-    assert sorted(answer.json()["start"]["seq_num"] for answer in answers) == list(range(20)), answers
+        responses = list(pool.map(lambda n: basin.stream("s").append(str(n)), range(20)))
+    assert sorted(response.json()["start"]["seq_num"] for response in responses) == list(range(20)), responses
 
 
-def test_streams_that_were_deleted_for_being_empty_leave_no_gap_in_listings_and_no_claim(server):
+def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
     basin = basin_of(server, "express")
     for n in range(12):
         basin.create_stream({"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None}, f"s{n:02}")
@@ -164,25 +164,25 @@ def test_streams_that_were_deleted_for_being_empty_leave_no_gap_in_listings_and_
     wait_for("the remaining claims are removed without any request", 90, lambda: metric(server, "streams", 0) == 4)
 
 
-def test_a_class_is_not_taken_for_empty_where_its_buckets_are_not(server, tmp_path):
+def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     stream = basin_of(server, "express").create_stream()
     assert stream.append("first").status == 200
-    right = server.arguments
-    other = [argument.replace("zone-", "other-") for argument in right]
-    for arguments, said in ((other, "which does not answer"), ([*SMALL, *buckets(tmp_path)[:2]], "has no buckets for")):
+    correct = server.arguments
+    other = [argument.replace("zone-", "other-") for argument in correct]
+    for arguments, message in ((other, "which does not answer"), ([*SMALL, *buckets(tmp_path)[:2]], "has no buckets for")):
         assert server.terminate() == 0
         server.arguments = arguments
-        stream = again(stream, server.start())
-        for answer in (stream.append("second"), stream.basin.send("POST", "/streams", {"stream": stream.name, "config": {"storage_class": "native"}})):
-            assert answer.status == 502 and said in answer.json()["message"], answer
+        stream = reopen(stream, server.start())
+        for response in (stream.append("second"), stream.basin.send("POST", "/streams", {"stream": stream.name, "config": {"storage_class": "native"}})):
+            assert response.status == 502 and message in response.json()["message"], response
         assert names(stream.basin) == ([stream.name], False)
     assert server.terminate() == 0
-    server.arguments = right
-    assert bodies(again(stream, server.start())) == ["first"]
+    server.arguments = correct
+    assert bodies(reopen(stream, server.start())) == ["first"]
 
 
 @pytest.mark.parametrize("storage_class", CLASSES)
-def test_a_class_whose_journal_is_damaged_or_lost_is_rebuilt_of_what_the_tier_has(server, tmp_path, storage_class):
+def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, tmp_path, storage_class):
     tool = lambda *arguments: subprocess.run([millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False)
     _, tier, _, zones = buckets(tmp_path)
     stream = basin_of(server, storage_class).create_stream()
@@ -198,51 +198,51 @@ def test_a_class_whose_journal_is_damaged_or_lost_is_rebuilt_of_what_the_tier_ha
         last = max((tmp_path / "bucket/journal/standard").glob("*-*"))
         last.write_bytes(last.read_bytes()[::-1])
         assert f"{last.name} is damaged" in tool("verify", tier).stderr
-    stream = again(stream, server.start())
+    stream = reopen(stream, server.start())
     assert stream.append("no").status == 502 and f"streams of the class {storage_class} are not served" in server.log_end()
     assert server.terminate() == 0
     rebuild = ["rebuild", tier, "--class", storage_class, "--express", zones, "--skip-seq-nums", "100"]
     assert "--accept-data-loss" in tool(*rebuild).stderr
     rebuilt = tool(*rebuild, "--accept-data-loss")
     assert rebuilt.returncode == 0 and f"{stream.name} ends at 20" in rebuilt.stdout, rebuilt
-    stream = again(stream, server.start())
+    stream = reopen(stream, server.start())
     append(stream, range(120, 140))
     assert stream.basin.create_stream().append("new").status == 200
     server.kill()
-    stream = again(stream, server.start())
+    stream = reopen(stream, server.start())
     check(stream, 0, 20)
     check(stream, 120, 140)
 
 
 @pytest.mark.full
-def test_a_storm_before_the_journal_costs_no_record(tmp_path):
+def test_bucket_faults_lose_no_journal_record(tmp_path):
     s3 = S3(millrace_process.free_port())
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
     s3.start()
     try:
-        with Storm(millrace_process.free_port(), s3) as storm:
-            server.environment = storm.environment
+        with FaultyProxy(millrace_process.free_port(), s3) as proxy:
+            server.environment = proxy.environment
             with server:
                 basin = basin_of(server, "standard")
                 stream, native = basin.create_stream(), basin.create_stream({"storage_class": "native"})
-                storm.about = "journal"
+                proxy.path_filter = "journal"
                 with Writers(stream, [server] * 3) as writers:
-                    writers.go_on()
-                    storm.always = "403"
+                    writers.wait_for_progress()
+                    proxy.always = "403"
                     wait_for("appends are rejected", 60, lambda: writers.refused)
                     assert native.append("as ever").status == 200
-                    storm.always = None
-                    writers.go_on()
+                    proxy.always = None
+                    writers.wait_for_progress()
                     server.kill()
                     server.start()
-                    writers.go_on()
-                writers.prove(again(stream, server))
+                    writers.wait_for_progress()
+                writers.verify(reopen(stream, server))
     finally:
         s3.stop()
 
 
 @pytest.mark.parametrize("storage_class", CLASSES)
-def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp_path, storage_class):
+def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, storage_class):
     with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
         stream = basin_of(cluster.nodes[0], storage_class).create_stream()
 
@@ -252,28 +252,28 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
             return (owners() or [owner()])[0]
 
         with Writers(stream, cluster.nodes * 2) as writers:
-            for deed in ("kill", "pause", "stop", "pause"):
-                writers.go_on()
+            for disruption in ("kill", "pause", "stop", "pause"):
+                writers.wait_for_progress()
                 node = owner()
-                if deed == "pause":
+                if disruption == "pause":
                     node.process.send_signal(signal.SIGSTOP)
-                    writers.go_on()
+                    writers.wait_for_progress()
                     known = max(seq_num for seq_num, _ in list(writers.acknowledged))
                     threading.Timer(0.2, node.process.send_signal, [signal.SIGCONT]).start()
-                    tail = again(stream, node).send("GET", "/records/tail")
+                    tail = reopen(stream, node).send("GET", "/records/tail")
                     assert tail.status == 502 or tail.json()["tail"]["seq_num"] > known, tail
                 else:
-                    node.kill() if deed == "kill" else node.terminate()
-                    writers.go_on()
+                    node.kill() if disruption == "kill" else node.terminate()
+                    writers.wait_for_progress()
                     node.start()
                 cluster.wait()
         for node in cluster.nodes:
-            writers.prove(again(stream, node))
+            writers.verify(reopen(stream, node))
         # Sessions reach the shard through another node. Pin the shard first, because a move would end them.
-        cluster.lead_by(cluster.nodes[0])
+        cluster.move_all_leaders_to(cluster.nodes[0])
         node = cluster.nodes[1]
-        wait_for("the shard settles on the first node", 30, lambda: owner() is cluster.nodes[0] and again(stream, node).send("GET").status == 200)
-        with raw_http.Session.read(again(stream, node), tail_offset=0) as reader, raw_http.Session.append(again(stream, node)) as writer:
+        wait_for("the shard settles on the first node", 30, lambda: owner() is cluster.nodes[0] and reopen(stream, node).send("GET").status == 200)
+        with raw_http.Session.read(reopen(stream, node), tail_offset=0) as reader, raw_http.Session.append(reopen(stream, node)) as writer:
             reader.read_head(), writer.read_head()
             writer.send_frame(raw_http.append_input([raw_http.Encoded(raw_http.append_record(b"last"))]))
             seq_num = writer.read_ack()["start"]["seq_num"]
@@ -283,8 +283,8 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
 
 
 @pytest.mark.full
-def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tmp_path):
-    shards, more = ["standard", "standard-1", "standard-2"], ["--class-shards", "3"]
+def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
+    shards, extra_flags = ["standard", "standard-1", "standard-2"], ["--class-shards", "3"]
     with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
         basin = basin_of(cluster.nodes[0], "standard")
         counts = lambda: [[metric(node, "streams", shard) for node in cluster.nodes] for shard in shards]
@@ -293,13 +293,13 @@ def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tm
             for number, node in enumerate(cluster.nodes):
                 assert not list(tmp_path.glob("bucket/journal/standard-*")), "new shards must wait until all nodes are configured for them"
                 assert node.terminate() == 0
-                node.arguments += more
+                node.arguments += extra_flags
                 node.spawn()
                 cluster.wait()
-                writers.go_on()
+                writers.wait_for_progress()
                 for n in range(4 if number < 2 else 0):
                     wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201))
-        writers.prove(old)
+        writers.verify(old)
         all_names = [f"s{n:02}" for n in range(40)]
         for name in all_names:
             wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
@@ -309,12 +309,12 @@ def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tm
 
         # Every stream is reachable through every node, even after the owner of its shard is lost.
         lost = cluster.nodes[counts()[2].index(max(counts()[2]))]
-        left = [node for node in cluster.nodes if node is not lost]
+        survivors = [node for node in cluster.nodes if node is not lost]
         for name in all_names:
-            assert again(basin.stream(name), lost).append(name).status == 200
+            assert reopen(basin.stream(name), lost).append(name).status == 200
         lost.kill()
-        for name, node in zip(all_names, itertools.cycle(left)):
-            assert bodies(again(basin.stream(name), node)) == [name]
+        for name, node in zip(all_names, itertools.cycle(survivors)):
+            assert bodies(reopen(basin.stream(name), node)) == [name]
 
         lowered = subprocess.run([millrace_process.binary(), "serve", "--data", lost.data, *lost.arguments[:-2]], capture_output=True, text=True, timeout=60, check=False)
         assert lowered.returncode == 2 and "say --class-shards 3" in lowered.stderr, lowered

@@ -15,7 +15,7 @@ import raw_http
 from fake_s3 import Bucket
 from millrace_process import Millrace, binary, wait_until
 
-EXIT_SETTINGS, EXIT_DAMAGED = 2, 65
+EXIT_SETTINGS, EXIT_CORRUPT = 2, 65
 GROUPS_COUNT = 1 + 8
 ARGUMENTS = [
     *("--shards", "1", "--segment-bytes", "32MiB", "--log-bytes-max", "256MiB", "--tier", Bucket.URL),
@@ -25,7 +25,7 @@ PROTOBUF = {"content-type": "application/protobuf", "accept": "application/proto
 PADDING = bytes(500_000)
 
 
-class Lab:
+class TierFixture:
     """A bucket, and the servers and commands that use it."""
 
     def __init__(self, folder, driver, endpoint):
@@ -77,7 +77,7 @@ class Lab:
 @pytest.fixture
 def lab(tmp_path, driver):
     with Bucket().endpoint() as endpoint:
-        yield Lab(tmp_path, driver, endpoint)
+        yield TierFixture(tmp_path, driver, endpoint)
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def metadata_catalogs(lab):
     return [lab.bucket.objects.get(key, (b"",))[0] for key in lab.bucket.keys("catalog/00000000/")]
 
 
-def on(server, stream):
+def reopen(server, stream):
     return raw_http.Basin(server.target, stream.basin.name).stream(stream.name)
 
 
@@ -125,9 +125,9 @@ def assert_records(stream, generations, start=0):
     """Checks that the stream has exactly one record for each entry of `generations`, from `start` on."""
     seq_num = start
     while seq_num < len(generations):
-        answer = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num)
-        assert answer.status == 200 and answer.json()["records"], (seq_num, answer)
-        for record in answer.json()["records"]:
+        response = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num)
+        assert response.status == 200 and response.json()["records"], (seq_num, response)
+        for record in response.json()["records"]:
             assert record["seq_num"] == seq_num
             assert base64.b64decode(record["body"]) == body_of(stream, seq_num, generations[seq_num]), seq_num
             seq_num += 1
@@ -153,7 +153,7 @@ def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
     server.arguments[server.arguments.index("--tier-flush-secs") + 1] = "3600"
     with server:
         try:
-            assert all(append(on(server, stream), seq_num) for seq_num in range(2, 72))
+            assert all(append(reopen(server, stream), seq_num) for seq_num in range(2, 72))
             wait_until(lambda: held and any(key > held[0] for key in lab.bucket.keys(".chunk")), "a later chunk", 60)
             server.kill()
         finally:
@@ -161,8 +161,8 @@ def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
     restored = lab.restore("restored", "--no-verify")
     assert restored.returncode == 0 and "busy ends at 2; the unfinished upload" in restored.stdout, restored
     with lab.server("restored") as server:
-        assert on(server, stream).tail()["seq_num"] == 2
-        assert_records(on(server, stream), [0, 0])
+        assert reopen(server, stream).tail()["seq_num"] == 2
+        assert_records(reopen(server, stream), [0, 0])
 
 
 def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, streams):
@@ -181,7 +181,7 @@ def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, str
 
     lab.endpoint.edit_listing = lambda request, keys: (keys[:4], True) if len(keys) > 4 else (keys, False)
     refused = lab.restore("refused")
-    assert refused.returncode == EXIT_DAMAGED and "truncated listing" in refused.stderr, refused
+    assert refused.returncode == EXIT_CORRUPT and "truncated listing" in refused.stderr, refused
     assert not (lab.folder / "refused").exists()
 
     # These listings claim to be complete.
@@ -194,24 +194,24 @@ def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, str
     assert re.search(r"recovery point: newest record 20\d\d-", restored.stdout) and "revoked" in restored.stdout
     assert "segments of 32 MiB" in lab.run("inspect", lab.folder / "restored").stdout
     with lab.server("restored") as server:
-        assert all(on(server, stream).read(seq_num=0).json()["records"][0]["body"] == "kept" for stream in streams)
+        assert all(reopen(server, stream).read(seq_num=0).json()["records"][0]["body"] == "kept" for stream in streams)
 
 
 def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     intact, chunk = dict(lab.bucket.objects), min(lab.listed_chunks())
     group = chunk.split("/")[1]
     catalog = lab.newest_catalogs()[group]
-    damages = {
+    corruptions = {
         f"the catalog of group {int(group, 16)} is missing": dict.fromkeys(lab.bucket.keys(f"catalog/{group}/")),
         chunk.removeprefix("tier/") + " is missing": {chunk: None},
         chunk.removeprefix("tier/"): {chunk: (b"", time.time())},
         catalog.removeprefix("tier/"): {catalog: (b"garbage", time.time())},
     }
     assert lab.run("tier", "verify", Bucket.URL).returncode == 0
-    for number, (message, changes) in enumerate(damages.items()):
+    for number, (message, changes) in enumerate(corruptions.items()):
         lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
         for result in (lab.restore(f"restored-{number}", "--no-verify"), lab.run("tier", "verify", Bucket.URL)):
-            assert result.returncode == EXIT_DAMAGED and message in result.stderr, result
+            assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
 
 
 def test_a_tier_with_express_streams_needs_their_buckets(lab):
@@ -232,7 +232,7 @@ def test_a_restored_server_keeps_unadopted_objects_until_the_restore_is_confirme
     for key in lab.bucket.keys(f"catalog/{group}/"):
         del lab.bucket.objects[key]
     unadopted, catalogs = set(lab.bucket.keys(f"tier/{group}/")), set(lab.bucket.keys("catalog/"))
-    assert lab.restore("restored").returncode == EXIT_DAMAGED
+    assert lab.restore("restored").returncode == EXIT_CORRUPT
     assert lab.run("tier", "confirm-restore", Bucket.URL).returncode != 0, "no restored server has started yet"
 
     def run_until_orphan_is_deleted(server, number):
@@ -297,7 +297,7 @@ def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab)
         with lab.server("data") as server:
             lab.endpoint.intercept, listed_before = delay, listed_tails(lab)
             writers = [
-                threading.Thread(target=load_until_killed, args=(on(server, stream), generations, number))
+                threading.Thread(target=load_until_killed, args=(reopen(server, stream), generations, number))
                 for stream, generations in histories.items()
             ]
             for writer in writers:
@@ -318,13 +318,13 @@ def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab)
         lab.endpoint.intercept = lambda request: False
         with lab.server("data") as server:
             for stream, generations in histories.items():
-                tail = on(server, stream).tail()["seq_num"]
+                tail = reopen(server, stream).tail()["seq_num"]
                 required = max(listed.get(stream.name, 0), listed_before.get(stream.name, 0))
                 assert required <= tail <= len(generations), (number, stream.name, restored.stdout)
                 del generations[tail:]
                 # A stream of which no record was uploaded starts at its tail.
-                if tail and not on(server, stream).read(seq_num=0, count=1).json().get("records"):
+                if tail and not reopen(server, stream).read(seq_num=0, count=1).json().get("records"):
                     assert required == 0, (number, stream.name, restored.stdout)
                     generations[:] = [None] * tail
-                assert_records(on(server, stream), generations, start=generations.count(None))
+                assert_records(reopen(server, stream), generations, start=generations.count(None))
     print(f"{rounds_count} rounds, {unfinished_count} of them with an unfinished upload")

@@ -18,7 +18,7 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, Azure, Google, PrivateS3, Storm, wait_for
+from buckets import BUCKET, S3, Azure, Google, PrivateS3, FaultyProxy, wait_for
 from millrace_cluster import Cluster
 from millrace_process import Millrace
 
@@ -45,11 +45,11 @@ def append(stream, numbers, seconds_max=60):
         record = raw_http.Encoded(raw_http.append_record(body_of(number), []))
         data = raw_http.append_input([record], match_seq_num=number)
         while True:
-            answer = raw_http.request_on(connection, "POST", f"/v1/streams/{stream.name}/records", headers, data)
-            if answer.status == 200:
+            response = raw_http.request_on(connection, "POST", f"/v1/streams/{stream.name}/records", headers, data)
+            if response.status == 200:
                 break
-            assert answer.status in (429, 502) and time.monotonic() < deadline, answer
-            refused.append(answer.json()["message"])
+            assert response.status in (429, 502) and time.monotonic() < deadline, response
+            refused.append(response.json()["message"])
             time.sleep(0.1)
     connection.close()
     return refused
@@ -59,12 +59,12 @@ def check(stream, start, end):
     """Checks that the records from `start` to `end` are readable and unchanged."""
     seq_num, deadline = start, time.monotonic() + 60
     while seq_num < end:
-        answer = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num, count=min(1000, end - seq_num))
-        if answer.status in (429, 502) and time.monotonic() < deadline:
+        response = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num, count=min(1000, end - seq_num))
+        if response.status in (429, 502) and time.monotonic() < deadline:
             time.sleep(0.05)
             continue
-        assert answer.status == 200, answer
-        for record in answer.json()["records"]:
+        assert response.status == 200, response
+        for record in response.json()["records"]:
             assert record["seq_num"] == seq_num and base64.b64decode(record["body"]) == body_of(seq_num), seq_num
             seq_num += 1
 
@@ -73,7 +73,7 @@ def objects(bucket):
     return list(bucket.rglob("*.chunk"))
 
 
-def is_whole(server, bucket, groups_count=1 + 8):
+def is_uploaded(server, bucket, groups_count=1 + 8):
     """Returns whether the tier has every sealed segment and a catalog of each group.
 
     On a cluster node, the last sealed segment may still hold entries of a group that another node leads. That node
@@ -84,11 +84,11 @@ def is_whole(server, bucket, groups_count=1 + 8):
     return len(catalogs) == groups_count and server.metric("millrace_shard_tier_waiting_bytes") <= waiting_max
 
 
-def stream_of(server, name="s"):
+def new_stream(server, name="s"):
     return raw_http.Account(server.target).create_basin().create_stream(name=name)
 
 
-def again(stream, server):
+def reopen(stream, server):
     """Returns a client for the same stream on `server`, whose address may have changed."""
     return raw_http.Basin(server.target, stream.basin.name).stream(stream.name)
 
@@ -100,16 +100,16 @@ def restore(bucket, data, *arguments, environment=None):
     )
 
 
-def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
+def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
     bucket = f"file:{tmp_path}/bucket"
     arguments = [*SMALL, "--tier", bucket, "--tier-flush-secs", "1", "--tier-cache-bytes-max", "16MiB", "--tier-disk-cache-bytes-max", "256MiB"]
     count = 3 * LOG_MIB
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
-        stream = stream_of(server)
+        stream = new_stream(server)
         append(stream, range(count // 2))
         server.kill()
         server.start()
-        stream = again(stream, server)
+        stream = reopen(stream, server)
         append(stream, range(count // 2, count))
         check(stream, 0, count)
         assert server.metric("millrace_shard_tier_reads_total") > 0
@@ -119,27 +119,27 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
         assert server.resident_bytes() < millrace_process.memory_bound(server)
         server.kill()
         server.start()
-        stream = again(stream, server)
+        stream = reopen(stream, server)
         check(stream, 0, count)
-        wait_for("everything is uploaded", 30, lambda: is_whole(server, tmp_path / "bucket"))
+        wait_for("everything is uploaded", 30, lambda: is_uploaded(server, tmp_path / "bucket"))
         wait_for("the upload lag is zero", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
         # Records in the active segment are uploaded within a second.
         time.sleep(2.5)
         server.kill()
 
-    without = Millrace(tmp_path / "data", DRIVER, SMALL)
+    without_tier = Millrace(tmp_path / "data", DRIVER, SMALL)
     with pytest.raises(RuntimeError, match="--tier"):
-        without.start()
+        without_tier.start()
 
     shutil.rmtree(tmp_path / "data")
     assert "--force" in restore(bucket, tmp_path / "data").stderr, "the tier may still be in use"
-    made = restore(bucket, tmp_path / "data", "--force", "--streams")
-    assert made.returncode == 0, made.stderr
+    restored = restore(bucket, tmp_path / "data", "--force", "--streams")
+    assert restored.returncode == 0, restored.stderr
     assert restore(bucket, tmp_path / "data", "--force").returncode != 0, "an existing directory must not be overwritten"
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
-        stream = again(stream, server)
+        stream = reopen(stream, server)
         tail = stream.tail()["seq_num"]
-        assert tail == count, f"every record had reached the tier: {made.stdout}"
+        assert tail == count, f"every record had reached the tier: {restored.stdout}"
         check(stream, 0, tail)
         append(stream, range(tail, tail + 20))
         check(stream, tail - 5, tail + 20)
@@ -148,33 +148,33 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
 def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
     """Follows the procedures in docs/guides/tiered-storage.md."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
-    with_tier = lambda place, log: Millrace(tmp_path / "data", DRIVER, [*log, "--tier", f"file:{place}", "--tier-flush-secs", "1"])
-    roomy = [*SMALL[:-1], "1GiB"]
+    with_tier = lambda location, log: Millrace(tmp_path / "data", DRIVER, [*log, "--tier", f"file:{location}", "--tier-flush-secs", "1"])
+    large_log = [*SMALL[:-1], "1GiB"]
     with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
-        stream = stream_of(server)
+        stream = new_stream(server)
         append(stream, range(40))
     with with_tier(first, SMALL) as server:
-        append(again(stream, server), range(40, count))
+        append(reopen(stream, server), range(40, count))
         assert server.terminate() == 0
     shutil.copytree(first, second)
     shutil.rmtree(first)
-    with with_tier(second, roomy) as server:
-        stream, kept = again(stream, server), stream_of(server)
+    with with_tier(second, large_log) as server:
+        stream, retained = reopen(stream, server), new_stream(server)
         check(stream, 0, count)
-        append(kept, range(3))
+        append(retained, range(3))
         assert stream.trim(count).status == 200
         wait_for("no live record is only in the tier", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
         assert server.terminate() == 0
     shutil.rmtree(second)
-    with Millrace(tmp_path / "data", DRIVER, roomy) as server:
-        append(again(kept, server), range(3, 40))
-        check(again(kept, server), 0, 40)
+    with Millrace(tmp_path / "data", DRIVER, large_log) as server:
+        append(reopen(retained, server), range(3, 40))
+        check(reopen(retained, server), 0, 40)
 
 
 @pytest.mark.full
-def test_objects_of_deleted_streams_go(tmp_path):
+def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]) as server:
-        dead, live = stream_of(server), stream_of(server)
+        dead, live = new_stream(server), new_stream(server)
         append(dead, range(LOG_MIB))
         append(live, range(20))
         wait_for("chunks are uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0 and objects(tmp_path / "bucket"))
@@ -187,14 +187,14 @@ def test_objects_of_deleted_streams_go(tmp_path):
 
 
 @pytest.mark.full
-def test_s3_that_comes_late_gets_all(tmp_path):
+def test_s3_that_starts_late_receives_all_records(tmp_path):
     s3 = S3(millrace_process.free_port())
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush-secs", "1"])
     server.environment = s3.environment
     try:
         server.start()
         assert re.search("the tier does not answer", server.log_end())
-        stream = stream_of(server)
+        stream = new_stream(server)
         with pytest.raises(AssertionError) as refused:
             append(stream, range(2 * LOG_MIB), seconds_max=3)
         assert "the tier has not taken yet" in str(refused.value)
@@ -207,17 +207,17 @@ def test_s3_that_comes_late_gets_all(tmp_path):
         # A restore works while the server runs. The restored server takes over the tier when it starts.
         bucket, other = f"s3://{BUCKET}/some/prefix", tmp_path / "other"
         wait_for("the restore succeeds", 60, lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0)
-        heir = Millrace(other, DRIVER, server.arguments)
-        heir.environment = s3.environment
-        with heir:
-            inherited = again(stream, heir)
+        successor = Millrace(other, DRIVER, server.arguments)
+        successor.environment = s3.environment
+        with successor:
+            inherited = reopen(stream, successor)
             held = inherited.tail()["seq_num"]
             assert held > LOG_MIB
             append(inherited, range(held, held + 20))
             check(inherited, 0, held + 20)
             # The old server continues until its next ownership check.
-            more = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
-            wait_for("the old server notices the takeover", 30, lambda: append(stream, [next(more)]) or "belongs to another server" in server.log_end())
+            extra = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
+            wait_for("the old server notices the takeover", 30, lambda: append(stream, [next(extra)]) or "belongs to another server" in server.log_end())
         server.kill()
         with pytest.raises(RuntimeError, match="belongs to another server"):
             server.start()
@@ -228,31 +228,31 @@ def test_s3_that_comes_late_gets_all(tmp_path):
 
 
 @pytest.mark.full
-def test_a_storm_costs_no_record_and_no_number(tmp_path):
+def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
     s3, count = S3(millrace_process.free_port()), 2 * LOG_MIB
     arguments = [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"]
     server = Millrace(tmp_path / "data", DRIVER, arguments)
     health = lambda: raw_http.request(server.target, "GET", "/health").body.decode()
     s3.start()
     try:
-        with Storm(millrace_process.free_port(), s3) as storm:
-            server.environment = storm.environment
+        with FaultyProxy(millrace_process.free_port(), s3) as proxy:
+            server.environment = proxy.environment
             with server:
-                stream = stream_of(server)
+                stream = new_stream(server)
                 # Expired credentials, a missing bucket and dropped responses. The server is killed during each of these
                 # faults, and must survive the random faults that follow.
                 for fault, start in (("403", 0), ("404", 20), ("no response", 40)):
-                    storm.always = fault
+                    proxy.always = fault
                     append(stream, range(start, start + 20))
                     wait_for(f"the health check reports {fault}", 60, lambda: "the tier takes nothing" in health())
                     server.kill()
-                    stream, storm.always = again(stream, server.start()), None
+                    stream, proxy.always = reopen(stream, server.start()), None
                 append(stream, range(60, count), seconds_max=120)
                 server.kill()
-                check(again(stream, server.start()), 0, count)
+                check(reopen(stream, server.start()), 0, count)
                 assert server.metric("millrace_shard_tier_reads_total") > 0
-            met = {fault for _, fault in storm.seen}
-            assert met >= {"409", "500", "503", "slow", "truncated", "garbled"}, storm.seen
+            injected = {fault for _, fault in proxy.seen}
+            assert injected >= {"409", "500", "503", "slow", "truncated", "garbled"}, proxy.seen
         verified = subprocess.run([millrace_process.binary(), "tier", "verify", f"s3://{BUCKET}/p"], env=os.environ | s3.environment, capture_output=True, check=False)
         assert verified.returncode == 0, verified
     finally:
@@ -260,40 +260,40 @@ def test_a_storm_costs_no_record_and_no_number(tmp_path):
 
 
 @pytest.mark.parametrize("provider", [S3, Azure, Google])
-def test_of_many_who_come_at_once_one_gets_the_place(tmp_path, provider):
+def test_only_one_of_several_concurrent_servers_acquires_the_tier(tmp_path, provider):
     """Each start also races four conditional PUTs of one key, and fails if two of them succeed."""
-    place = provider(millrace_process.free_port(), tmp_path)
+    location = provider(millrace_process.free_port(), tmp_path)
     servers = [Millrace(tmp_path / f"data-{n}", DRIVER, [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/p"]) for n in range(6)]
 
     def start(server):
-        server.environment = place.environment
+        server.environment = location.environment
         try:
             return server.start() and "started"
         except RuntimeError as refused:
             return "rejected" if "belongs to another server" in str(refused) else str(refused)
 
-    place.start()
+    location.start()
     try:
-        with concurrent.futures.ThreadPoolExecutor(len(servers)) as all_at_once:
-            assert sorted(all_at_once.map(start, servers)) == 5 * ["rejected"] + ["started"]
+        with concurrent.futures.ThreadPoolExecutor(len(servers)) as pool:
+            assert sorted(pool.map(start, servers)) == 5 * ["rejected"] + ["started"]
     finally:
-        [server.kill() for server in servers if server.process], place.stop()
+        [server.kill() for server in servers if server.process], location.stop()
 
 
-def test_a_bucket_that_overwrites_is_refused(tmp_path):
-    place = Google(millrace_process.free_port(), tmp_path)
-    place.server.is_honest = False
+def test_bucket_without_conditional_put_is_rejected(tmp_path):
+    location = Google(millrace_process.free_port(), tmp_path)
+    location.server.enforces_conditions = False
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"gs://{BUCKET}/p"])
-    server.environment = place.environment
-    place.start()
+    server.environment = location.environment
+    location.start()
     try:
         with pytest.raises(RuntimeError, match="though there is one of that name"), server:
             pass
     finally:
-        place.stop()
+        location.stop()
 
 
-def test_one_bucket_is_not_two_zones(tmp_path):
+def test_one_bucket_cannot_serve_as_two_zones(tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "a")
     for zones in (f"file:{tmp_path}/a,file:{tmp_path}/b,file:{tmp_path}/link", "s3://one/a,s3://other/b,s3://one/c"):
         with pytest.raises(RuntimeError, match="names a bucket twice"):
@@ -302,10 +302,10 @@ def test_one_bucket_is_not_two_zones(tmp_path):
 
 
 @pytest.mark.full
-def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
-    def certify(name, *more):
+def test_bucket_with_a_private_ca_kms_and_versioning_works(tmp_path):
+    def certify(name, *extra):
         command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
-        subprocess.run([*command, *more], cwd=tmp_path, check=True, capture_output=True)
+        subprocess.run([*command, *extra], cwd=tmp_path, check=True, capture_output=True)
 
     certify("ca")
     certify("s3", "-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
@@ -319,10 +319,10 @@ def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
             assert "UnknownIssuer" in server.log_end(20_000)
         server.environment["SSL_CERT_FILE"] = str(tmp_path / "ca.pem")
         with server:
-            stream = stream_of(server)
+            stream = new_stream(server)
             append(stream, range(LOG_MIB + 30))
             server.kill()
-            check(again(stream, server.start()), 0, 20)
+            check(reopen(stream, server.start()), 0, 20)
             assert server.metric("millrace_shard_tier_reads_total") > 0
         chunk = next(each["Key"] for each in s3.client.list_objects_v2(Bucket=BUCKET)["Contents"] if each["Key"].endswith(".chunk"))
         assert s3.client.head_object(Bucket=BUCKET, Key=chunk)["SSEKMSKeyId"] == "a-key"
@@ -332,42 +332,42 @@ def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize("provider", [Azure, Google])
-def test_other_providers_have_what_the_disk_has_not(tmp_path, provider):
-    place = provider(millrace_process.free_port(), tmp_path)
+def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
+    location = provider(millrace_process.free_port(), tmp_path)
     count = LOG_MIB + LOG_MIB // 2
     arguments = [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/some/prefix", "--tier-flush-secs", "1"]
     server = Millrace(tmp_path / "data", DRIVER, arguments)
-    server.environment = place.environment
-    place.start()
+    server.environment = location.environment
+    location.start()
     try:
         with server:
-            stream = stream_of(server)
+            stream = new_stream(server)
             append(stream, range(count))
             server.kill()
             server.start()
-            stream = again(stream, server)
+            stream = reopen(stream, server)
             check(stream, 0, count)
             assert server.metric("millrace_shard_tier_reads_total") > 0
             wait_for("everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0)
             time.sleep(2.5)
             server.kill()
         shutil.rmtree(tmp_path / "data")
-        made = restore(arguments[-3], tmp_path / "data", "--force", environment=place.environment)
-        assert made.returncode == 0, made.stderr
+        restored = restore(arguments[-3], tmp_path / "data", "--force", environment=location.environment)
+        assert restored.returncode == 0, restored.stderr
         with server:
-            stream = again(stream, server)
-            assert stream.tail()["seq_num"] == count, made.stdout
+            stream = reopen(stream, server)
+            assert stream.tail()["seq_num"] == count, restored.stdout
             check(stream, 0, count)
     finally:
-        place.stop()
+        location.stop()
 
 
 @pytest.mark.full
-def test_every_node_of_a_cluster_reads_what_no_disk_has(tmp_path):
+def test_every_node_reads_records_that_are_only_in_the_tier(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         first, *others = cluster.nodes
-        stream = stream_of(first)
+        stream = new_stream(first)
         count = 2 * LOG_MIB
         append(stream, range(count // 2))
         others[0].kill()
@@ -375,23 +375,23 @@ def test_every_node_of_a_cluster_reads_what_no_disk_has(tmp_path):
         others[0].start()
         cluster.wait()
         for node in cluster.nodes:
-            check(again(stream, node), 0, count)
+            check(reopen(stream, node), 0, count)
 
 
 @pytest.mark.full
-def test_what_one_disk_has_damaged_goes_to_the_tier_from_another(tmp_path):
+def test_records_corrupt_on_one_node_are_uploaded_from_another_replica(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         first = cluster.nodes[0]
-        stream = stream_of(first)
+        stream = new_stream(first)
         append(stream, range(8))
-        cluster.lead_by(first)
+        cluster.move_all_leaders_to(first)
         for path in first.data.glob("**/*.seg"):
             with open(path, "r+b") as segment:
                 for number in (3, 6):
-                    place = path.read_bytes().find(body_of(number)[:32])
-                    if place >= 0:
-                        segment.seek(place + 40_000)
+                    location = path.read_bytes().find(body_of(number)[:32])
+                    if location >= 0:
+                        segment.seek(location + 40_000)
                         segment.write(b"corrupt")
         append(stream, range(8, 2 * LOG_MIB))
         check(stream, 0, 2 * LOG_MIB)
@@ -400,11 +400,11 @@ def test_what_one_disk_has_damaged_goes_to_the_tier_from_another(tmp_path):
 
 
 @pytest.mark.full
-def test_a_new_node_needs_no_more_room_than_the_others(tmp_path):
+def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         first, second, lost = cluster.nodes
-        stream, count = stream_of(first), 4 * LOG_MIB
+        stream, count = new_stream(first), 4 * LOG_MIB
         append(stream, range(count))
         lost.kill()
         shutil.rmtree(lost.data)
@@ -418,98 +418,98 @@ def test_a_new_node_needs_no_more_room_than_the_others(tmp_path):
         wait_for("the new node catches up", 60, lambda: cluster.status()["verdict"] == "all is well")
         second.kill()
         cluster.wait([first, successor])
-        check(again(stream, successor), 0, count + 20)
+        check(reopen(stream, successor), 0, count + 20)
 
 
-def test_a_lost_cluster_comes_back_and_gives_no_number_again(tmp_path):
+def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
     arguments, count = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"], LOG_MIB + 20
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
-        stream = stream_of(cluster.nodes[0])
+        stream = new_stream(cluster.nodes[0])
         append(stream, range(count))
         groups_count = cluster.status()["groups_count"]
-        wait_for("everything is uploaded", 60, lambda: is_whole(cluster.nodes[0], tmp_path / "bucket", groups_count))
+        wait_for("everything is uploaded", 60, lambda: is_uploaded(cluster.nodes[0], tmp_path / "bucket", groups_count))
         time.sleep(3)
     old, cluster = cluster.nodes[0], Cluster(tmp_path / "again", DRIVER, arguments)
-    made = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
-    assert made.returncode == 0 and "1000 numbers behind" in made.stdout, made
+    restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
+    assert restored.returncode == 0 and "1000 numbers behind" in restored.stdout, restored
     with cluster:
-        stream, goes_on = again(stream, cluster.nodes[0]), count + 1000
-        assert stream.tail()["seq_num"] == goes_on
+        stream, resume_at = reopen(stream, cluster.nodes[0]), count + 1000
+        assert stream.tail()["seq_num"] == resume_at
         assert stream.read(seq_num=count + 1).json() == {"records": []}, "the skipped range has no records"
-        assert stream.read(seq_num=goes_on).json()["tail"]["seq_num"] == goes_on
-        append(stream, range(goes_on, goes_on + 3))
+        assert stream.read(seq_num=resume_at).json()["tail"]["seq_num"] == resume_at
+        append(stream, range(resume_at, resume_at + 3))
         wait_for("all nodes catch up", 60, lambda: cluster.status()["verdict"] == "all is well")
         cluster.nodes[0].kill()
         cluster.wait(cluster.nodes[1:])
-        stream = again(stream, cluster.nodes[1])
+        stream = reopen(stream, cluster.nodes[1])
         check(stream, 0, count)
-        check(stream, goes_on, goes_on + 3)
+        check(stream, resume_at, resume_at + 3)
         across = stream.read(seq_num=count - 1).json()["records"]
         assert [record["seq_num"] for record in across] == [count - 1], "a batch must not span the gap"
-        assert stream.read(seq_num=count).json()["records"][0]["seq_num"] == goes_on
+        assert stream.read(seq_num=count).json()["records"][0]["seq_num"] == resume_at
         # The restored cluster has a new history, so the old cluster must be fenced.
         with pytest.raises(RuntimeError, match="belongs to another server or cluster"):
             old.start()
 
 
-def acknowledged(stream, is_over, into):
+def append_until_stopped(stream, stop, counts):
     """Appends small records until the server exits. Stores the acknowledged count in `counts`, by stream name."""
-    while not is_over.is_set():
+    while not stop.is_set():
         try:
-            answer = stream.append(f"{stream.name} {into.get(stream.name, 0)}", match_seq_num=into.get(stream.name, 0))
+            response = stream.append(f"{stream.name} {counts.get(stream.name, 0)}", match_seq_num=counts.get(stream.name, 0))
         except OSError:
             return
-        if answer.status == 200:
-            into[stream.name] = answer.json()["end"]["seq_num"]
+        if response.status == 200:
+            counts[stream.name] = response.json()["end"]["seq_num"]
 
 
 @pytest.mark.parametrize("storage_class", ["standard", "express"])
-def test_what_buckets_were_waited_for_outlives_all_disks(tmp_path, storage_class):
+def test_acknowledged_class_records_survive_the_loss_of_all_disks(tmp_path, storage_class):
     zones = [f"file:{tmp_path}/zone-{n}" for n in range(3)]
     bucket, express = f"file:{tmp_path}/bucket", ["--tier-express", ",".join(zones)]
     arguments = [*SMALL, "--tier", bucket, *express]
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
-        for life in range(3):
+        for round_index in range(3):
             assert storage_class in raw_http.Account(server.target).send("GET", "/locations").json()[0]["storage_classes"]
             # The basin and its streams are seconds old, so no segment upload includes them yet.
             basin = raw_http.Account(server.target).create_basin()
             streams = [basin.create_stream({"storage_class": storage_class}) for _ in range(6)]
-            is_over, ends = threading.Event(), {}
-            threads = [threading.Thread(target=acknowledged, args=(stream, is_over, ends)) for stream in streams]
+            stop, ends = threading.Event(), {}
+            threads = [threading.Thread(target=append_until_stopped, args=(stream, stop, ends)) for stream in streams]
             for thread in threads:
                 thread.start()
-            time.sleep(1 + life)
+            time.sleep(1 + round_index)
             server.kill()
-            is_over.set()
+            stop.set()
             for thread in threads:
                 thread.join()
             assert len(ends) == len(streams) and min(ends.values()) > 3, ends
             shutil.rmtree(tmp_path / "data")
-            shutil.rmtree(tmp_path / f"zone-{life}")
+            shutil.rmtree(tmp_path / f"zone-{round_index}")
             # Backdate all objects by ten minutes, so that the restore needs no `--force`.
             for path in tmp_path.rglob("*"):
                 os.utime(path, (time.time() - 600,) * 2)
-            made = restore(bucket, tmp_path / "data", "--from-express", ",".join(zones))
-            assert made.returncode == 0, made.stderr
+            restored = restore(bucket, tmp_path / "data", "--from-express", ",".join(zones))
+            assert restored.returncode == 0, restored.stderr
             server.start()
             for stream in streams:
-                stream, seq_num = again(stream, server), 0
-                assert stream.tail()["seq_num"] >= ends[stream.name], f"round {life}: {made.stdout}"
+                stream, seq_num = reopen(stream, server), 0
+                assert stream.tail()["seq_num"] >= ends[stream.name], f"round {round_index}: {restored.stdout}"
                 while seq_num < ends[stream.name]:
                     for record in stream.read(seq_num=seq_num).json()["records"]:
                         assert (record["seq_num"], record["body"]) == (seq_num, f"{stream.name} {seq_num}")
                         seq_num += 1
 
 
-def test_a_tier_is_looked_into(tmp_path):
+def test_tier_commands_list_and_verify_objects(tmp_path):
     tool = lambda *arguments, **options: subprocess.run(
         [millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False, **options
     )
     bucket = f"file:{tmp_path}/bucket"
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
-        stream = stream_of(server)
+        stream = new_stream(server)
         append(stream, range(40))
-        wait_for("everything is uploaded", 30, lambda: is_whole(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1)
+        wait_for("everything is uploaded", 30, lambda: is_uploaded(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1)
         # The catalog of all chunks follows within seconds.
         time.sleep(3)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
@@ -524,31 +524,31 @@ def test_a_tier_is_looked_into(tmp_path):
     missing = tool("verify", bucket)
     assert missing.returncode != 0 and f"{path.name} is missing" in missing.stderr, missing
     elsewhere.rename(path)
-    damaged = bytearray(path.read_bytes())
-    damaged[len(damaged) // 2] ^= 1
-    path.write_bytes(damaged)
+    corrupted = bytearray(path.read_bytes())
+    corrupted[len(corrupted) // 2] ^= 1
+    path.write_bytes(corrupted)
     verified = tool("verify", bucket)
     assert verified.returncode != 0 and path.name in verified.stderr, verified
-    doubted = restore(bucket, tmp_path / "doubted", "--force")
-    assert doubted.returncode != 0 and path.name in doubted.stderr and "can be started all the same" in doubted.stderr, doubted
+    checked = restore(bucket, tmp_path / "doubted", "--force")
+    assert checked.returncode != 0 and path.name in checked.stderr and "can be started all the same" in checked.stderr, checked
     assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
     path.unlink()
-    made = restore(bucket, tmp_path / "restored", "--force", "--streams")
-    assert made.returncode == 65 and f"{path.name} is missing" in made.stderr, made
-    lost = int(re.search(r"(\d+) records? of 1 stream are LOST", made.stdout)[1])
+    restored = restore(bucket, tmp_path / "restored", "--force", "--streams")
+    assert restored.returncode == 65 and f"{path.name} is missing" in restored.stderr, restored
+    lost = int(re.search(r"(\d+) records? of 1 stream are LOST", restored.stdout)[1])
     with Millrace(tmp_path / "restored", DRIVER, [*SMALL, "--tier", bucket]) as server:
-        stream = again(stream, server)
+        stream = reopen(stream, server)
         found = [stream.read(seq_num=number, count=1).status for number in range(stream.tail()["seq_num"])]
-        assert found.count(500) == lost and found.count(200) == len(found) - lost > 0, (found, made)
+        assert found.count(500) == lost and found.count(200) == len(found) - lost > 0, (found, restored)
     assert tool("verify", f"file:{tmp_path}/typo").returncode != 0 and not (tmp_path / "typo").exists()
 
 
-def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
+def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
     """With an unmounted volume or a wrong path, records stay in the log until the tier is back."""
     bucket, count = tmp_path / "bucket", LOG_MIB * 3 // 2
-    arguments = lambda place: [*SMALL, "--tier", f"file:{place}", "--tier-flush-secs", "1", "--cache-bytes-max", "16MiB"]
+    arguments = lambda location: [*SMALL, "--tier", f"file:{location}", "--tier-flush-secs", "1", "--cache-bytes-max", "16MiB"]
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
-        stream = stream_of(server)
+        stream = new_stream(server)
         append(stream, range(count))
         check(stream, 0, 1)
         wait_for("a read from the tier", 10, lambda: server.metric("millrace_shard_tier_reads_total") > 0)
@@ -557,8 +557,8 @@ def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
         wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
-        answer = stream.read(seq_num=30, count=1)
-        assert answer.status == 502 and "in the tier, which does not answer" in answer.json()["message"], answer
+        response = stream.read(seq_num=30, count=1)
+        assert response.status == 502 and "in the tier, which does not answer" in response.json()["message"], response
         append(stream, range(count, count + 20))
         time.sleep(3)
         health = raw_http.request(server.target, "GET", "/health").body.decode()
@@ -571,19 +571,19 @@ def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
     with pytest.raises(RuntimeError, match="the right bucket"):
         Millrace(tmp_path / "data", DRIVER, arguments(tmp_path / "another")).start()
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
-        check(again(stream, server), 0, count + 20)
+        check(reopen(stream, server), 0, count + 20)
 
 
-def test_what_a_standard_stream_is_answered_for_is_in_the_tier_from_its_first_record_on(tmp_path):
+def test_standard_append_is_acknowledged_only_once_it_is_in_the_tier(tmp_path):
     bucket = tmp_path / "bucket"
     arguments = [*SMALL, "--tier", f"file:{bucket}", "--storage-class", "standard"]
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
-        stream = stream_of(server)
+        stream = new_stream(server)
         assert stream.append("first").status == 200
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
-        answer = stream.append("second")
-        assert answer.status == 503 and "the tier has not taken" in answer.json()["message"], answer
+        response = stream.append("second")
+        assert response.status == 503 and "the tier has not taken" in response.json()["message"], response
         assert not objects(bucket)
         bucket.rmdir()
         (tmp_path / "not-mounted").rename(bucket)

@@ -12,22 +12,22 @@ import time
 
 import raw_http
 
-LIES = ["drop", "duplicate", "stale"]
+FAULTS = ["drop", "duplicate", "stale"]
 
 
-class Liar:
+class InconsistentProxy:
     """Listens on a free loopback port until closed. Injects the fault `times` times, after `after` eligible requests.
     """
 
-    def __init__(self, target, lie, after=30, times=1):
-        assert lie in LIES
+    def __init__(self, target, fault, after=30, times=1):
+        assert fault in FAULTS
         self.upstream = raw_http.host_and_port(target)
-        self.lie = lie
+        self.fault = fault
         self.lock = threading.Lock()
         self.countdown = after
         self.times = times
         self.old_tails = {}
-        liar = self
+        proxy = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
@@ -35,15 +35,15 @@ class Liar:
             def setup(self):
                 super().setup()
                 self.connection.setsockopt(6, 1, 1)  # TCP_NODELAY
-                self.onward = http.client.HTTPConnection(*liar.upstream, timeout=30)
+                self.upstream_connection = http.client.HTTPConnection(*proxy.upstream, timeout=30)
 
             def finish(self):
-                self.onward.close()
+                self.upstream_connection.close()
                 super().finish()
 
             def do_any(self):
                 body = self.rfile.read(int(self.headers.get("content-length") or 0))
-                status, headers, body = liar.handle(self.onward, self.command, self.path, dict(self.headers), body)
+                status, headers, body = proxy.handle(self.upstream_connection, self.command, self.path, dict(self.headers), body)
                 self.send_response_only(status)
                 self.send_header("content-type", headers.get("content-type", "application/json"))
                 self.send_header("content-length", str(len(body)))
@@ -66,37 +66,37 @@ class Liar:
         self.server.shutdown()
         self.server.server_close()
 
-    def handle(self, onward, method, path, headers, body):
+    def handle(self, upstream_connection, method, path, headers, body):
         headers = {name: value for name, value in headers.items() if name.lower() != "host"}
 
-        def pass_on():
-            answer = raw_http.request_on(onward, method, path, headers, body)
-            return answer.status, answer.headers, answer.body
+        def forward():
+            response = raw_http.request_on(upstream_connection, method, path, headers, body)
+            return response.status, response.headers, response.body
 
         is_append = method == "POST" and path.endswith("/records")
         is_tail = method == "GET" and path.endswith("/records/tail")
-        if self.lie == "stale" and is_tail:
-            truth = pass_on()
+        if self.fault == "stale" and is_tail:
+            actual = forward()
             with self.lock:
                 tails = self.old_tails.setdefault(path, [])
-                tails.append((time.monotonic(), truth))
-                old = [answer for at, answer in tails if at < time.monotonic() - 1 and answer[2] != truth[2]]
-            return old[-1] if old and self.lies_now() else truth
-        if is_append and self.lie in ("drop", "duplicate"):
+                tails.append((time.monotonic(), actual))
+                old = [response for at, response in tails if at < time.monotonic() - 1 and response[2] != actual[2]]
+            return old[-1] if old and self.should_inject() else actual
+        if is_append and self.fault in ("drop", "duplicate"):
             fields = raw_http.message(body)
             # Skip conditional appends, for which the fault would only cause a rejection.
-            if not {2, 3} & set(fields) and self.lies_now():
-                if self.lie == "duplicate":
-                    pass_on()
-                    return pass_on()
-                tail = raw_http.request_on(onward, "GET", path + "/tail", headers).json()["tail"]
+            if not {2, 3} & set(fields) and self.should_inject():
+                if self.fault == "duplicate":
+                    forward()
+                    return forward()
+                tail = raw_http.request_on(upstream_connection, "GET", path + "/tail", headers).json()["tail"]
                 start = raw_http.number(1, tail["seq_num"]) + raw_http.number(2, tail["timestamp"])
                 end = raw_http.number(1, tail["seq_num"] + len(fields[1])) + raw_http.number(2, tail["timestamp"])
                 ack = raw_http.block(1, start) + raw_http.block(2, end) + raw_http.block(3, end)
                 return 200, {"content-type": "application/protobuf"}, ack
-        return pass_on()
+        return forward()
 
-    def lies_now(self):
+    def should_inject(self):
         with self.lock:
             self.countdown -= 1
             if self.countdown >= 0 or self.times == 0:

@@ -31,7 +31,7 @@ def server(tmp_path, driver):
         yield server
 
 
-class Verify:
+class VerifyRun:
     """One run of `millrace verify`."""
 
     def __init__(self, target, seconds, seed, *arguments):
@@ -40,54 +40,54 @@ class Verify:
             command + [str(a) for a in arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, text=True
         )
 
-    def end(self, status):
+    def expect_exit(self, status):
         """Waits for the process, checks that it exits with `status`, and returns its output."""
         try:
-            printed, _ = self.process.communicate(timeout=120)
+            output, _ = self.process.communicate(timeout=120)
         finally:
             self.process.kill()
-        assert self.process.returncode == status, f"exit status {self.process.returncode}, not {status}:\n{printed}"
-        return printed
+        assert self.process.returncode == status, f"exit status {self.process.returncode}, not {status}:\n{output}"
+        return output
 
 
-def line(printed, beginning):
-    found = [text for text in printed.splitlines() if text.startswith(beginning)]
-    assert found, f"no line begins with {beginning!r}:\n{printed}"
+def find_line(output, prefix):
+    found = [text for text in output.splitlines() if text.startswith(prefix)]
+    assert found, f"no line begins with {prefix!r}:\n{output}"
     return found[0]
 
 
-def operations(printed):
-    found = [text for text in printed.splitlines() if " operations in " in text]
-    assert found, f"no operations:\n{printed}"
+def operation_count(output):
+    found = [text for text in output.splitlines() if " operations in " in text]
+    assert found, f"no operations:\n{output}"
     return int(found[0].split()[0])
 
 
 def test_a_healthy_server_is_consistent(server, seed, tmp_path):
     path = tmp_path / "history.jsonl"
-    printed = Verify(server.target, SECONDS, seed, "--streams", 1, "--history", path).end(0)
-    count = operations(printed)
-    assert count > 100 and line(printed, "verdict: consistent"), printed
+    output = VerifyRun(server.target, SECONDS, seed, "--streams", 1, "--history", path).expect_exit(0)
+    count = operation_count(output)
+    assert count > 100 and find_line(output, "verdict: consistent"), output
     events = [json.loads(text) for text in path.read_text().splitlines()]
     starts = sum("Start" in event["event"] for event in events)
     assert starts > count / 2 and len(events) == 2 * starts, f"{starts} starts in {len(events)} events of {count} operations"
     basins = raw_http.Account(server.target).send("GET", "/basins?prefix=verify-").json()["basins"]
-    left = [basin for basin in basins if not basin.get("deleted_at")]
-    assert not left, f"left behind: {left}"
+    remaining = [basin for basin in basins if not basin.get("deleted_at")]
+    assert not remaining, f"left behind: {remaining}"
 
 
 @pytest.mark.full
 def test_a_killed_server_is_consistent(server, seed):
-    run = Verify(server.target, SECONDS * 3, seed)
+    run = VerifyRun(server.target, SECONDS * 3, seed)
     rng = random.Random(seed)
     for _ in range(3):
         time.sleep(SECONDS * (0.3 + 0.4 * rng.random()))
         server.kill_running()
         time.sleep(rng.random() * 0.5)
         restart(server)
-    printed = run.end(0)
-    assert line(printed, "verdict: consistent")
-    assert operations(printed) > 0
-    assert any("without an answer " in text and " of " in text for text in printed.splitlines()), printed
+    output = run.expect_exit(0)
+    assert find_line(output, "verdict: consistent")
+    assert operation_count(output) > 0
+    assert any("without an answer " in text and " of " in text for text in output.splitlines()), output
 
 
 def restart(server):
@@ -102,33 +102,33 @@ def restart(server):
 
 @pytest.mark.full
 def test_an_interrupted_run_is_still_checked(server, seed):
-    run = Verify(server.target, 600, seed)
+    run = VerifyRun(server.target, 600, seed)
     time.sleep(2)
     run.process.send_signal(signal.SIGINT)
-    printed = run.end(0)
-    assert line(printed, "verdict: consistent")
-    assert line(printed, "ended early")
+    output = run.expect_exit(0)
+    assert find_line(output, "verdict: consistent")
+    assert find_line(output, "ended early")
 
 
 def test_an_unreachable_server_and_invalid_settings_have_distinct_exit_statuses(seed):
-    nobody = f"http://127.0.0.1:{millrace_process.free_port()}"
-    Verify(nobody, 1, seed).end(3)
-    Verify("ftp://127.0.0.1", 1, seed).end(2)
-    Verify(nobody, 1, seed, "--clients", 0).end(2)
+    closed_endpoint = f"http://127.0.0.1:{millrace_process.free_port()}"
+    VerifyRun(closed_endpoint, 1, seed).expect_exit(3)
+    VerifyRun("ftp://127.0.0.1", 1, seed).expect_exit(2)
+    VerifyRun(closed_endpoint, 1, seed, "--clients", 0).expect_exit(2)
 
 
-@pytest.mark.parametrize("fault", full_except_first(liar.LIES))
-def test_an_injected_inconsistency_is_detected(server, seed, lie):
+@pytest.mark.parametrize("fault", full_except_first(liar.FAULTS))
+def test_an_injected_inconsistency_is_detected(server, seed, fault):
     # On a slow machine, the run may end before the fault is injected. Retry with a longer run.
     for factor in (1, 3, 9):
-        with_lies = liar.Liar(server.target, lie)
+        proxy = liar.InconsistentProxy(server.target, fault)
         try:
-            run = Verify(with_lies.target, SECONDS * factor, seed, "--streams", 1)
+            run = VerifyRun(proxy.target, SECONDS * factor, seed, "--streams", 1)
             run.process.wait(120)
         finally:
-            with_lies.close()
-        if with_lies.times == 0:
+            proxy.close()
+        if proxy.times == 0:
             break
-    printed = run.end(1)
-    verdict = printed[printed.index("verdict: NOT CONSISTENT"):].splitlines()
-    assert any(text.startswith("  op ") for text in verdict), f"no counter-example:\n{printed}"
+    output = run.expect_exit(1)
+    verdict = output[output.index("verdict: NOT CONSISTENT"):].splitlines()
+    assert any(text.startswith("  op ") for text in verdict), f"no counter-example:\n{output}"

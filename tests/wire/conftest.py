@@ -14,11 +14,11 @@ def openapi_document(target):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def every_answer_is_described(request):
+def validate_responses(request):
     if os.environ.get("S2_TARGET_KIND") == "peer":
         yield None
         return
     document = request.getfixturevalue("openapi_document")
-    plain, raw_http.request = raw_http.request, openapi.Witness(document, raw_http.request)
+    original_request, raw_http.request = raw_http.request, openapi.Witness(document, raw_http.request)
     yield document
-    raw_http.request = plain
+    raw_http.request = original_request

@@ -35,7 +35,7 @@ EVERYTHING = {"basins": {"prefix": ""}, "streams": {"prefix": ""}, "access_token
 ALL_GROUPS = {group: {"read": True, "write": True} for group in OPS}
 
 
-class As(raw_http.Basin):
+class TokenClient(raw_http.Basin):
     """A basin client that authenticates with one token."""
 
     def __init__(self, target, name, secret):
@@ -55,19 +55,19 @@ def issue(issuer, token_id=None, **fields):
     return issuer.send("POST", "/access-tokens", {"id": token_id or raw_http.unique("token"), "scope": scope, **fields})
 
 
-def holder(issuer, token_id=None, **fields):
+def new_client(issuer, token_id=None, **fields):
     """Issues a token and returns a client that uses it."""
-    answer = issue(issuer, token_id, **fields)
-    assert answer.status == 201 and set(answer.json()) == {"access_token"}, answer
-    return As(issuer.target, issuer.name, answer.json()["access_token"])
+    response = issue(issuer, token_id, **fields)
+    assert response.status == 201 and set(response.json()) == {"access_token"}, response
+    return TokenClient(issuer.target, issuer.name, response.json()["access_token"])
 
 
-def refused(answer, status, code, text=""):
-    assert (answer.status, answer.code) == (status, code), answer
-    assert set(answer.json()) == {"code", "message"} and text in answer.json()["message"], answer
+def assert_error(response, status, code, text=""):
+    assert (response.status, response.code) == (status, code), response
+    assert set(response.json()) == {"code", "message"} and text in response.json()["message"], response
 
 
-def later(seconds):
+def time_from_now(seconds):
     return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=seconds)).isoformat()
 
 
@@ -81,7 +81,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def root(server):
-    root = As(server.target, raw_http.unique("basin"), ROOT)
+    root = TokenClient(server.target, raw_http.unique("basin"), ROOT)
     assert root.send("POST", "/basins", {"basin": root.name}).status == 201
     return root
 
@@ -89,12 +89,12 @@ def root(server):
 # ---------------------------------------------------------------- authentication
 
 
-def test_every_route_wants_a_known_token_and_health_none(server, root):
+def test_every_route_except_health_requires_a_known_token(server, root):
     for method, path, _, _ in ROUTES:
         for headers in ({}, {"authorization": "Bearer"}, {"authorization": "Bearer no-such-token"},
                         {"authorization": f"Basic {ROOT}"}):
-            answer = raw_http.request(server.target, method, "/v1" + path, {"s2-basin": root.name, **headers}, b"")
-            refused(answer, 401, "authn")
+            response = raw_http.request(server.target, method, "/v1" + path, {"s2-basin": root.name, **headers}, b"")
+            assert_error(response, 401, "authn")
     for path in ("/health", "/ping", "/metrics"):
         assert raw_http.request(server.target, "GET", path).status == 200
 
@@ -129,32 +129,32 @@ ROUTES = [
 
 def test_each_route_needs_its_operation_and_no_other(root):
     for op in ALL_OPS:
-        ours = holder(root, scope={"ops": [op]})
+        client = new_client(root, scope={"ops": [op]})
         for method, path, body, needed in ROUTES:
-            answer = ours.send(method, path, body)
-            assert (answer.status == 403) == (op not in needed), (op, method, path, answer)
+            response = client.send(method, path, body)
+            assert (response.status == 403) == (op not in needed), (op, method, path, response)
             if op not in needed:
-                refused(answer, 403, "permission_denied", f"`{needed[0]}`")
+                assert_error(response, 403, "permission_denied", f"`{needed[0]}`")
 
 
-def test_each_group_stands_for_its_operations(root):
+def test_each_operation_group_permits_its_operations(root):
     for group, kinds in OPS.items():
         for kind, ops in kinds.items():
-            ours = holder(root, scope={"op_groups": {group: {kind: True}}})
+            client = new_client(root, scope={"op_groups": {group: {kind: True}}})
             for method, path, body, needed in ROUTES:
-                answer = ours.send(method, path, body)
+                response = client.send(method, path, body)
                 is_permitted = any(op in ops for op in needed)
-                assert (answer.status != 403) == is_permitted, (group, kind, method, path, answer)
+                assert (response.status != 403) == is_permitted, (group, kind, method, path, response)
 
 
-def test_an_ensure_needs_to_create_and_to_reconfigure(root):
+def test_ensure_requires_create_and_reconfigure(root):
     name = raw_http.unique("stream")
     for ops, status in [(["create-stream"], 403), (["reconfigure-stream"], 403),
                         (["create-stream", "reconfigure-stream"], 201)]:
-        assert holder(root, scope={"ops": ops}).send("PUT", f"/streams/{name}").status == status, ops
+        assert new_client(root, scope={"ops": ops}).send("PUT", f"/streams/{name}").status == status, ops
     name = raw_http.unique("basin")
     for ops, status in [(["create-basin"], 403), (["create-basin", "reconfigure-basin"], 201)]:
-        assert holder(root, scope={"ops": ops}).send("PUT", f"/basins/{name}").status == status, ops
+        assert new_client(root, scope={"ops": ops}).send("PUT", f"/basins/{name}").status == status, ops
 
 
 # ---------------------------------------------------------------- scopes
@@ -163,42 +163,42 @@ def test_an_ensure_needs_to_create_and_to_reconfigure(root):
 def test_names_out_of_scope_are_denied_whether_they_exist_or_not(root):
     root.create_stream(name="in")
     root.create_stream(name="out")
-    ours = holder(root, scope={"basins": {"exact": root.name}, "streams": {"exact": "in"}, "op_groups": ALL_GROUPS})
-    assert ours.stream("in").append("x").status == 200
+    client = new_client(root, scope={"basins": {"exact": root.name}, "streams": {"exact": "in"}, "op_groups": ALL_GROUPS})
+    assert client.stream("in").append("x").status == 200
     for name in ("out", "none", "inn"):
-        refused(ours.stream(name).append("x"), 403, "permission_denied", "`append`")
-        refused(ours.stream(name).read(seq_num=0), 403, "permission_denied")
-        refused(ours.stream(name).send("GET", "/records/tail"), 403, "permission_denied")
-        refused(ours.stream(name).send("DELETE"), 403, "permission_denied")
-        refused(ours.send("POST", "/streams", {"stream": name}), 403, "permission_denied")
-    refused(ours.send("GET", "/basins/other-basin"), 403, "permission_denied")
-    refused(ours.send("POST", "/basins", {"basin": "other-basin"}), 403, "permission_denied")
-    refused(As(root.target, "other-basin", ours.secret).send("GET", "/streams"), 403, "permission_denied")
-    for nothing in (None, {"exact": ""}):
-        none = holder(root, scope={"streams": nothing, "op_groups": ALL_GROUPS})
-        refused(none.stream("in").append("x"), 403, "permission_denied")
+        assert_error(client.stream(name).append("x"), 403, "permission_denied", "`append`")
+        assert_error(client.stream(name).read(seq_num=0), 403, "permission_denied")
+        assert_error(client.stream(name).send("GET", "/records/tail"), 403, "permission_denied")
+        assert_error(client.stream(name).send("DELETE"), 403, "permission_denied")
+        assert_error(client.send("POST", "/streams", {"stream": name}), 403, "permission_denied")
+    assert_error(client.send("GET", "/basins/other-basin"), 403, "permission_denied")
+    assert_error(client.send("POST", "/basins", {"basin": "other-basin"}), 403, "permission_denied")
+    assert_error(TokenClient(root.target, "other-basin", client.secret).send("GET", "/streams"), 403, "permission_denied")
+    for empty_scope in (None, {"exact": ""}):
+        none = new_client(root, scope={"streams": empty_scope, "op_groups": ALL_GROUPS})
+        assert_error(none.stream("in").append("x"), 403, "permission_denied")
         assert none.send("GET", "/streams").json() == {"streams": [], "has_more": False}
 
 
-def listed(answer, key, name="name"):
-    assert answer.status == 200, answer
-    return [item[name] for item in answer.json()[key]], answer.json()["has_more"]
+def page_names(response, key, name="name"):
+    assert response.status == 200, response
+    return [item[name] for item in response.json()[key]], response.json()["has_more"]
 
 
-def test_listings_show_what_is_in_scope_with_true_pages(root):
+def test_listings_are_filtered_by_scope_and_paginate_correctly(root):
     other = raw_http.unique("lists")
     names = [f"{other}-{n}" for n in range(3)]
     for name in names:
         assert root.send("POST", "/basins", {"basin": name}).status == 201
-    ours = holder(root, scope={"basins": {"prefix": other}, "ops": ["list-basins"]})
-    assert listed(ours.send("GET", "/basins"), "basins") == (names, False)
-    assert listed(ours.send("GET", "/basins?limit=2"), "basins") == (names[:2], True)
-    assert listed(ours.send("GET", f"/basins?limit=2&start_after={names[0]}"), "basins") == (names[1:], False)
-    assert listed(ours.send("GET", "/basins?prefix=zz"), "basins") == ([], False)
-    one = holder(root, scope={"basins": {"exact": names[1]}, "ops": ["list-basins"]})
-    assert listed(one.send("GET", "/basins?limit=1"), "basins") == ([names[1]], False)
-    assert listed(one.send("GET", f"/basins?start_after={names[1]}"), "basins") == ([], False)
-    basin = As(root.target, names[0], ROOT)
+    client = new_client(root, scope={"basins": {"prefix": other}, "ops": ["list-basins"]})
+    assert page_names(client.send("GET", "/basins"), "basins") == (names, False)
+    assert page_names(client.send("GET", "/basins?limit=2"), "basins") == (names[:2], True)
+    assert page_names(client.send("GET", f"/basins?limit=2&start_after={names[0]}"), "basins") == (names[1:], False)
+    assert page_names(client.send("GET", "/basins?prefix=zz"), "basins") == ([], False)
+    exact_client = new_client(root, scope={"basins": {"exact": names[1]}, "ops": ["list-basins"]})
+    assert page_names(exact_client.send("GET", "/basins?limit=1"), "basins") == ([names[1]], False)
+    assert page_names(exact_client.send("GET", f"/basins?start_after={names[1]}"), "basins") == ([], False)
+    basin = TokenClient(root.target, names[0], ROOT)
     for name in ("a", "ab", "abc", "b"):
         basin.create_stream(name=name)
     for streams, query, expected in [
@@ -209,24 +209,24 @@ def test_listings_show_what_is_in_scope_with_true_pages(root):
         ({"prefix": "ab"}, "?prefix=a&limit=1", (["ab"], True)),
         ({"prefix": "ab"}, "?prefix=b", ([], False)),
     ]:
-        ours = As(root.target, names[0], holder(root, scope={"streams": streams, "ops": ["list-streams"]}).secret)
-        assert listed(ours.send("GET", "/streams" + query), "streams") == expected, (streams, query)
+        client = TokenClient(root.target, names[0], new_client(root, scope={"streams": streams, "ops": ["list-streams"]}).secret)
+        assert page_names(client.send("GET", "/streams" + query), "streams") == expected, (streams, query)
 
 
 def test_commands_need_their_own_operation_in_unary_appends_and_sessions(root):
     stream = root.create_stream().name
-    for ops, may in [(["append"], set()), (["append", "trim"], {"trim"}), (["append", "fence"], {"fence"}),
+    for ops, permitted in [(["append"], set()), (["append", "trim"], {"trim"}), (["append", "fence"], {"fence"}),
                      (["append", "trim", "fence"], {"trim", "fence"}), (["trim"], {"trim"})]:
-        ours = holder(root, scope={"ops": ops}).stream(stream)
-        for name, answer in [("fence", ours.fence("")), ("trim", ours.trim(0))]:
-            if name in may:
-                assert answer.status == 200, (ops, answer)
+        client = new_client(root, scope={"ops": ops}).stream(stream)
+        for name, response in [("fence", client.fence("")), ("trim", client.trim(0))]:
+            if name in permitted:
+                assert response.status == 200, (ops, response)
             else:
-                refused(answer, 403, "permission_denied", f"`{name}`")
+                assert_error(response, 403, "permission_denied", f"`{name}`")
         if "append" not in ops:
-            refused(ours.append("x"), 403, "permission_denied", "`append`")
-    ours = holder(root, scope={"ops": ["append"]}).stream(stream)
-    with raw_http.Session.append(ours, ours.basin.headers) as session:
+            assert_error(client.append("x"), 403, "permission_denied", "`append`")
+    client = new_client(root, scope={"ops": ["append"]}).stream(stream)
+    with raw_http.Session.append(client, client.basin.headers) as session:
         assert session.read_head() == 200
         session.send_frame(raw_http.append_input([b"fine"]))
         session.read_ack()
@@ -234,35 +234,35 @@ def test_commands_need_their_own_operation_in_unary_appends_and_sessions(root):
         status, body = session.read_terminal()
         assert (status, body["code"]) == (403, "permission_denied")
     before = root.stream(stream).tail()["seq_num"]
-    refused(ours.append_records([{"body": "x"}, raw_http.command("fence", "me")]), 403, "permission_denied", "`fence`")
+    assert_error(client.append_records([{"body": "x"}, raw_http.command("fence", "me")]), 403, "permission_denied", "`fence`")
     assert root.stream(stream).tail()["seq_num"] == before, "the whole batch must be denied"
 
 
-def test_a_missing_stream_is_created_by_who_may_append_or_read(root):
+def test_auto_creation_requires_append_or_read_permission(root):
     name = raw_http.unique("auto")
     config = {"create_stream_on_append": True, "create_stream_on_read": True}
     basin = root.send("POST", "/basins", {"basin": name, "config": config})
     assert basin.status == 201
-    appends = As(root.target, name, holder(root, scope={"ops": ["append"]}).secret)
+    appends = TokenClient(root.target, name, new_client(root, scope={"ops": ["append"]}).secret)
     assert appends.stream("a").append("x").status == 200
-    trims = As(root.target, name, holder(root, scope={"ops": ["trim"]}).secret)
-    refused(trims.stream("t").trim(0), 404, "stream_not_found")
-    tails = As(root.target, name, holder(root, scope={"ops": ["check-tail"]}).secret)
+    trims = TokenClient(root.target, name, new_client(root, scope={"ops": ["trim"]}).secret)
+    assert_error(trims.stream("t").trim(0), 404, "stream_not_found")
+    tails = TokenClient(root.target, name, new_client(root, scope={"ops": ["check-tail"]}).secret)
     assert tails.stream("r").tail()["seq_num"] == 0
 
 
 # ---------------------------------------------------------------- issue, list, revoke
 
 
-def test_what_is_issued_is_listed_and_revoked(root):
+def test_issued_token_can_be_listed_and_revoked(root):
     token_id = raw_http.unique("app/with slash")
     expires = "2099-01-02T03:04:05Z"
     scope = {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "ops": ["read"],
              "op_groups": {"stream": {"write": True}}}
-    answer = root.send("POST", "/access-tokens", {
+    response = root.send("POST", "/access-tokens", {
         "id": token_id, "expires_at": expires, "auto_prefix_streams": True, "scope": scope})
-    assert answer.status == 201
-    ours = As(root.target, root.name, answer.json()["access_token"])
+    assert response.status == 201
+    client = TokenClient(root.target, root.name, response.json()["access_token"])
     query = urllib.parse.urlencode({"prefix": token_id})
     page = root.send("GET", "/access-tokens?" + query).json()
     none = {"read": False, "write": False}
@@ -270,100 +270,100 @@ def test_what_is_issued_is_listed_and_revoked(root):
         "id": token_id, "expires_at": "2099-01-02T03:04:05.000Z", "auto_prefix_streams": True,
         "scope": {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "access_tokens": None, "ops": ["read"],
                   "op_groups": {"account": none, "basin": none, "stream": {"read": False, "write": True}}}}]}
-    refused(issue(root, token_id, scope={"ops": ["read"]}), 409, "resource_already_exists", token_id)
-    refused(issue(root, "root", scope={"ops": ["read"]}), 409, "resource_already_exists")
-    assert ours.stream("s").read(seq_num=0).code == "stream_not_found"
+    assert_error(issue(root, token_id, scope={"ops": ["read"]}), 409, "resource_already_exists", token_id)
+    assert_error(issue(root, "root", scope={"ops": ["read"]}), 409, "resource_already_exists")
+    assert client.stream("s").read(seq_num=0).code == "stream_not_found"
     path = "/access-tokens/" + raw_http.segment(token_id)
-    answer = root.send("DELETE", path)
-    assert (answer.status, answer.body) == (204, b"")
-    refused(root.send("DELETE", path), 404, "access_token_not_found", token_id)
-    refused(ours.stream("s").read(seq_num=0), 401, "authn")
-    again = holder(root, token_id, scope={"ops": ["read"]})
-    assert again.secret != ours.secret
-    refused(ours.stream("s").read(seq_num=0), 401, "authn")
-    refused(root.send("DELETE", "/access-tokens/" + "x" * 97), 400, "bad_path")
+    response = root.send("DELETE", path)
+    assert (response.status, response.body) == (204, b"")
+    assert_error(root.send("DELETE", path), 404, "access_token_not_found", token_id)
+    assert_error(client.stream("s").read(seq_num=0), 401, "authn")
+    reissued = new_client(root, token_id, scope={"ops": ["read"]})
+    assert reissued.secret != client.secret
+    assert_error(client.stream("s").read(seq_num=0), 401, "authn")
+    assert_error(root.send("DELETE", "/access-tokens/" + "x" * 97), 400, "bad_path")
 
 
-def test_a_listing_of_tokens_pages_and_shows_those_in_scope(root):
+def test_token_listing_is_paginated_and_filtered_by_scope(root):
     prefix = raw_http.unique("list")
     for n in range(4):
-        holder(root, f"{prefix}-{n}", scope={"ops": ["read"]})
+        new_client(root, f"{prefix}-{n}", scope={"ops": ["read"]})
     ids = [f"{prefix}-{n}" for n in range(4)]
-    show = lambda who, query: listed(who.send("GET", f"/access-tokens?prefix={prefix}{query}"), "access_tokens", "id")
-    assert show(root, "&limit=3") == (ids[:3], True)
-    assert show(root, f"&start_after={ids[2]}") == (ids[3:], False)
-    ours = holder(root, scope={"access_tokens": {"exact": ids[1]}, "op_groups": {"account": {"read": True, "write": True}}})
-    assert show(ours, "") == ([ids[1]], False)
-    refused(ours.send("DELETE", f"/access-tokens/{ids[0]}"), 403, "permission_denied")
-    assert ours.send("DELETE", f"/access-tokens/{ids[1]}").status == 204
+    list_ids = lambda requester, query: page_names(requester.send("GET", f"/access-tokens?prefix={prefix}{query}"), "access_tokens", "id")
+    assert list_ids(root, "&limit=3") == (ids[:3], True)
+    assert list_ids(root, f"&start_after={ids[2]}") == (ids[3:], False)
+    client = new_client(root, scope={"access_tokens": {"exact": ids[1]}, "op_groups": {"account": {"read": True, "write": True}}})
+    assert list_ids(client, "") == ([ids[1]], False)
+    assert_error(client.send("DELETE", f"/access-tokens/{ids[0]}"), 403, "permission_denied")
+    assert client.send("DELETE", f"/access-tokens/{ids[1]}").status == 204
 
 
-def test_nobody_gives_more_than_they_have(root):
+def test_issued_token_cannot_exceed_its_issuers_permissions(root):
     scope = {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "access_tokens": {"prefix": "mine-"},
              "ops": ["issue-access-token", "read"]}
-    ours = holder(root, scope=scope, expires_at=later(600))
-    fine = {**scope, "ops": ["read"]}
+    client = new_client(root, scope=scope, expires_at=time_from_now(600))
+    valid_scope = {**scope, "ops": ["read"]}
     name = lambda: raw_http.unique("mine-")
-    assert issue(ours, name(), scope=fine).status == 201
-    for more in [{"ops": ["append"]}, {"op_groups": {"stream": {"read": True}}}, {"basins": {"prefix": root.name}},
+    assert issue(client, name(), scope=valid_scope).status == 201
+    for wider in [{"ops": ["append"]}, {"op_groups": {"stream": {"read": True}}}, {"basins": {"prefix": root.name}},
                  {"streams": {"prefix": ""}}, {"streams": {"exact": "b"}}, {"access_tokens": {"prefix": ""}}]:
-        refused(issue(ours, name(), scope={**fine, **more}), 403, "permission_denied")
-    refused(issue(ours, raw_http.unique("other"), scope=fine), 403, "permission_denied")
-    refused(issue(ours, name(), scope=fine, expires_at=later(3600)), 403, "permission_denied", "expir")
-    inherits = name()
-    holder(ours, inherits, scope=fine)
-    infos = root.send("GET", "/access-tokens?prefix=" + inherits).json()["access_tokens"]
+        assert_error(issue(client, name(), scope={**valid_scope, **wider}), 403, "permission_denied")
+    assert_error(issue(client, raw_http.unique("other"), scope=valid_scope), 403, "permission_denied")
+    assert_error(issue(client, name(), scope=valid_scope, expires_at=time_from_now(3600)), 403, "permission_denied", "expir")
+    child_id = name()
+    new_client(client, child_id, scope=valid_scope)
+    infos = root.send("GET", "/access-tokens?prefix=" + child_id).json()["access_tokens"]
     assert infos[0]["expires_at"] is not None, "a token must not outlive its issuer"
 
 
-def test_what_makes_no_sense_is_422_and_what_is_malformed_400(root):
-    refused(issue(root), 422, "invalid", "Access token permissions cannot be empty")
+def test_invalid_token_request_is_422_and_malformed_is_400(root):
+    assert_error(issue(root), 422, "invalid", "Access token permissions cannot be empty")
     for streams in (None, {"exact": "a"}):
-        answer = issue(root, scope={"streams": streams, "ops": ["read"]}, auto_prefix_streams=True)
-        refused(answer, 422, "invalid", "Auto prefixing is only allowed for streams with prefix matching")
-    refused(issue(root, scope={"ops": ["read"]}, expires_at="2020-01-01T00:00:00Z"), 422, "invalid", "future")
-    refused(issue(root, "..", scope={"ops": ["read"]}), 400, "bad_json")
-    refused(issue(root, scope={"ops": ["fly"]}), 400, "bad_json", "fly")
-    refused(issue(root, scope={"ops": ["read"]}, expires_at="soon"), 400, "bad_json")
+        response = issue(root, scope={"streams": streams, "ops": ["read"]}, auto_prefix_streams=True)
+        assert_error(response, 422, "invalid", "Auto prefixing is only allowed for streams with prefix matching")
+    assert_error(issue(root, scope={"ops": ["read"]}, expires_at="2020-01-01T00:00:00Z"), 422, "invalid", "future")
+    assert_error(issue(root, "..", scope={"ops": ["read"]}), 400, "bad_json")
+    assert_error(issue(root, scope={"ops": ["fly"]}), 400, "bad_json", "fly")
+    assert_error(issue(root, scope={"ops": ["read"]}, expires_at="soon"), 400, "bad_json")
 
 
 # ---------------------------------------------------------------- automatic prefixes
 
 
-def test_a_prefix_is_added_on_the_way_in_and_taken_off_on_the_way_out(root):
-    ours = holder(root, scope={"streams": {"prefix": "app/"}, "op_groups": ALL_GROUPS}, auto_prefix_streams=True)
+def test_auto_prefix_is_added_to_requests_and_stripped_from_responses(root):
+    client = new_client(root, scope={"streams": {"prefix": "app/"}, "op_groups": ALL_GROUPS}, auto_prefix_streams=True)
     root.create_stream(name="app/")
-    assert ours.send("POST", "/streams", {"stream": "a"}).json()["name"] == "a"
-    assert ours.send("PUT", "/streams/b").json()["name"] == "b"
-    assert ours.stream("a").append("x", "y").status == 200
-    assert [r["body"] for r in ours.stream("a").read(seq_num=0).json()["records"]] == ["x", "y"]
-    assert ours.stream("a").tail()["seq_num"] == root.stream("app/a").tail()["seq_num"] == 2
-    assert listed(ours.send("GET", "/streams"), "streams") == (["a", "b"], False)
-    assert listed(ours.send("GET", "/streams?limit=1"), "streams") == (["a"], True)
-    assert listed(ours.send("GET", "/streams?start_after=a"), "streams") == (["b"], False)
-    assert listed(ours.send("GET", "/streams?prefix=b"), "streams") == (["b"], False)
-    assert "app/a" in listed(root.send("GET", "/streams?prefix=app/"), "streams")[0]
+    assert client.send("POST", "/streams", {"stream": "a"}).json()["name"] == "a"
+    assert client.send("PUT", "/streams/b").json()["name"] == "b"
+    assert client.stream("a").append("x", "y").status == 200
+    assert [r["body"] for r in client.stream("a").read(seq_num=0).json()["records"]] == ["x", "y"]
+    assert client.stream("a").tail()["seq_num"] == root.stream("app/a").tail()["seq_num"] == 2
+    assert page_names(client.send("GET", "/streams"), "streams") == (["a", "b"], False)
+    assert page_names(client.send("GET", "/streams?limit=1"), "streams") == (["a"], True)
+    assert page_names(client.send("GET", "/streams?start_after=a"), "streams") == (["b"], False)
+    assert page_names(client.send("GET", "/streams?prefix=b"), "streams") == (["b"], False)
+    assert "app/a" in page_names(root.send("GET", "/streams?prefix=app/"), "streams")[0]
     for name in ("none", "app/none"):
-        answer = ours.stream(name).read(seq_num=0)
-        refused(answer, 404, "stream_not_found", f"stream `{name}` in basin")
-    refused(ours.send("POST", "/streams", {"stream": "a"}), 409, "resource_already_exists", "stream `a` in")
-    refused(ours.send("POST", "/streams", {"stream": "x" * 509}), 400, "bad_json", "512")
-    refused(ours.stream("x" * 509).append("x"), 400, "bad_path", "512")
-    with raw_http.Session.append(ours.stream("a"), ours.headers) as session:
+        response = client.stream(name).read(seq_num=0)
+        assert_error(response, 404, "stream_not_found", f"stream `{name}` in basin")
+    assert_error(client.send("POST", "/streams", {"stream": "a"}), 409, "resource_already_exists", "stream `a` in")
+    assert_error(client.send("POST", "/streams", {"stream": "x" * 509}), 400, "bad_json", "512")
+    assert_error(client.stream("x" * 509).append("x"), 400, "bad_path", "512")
+    with raw_http.Session.append(client.stream("a"), client.headers) as session:
         assert session.read_head() == 200
         session.send_frame(raw_http.append_input([b"z"]))
         assert session.read_ack()
         session.finish_body()
-    with raw_http.Session.read(ours.stream("a"), ours.headers, seq_num=2, count=1) as session:
+    with raw_http.Session.read(client.stream("a"), client.headers, seq_num=2, count=1) as session:
         assert session.read_head() == 200
         assert b"z" in session.read_frame()[1]
     lease = {"holder": "me", "duration_ms": 5000}
-    assert ours.stream("b").send("POST", "/lease", lease).status == 200
-    for answer in (ours.stream("b").send("POST", "/lease", lease), ours.stream("b").send("PUT", "/lease", {"token": "lost"})):
-        assert answer.status == 409 and "stream `b`" in answer.json()["message"], answer
-    with raw_http.Session.read(ours.stream("b"), ours.headers, seq_num=0, wait=30) as session:
+    assert client.stream("b").send("POST", "/lease", lease).status == 200
+    for response in (client.stream("b").send("POST", "/lease", lease), client.stream("b").send("PUT", "/lease", {"token": "lost"})):
+        assert response.status == 409 and "stream `b`" in response.json()["message"], response
+    with raw_http.Session.read(client.stream("b"), client.headers, seq_num=0, wait=30) as session:
         assert session.read_head() == 200 and session.read_frame()
-        assert ours.stream("b").send("DELETE").status == 202
+        assert client.stream("b").send("DELETE").status == 202
         status, error = session.read_terminal()
     assert status in (404, 409) and "stream `b`" in error["message"], error
     assert root.stream("app/a").tail()["seq_num"] == 3
@@ -384,7 +384,7 @@ def open_sessions(stream, headers):
     return append, read, sse
 
 
-def end_of_read(session):
+def read_until_terminal(session):
     while True:
         flag, payload = session.read_frame()
         if flag & 0x80:
@@ -393,7 +393,7 @@ def end_of_read(session):
 
 
 def assert_ended(append, read, sse):
-    for status, body in (append.read_terminal(), end_of_read(read)):
+    for status, body in (append.read_terminal(), read_until_terminal(read)):
         assert (status, body["code"]) == (401, "authn")
     rest = sse.read_rest().decode()
     assert "event: error" in rest and '"code":"authn"' in rest, rest
@@ -402,30 +402,30 @@ def assert_ended(append, read, sse):
 def test_a_revocation_ends_open_sessions_at_once(root):
     stream = root.create_stream().name
     token_id = raw_http.unique("revoked")
-    ours = holder(root, token_id, scope={"op_groups": ALL_GROUPS})
-    other = holder(root, scope={"op_groups": ALL_GROUPS})
-    append, read, sse = open_sessions(ours.stream(stream), ours.headers)
-    stays, *others = open_sessions(other.stream(stream), other.headers)
+    client = new_client(root, token_id, scope={"op_groups": ALL_GROUPS})
+    other = new_client(root, scope={"op_groups": ALL_GROUPS})
+    append, read, sse = open_sessions(client.stream(stream), client.headers)
+    unaffected, *others = open_sessions(other.stream(stream), other.headers)
     append.send_frame(raw_http.append_input([b"before"]))
     append.read_ack()
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert root.send("DELETE", f"/access-tokens/{token_id}").status == 204
     assert_ended(append, read, sse)
-    assert time.monotonic() - began < 2
-    stays.send_frame(raw_http.append_input([b"after"]))
-    stays.read_ack()
-    for session in (append, read, sse, stays, *others):
+    assert time.monotonic() - started_at < 2
+    unaffected.send_frame(raw_http.append_input([b"after"]))
+    unaffected.read_ack()
+    for session in (append, read, sse, unaffected, *others):
         session.socket.close()
 
 
 def test_an_expiry_ends_requests_and_sessions(root):
     stream = root.create_stream().name
     token_id = raw_http.unique("expires")
-    ours = holder(root, token_id, scope={"op_groups": ALL_GROUPS}, expires_at=later(2))
-    append, read, sse = open_sessions(ours.stream(stream), ours.headers)
-    assert ours.send("GET", "/streams").status == 200
+    client = new_client(root, token_id, scope={"op_groups": ALL_GROUPS}, expires_at=time_from_now(2))
+    append, read, sse = open_sessions(client.stream(stream), client.headers)
+    assert client.send("GET", "/streams").status == 200
     assert_ended(append, read, sse)
-    refused(ours.send("GET", "/streams"), 401, "authn", "expired")
+    assert_error(client.send("GET", "/streams"), 401, "authn", "expired")
     for session in (append, read, sse):
         session.socket.close()
     assert issue(root, token_id, scope={"ops": ["read"]}).status == 201, "the ID of an expired token can be reused"
@@ -455,30 +455,30 @@ def printed_token(server):
     raise AssertionError(server.log_end())
 
 
-def test_the_first_start_makes_a_root_token_once_and_restarts_keep_tokens(tmp_path):
+def test_first_start_generates_a_root_token_and_restarts_keep_tokens(tmp_path):
     server = make_server(tmp_path / "data", "--auth", "required")
     with server:
         (secret,) = printed_token(server)
-        root = As(server.target, "a-basin-of-root", secret)
+        root = TokenClient(server.target, "a-basin-of-root", secret)
         assert root.send("POST", "/basins", {"basin": root.name}).status == 201
-        ours = holder(root, "kept", scope={"op_groups": ALL_GROUPS})
-        gone = holder(root, "gone", scope={"op_groups": ALL_GROUPS})
+        client = new_client(root, "kept", scope={"op_groups": ALL_GROUPS})
+        revoked = new_client(root, "gone", scope={"op_groups": ALL_GROUPS})
         assert root.send("DELETE", "/access-tokens/gone").status == 204
         for stop in (server.terminate, server.kill):
             stop()
             server.start()
             assert printed_token(server) == [secret], "the token must be shown only once"
-            who = lambda holder: As(server.target, root.name, holder.secret).send("GET", "/streams")
-            assert who(root).status == who(ours).status == 200
-            refused(who(gone), 401, "authn")
-        assert listed(As(server.target, root.name, secret).send("GET", "/access-tokens"), "access_tokens", "id")[0] == ["kept", "root"]
+            requester = lambda new_client: TokenClient(server.target, root.name, new_client.secret).send("GET", "/streams")
+            assert requester(root).status == requester(client).status == 200
+            assert_error(requester(revoked), 401, "authn")
+        assert page_names(TokenClient(server.target, root.name, secret).send("GET", "/access-tokens"), "access_tokens", "id")[0] == ["kept", "root"]
         server.kill()
         # No secret may appear in the data directory or the log.
         files = [path for path in tmp_path.rglob("*") if path.is_file()]
         assert len(files) > 2
         for path in files:
             data = path.read_bytes()
-            for secret_text in (secret, ours.secret, gone.secret):
+            for secret_text in (secret, client.secret, revoked.secret):
                 if path == server.data / "root-token" and secret_text == secret:
                     assert data == secret_text.encode() + b"\n", "the root token file must contain exactly the token"
                 else:
@@ -488,21 +488,21 @@ def test_the_first_start_makes_a_root_token_once_and_restarts_keep_tokens(tmp_pa
         assert secret.encode() not in inspected.stdout + inspected.stderr
 
 
-def test_a_loopback_server_is_open_and_stays_so_when_tokens_are_issued(tmp_path):
+def test_loopback_server_stays_open_after_tokens_are_issued(tmp_path):
     with make_server(tmp_path / "data") as server:
-        anyone = raw_http.Basin(server.target, "an-open-basin")
-        assert anyone.send("POST", "/basins", {"basin": anyone.name}).status == 201
+        anonymous = raw_http.Basin(server.target, "an-open-basin")
+        assert anonymous.send("POST", "/basins", {"basin": anonymous.name}).status == 201
         assert raw_http.request(server.target, "GET", "/v1/basins").status == 200
-        ours = holder(As(server.target, anyone.name, "any"), "limited", scope={"ops": ["list-streams"]})
-        assert ours.send("GET", "/streams").status == 200
-        refused(ours.send("GET", "/basins"), 403, "permission_denied")
-        assert anyone.send("GET", "/basins").status == 200, "issuing a token must not lock out anonymous clients"
-        assert anyone.send("DELETE", "/access-tokens/limited").status == 204
-        refused(ours.send("GET", "/streams"), 401, "authn")
+        client = new_client(TokenClient(server.target, anonymous.name, "any"), "limited", scope={"ops": ["list-streams"]})
+        assert client.send("GET", "/streams").status == 200
+        assert_error(client.send("GET", "/basins"), 403, "permission_denied")
+        assert anonymous.send("GET", "/basins").status == 200, "issuing a token must not lock out anonymous clients"
+        assert anonymous.send("DELETE", "/access-tokens/limited").status == 204
+        assert_error(client.send("GET", "/streams"), 401, "authn")
         assert printed_token(server) == []
 
 
-def test_settings_that_would_be_unsafe_are_refused_and_secrets_not_printed(tmp_path):
+def test_unsafe_settings_are_rejected_and_secrets_are_not_printed(tmp_path):
     def serve(*arguments, **environment):
         server = make_server(tmp_path / "data", **environment)
         return subprocess.run([millrace_process.binary(), "serve", "--data", str(server.data), *arguments],
@@ -511,8 +511,8 @@ def test_settings_that_would_be_unsafe_are_refused_and_secrets_not_printed(tmp_p
     open_to_all = serve("--listen", "0.0.0.0:0")
     assert open_to_all.returncode == 2 and "--insecure" in open_to_all.stderr
     for arguments in (["--print-config"], ["--help"], ["--print-config", "--auth", "required"]):
-        shown = serve(*arguments, MILLRACE_ROOT_TOKEN=ROOT)
-        assert shown.returncode == 0 and ROOT not in shown.stdout + shown.stderr
+        result = serve(*arguments, MILLRACE_ROOT_TOKEN=ROOT)
+        assert result.returncode == 0 and ROOT not in result.stdout + result.stderr
     file = tmp_path / "millrace.toml"
     file.write_text('root-token = "too short"\n')
     bad = serve("--config", str(file))
@@ -522,15 +522,15 @@ def test_settings_that_would_be_unsafe_are_refused_and_secrets_not_printed(tmp_p
 def test_no_secret_is_in_the_log_or_the_metrics(tmp_path):
     server = make_server(tmp_path / "data", "--log", "trace", MILLRACE_ROOT_TOKEN=ROOT)
     with server:
-        root = As(server.target, "a-basin-of-root", ROOT)
+        root = TokenClient(server.target, "a-basin-of-root", ROOT)
         assert root.send("POST", "/basins", {"basin": root.name}).status == 201
-        ours = holder(root, scope={"ops": ["list-streams"]})
-        ours.send("GET", "/streams")
-        ours.send("GET", "/basins")
-        wrong = As(server.target, root.name, "mr_" + "x" * 43)
-        refused(wrong.send("GET", "/streams"), 401, "authn")
+        client = new_client(root, scope={"ops": ["list-streams"]})
+        client.send("GET", "/streams")
+        client.send("GET", "/basins")
+        wrong = TokenClient(server.target, root.name, "mr_" + "x" * 43)
+        assert_error(wrong.send("GET", "/streams"), 401, "authn")
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         log = server.log_path.read_text()
         assert "answered" in log
-        for secret in (ROOT, ours.secret, wrong.secret):
+        for secret in (ROOT, client.secret, wrong.secret):
             assert secret not in metrics and secret not in log

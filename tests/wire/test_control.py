@@ -16,9 +16,9 @@ def test_the_same_request_token_and_config_is_a_noop_and_anything_else_a_conflic
     value = {"basin": name, "config": {"create_stream_on_append": True}}
     first = account.send("POST", "/basins", value, token)
     assert (first.status, first.headers["s2-provision-result"]) == (201, "created")
-    again = account.send("POST", "/basins", value, token)
-    assert again.status in (200, 201) and again.headers["s2-provision-result"] == "noop"
-    assert again.json()["created_at"] == first.json()["created_at"]
+    retried = account.send("POST", "/basins", value, token)
+    assert retried.status in (200, 201) and retried.headers["s2-provision-result"] == "noop"
+    assert retried.json()["created_at"] == first.json()["created_at"]
     for other in [
         account.send("POST", "/basins", value),
         account.send("POST", "/basins", value, {"s2-request-token": "token-2"}),
@@ -33,33 +33,33 @@ def test_a_stream_is_created_once(basin):
     value, token = {"stream": name}, {"s2-request-token": "t"}
     first = basin.send("POST", "/streams", value, token)
     assert first.status == 201 and first.json()["cipher"] is None
-    again = basin.send("POST", "/streams", value, token)
-    assert again.status in (200, 201) and again.headers["s2-provision-result"] == "noop"
-    answer = basin.send("POST", "/streams", value)
-    assert (answer.status, answer.code) == (409, "resource_already_exists")
+    retried = basin.send("POST", "/streams", value, token)
+    assert retried.status in (200, 201) and retried.headers["s2-provision-result"] == "noop"
+    response = basin.send("POST", "/streams", value)
+    assert (response.status, response.code) == (409, "resource_already_exists")
 
 
 def test_a_request_token_has_36_bytes_at_most(account):
     value = {"basin": raw_http.unique("basin")}
-    answer = account.send("POST", "/basins", value, {"s2-request-token": "x" * 37})
-    assert (answer.status, answer.code) == (400, "bad_header")
+    response = account.send("POST", "/basins", value, {"s2-request-token": "x" * 37})
+    assert (response.status, response.code) == (400, "bad_header")
     assert account.send("POST", "/basins", value, {"s2-request-token": "x" * 36}).status == 201
 
 
 @pytest.mark.parametrize("name", ["short", "x" * 49, "-starts-with-dash", "ends-with-dash-", "UPPERCASE-NAME", "under_score_s"])
-def test_a_bad_basin_name_is_refused_where_it_stands(account, name):
-    answer = account.send("POST", "/basins", {"basin": name})
-    assert (answer.status, answer.code) == (400, "bad_json"), answer
-    answer = account.send("GET", "/basins/" + name)
-    assert (answer.status, answer.code) == (400, "bad_path"), answer
-    answer = account.send("GET", "/streams", headers={"s2-basin": name})
-    assert (answer.status, answer.code) == (400, "bad_header"), answer
+def test_bad_basin_name_is_rejected_in_body_path_and_header(account, name):
+    response = account.send("POST", "/basins", {"basin": name})
+    assert (response.status, response.code) == (400, "bad_json"), response
+    response = account.send("GET", "/basins/" + name)
+    assert (response.status, response.code) == (400, "bad_path"), response
+    response = account.send("GET", "/streams", headers={"s2-basin": name})
+    assert (response.status, response.code) == (400, "bad_header"), response
 
 
 @pytest.mark.parametrize("name", [".", "..", "", "x" * 513, "é" * 257, "nul\0byte"])
-def test_a_bad_stream_name_is_refused(basin, name):
-    answer = basin.send("POST", "/streams", {"stream": name})
-    assert (answer.status, answer.code) == (400, "bad_json"), answer
+def test_bad_stream_name_is_rejected(basin, name):
+    response = basin.send("POST", "/streams", {"stream": name})
+    assert (response.status, response.code) == (400, "bad_json"), response
 
 
 @pytest.mark.parametrize("name", ["a/b/c", "with space", "ünï/cödé", "x" * 512, "per%cent", "q?u#e&r=y", "tab\tand\nline", "..."])
@@ -67,8 +67,8 @@ def test_any_other_stream_name_works_as_one_path_segment(basin, name):
     stream = basin.create_stream(name=name)
     assert stream.append("x").status == 200
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "x"
-    answer = basin.send("GET", "/streams?" + urllib.parse.urlencode({"prefix": name}))
-    assert name in [info["name"] for info in answer.json()["streams"]]
+    response = basin.send("GET", "/streams?" + urllib.parse.urlencode({"prefix": name}))
+    assert name in [info["name"] for info in response.json()["streams"]]
     assert stream.send("DELETE").status == 202
 
 
@@ -78,9 +78,9 @@ def test_any_other_stream_name_works_as_one_path_segment(basin, name):
 def test_defaults_come_from_the_basin_at_creation_only(account):
     basin = account.create_basin({"default_stream_config": {"retention_policy": {"age": 77}}})
     before = basin.create_stream()
-    answer = account.send("PATCH", "/basins/" + basin.name, {"default_stream_config": {"retention_policy": {"infinite": {}}}})
-    assert answer.status == 200
-    assert answer.json()["default_stream_config"]["retention_policy"] == {"infinite": {}}
+    response = account.send("PATCH", "/basins/" + basin.name, {"default_stream_config": {"retention_policy": {"infinite": {}}}})
+    assert response.status == 200
+    assert response.json()["default_stream_config"]["retention_policy"] == {"infinite": {}}
     after = basin.create_stream()
     assert before.send("GET").json()["retention_policy"] == {"age": 77}
     assert after.send("GET").json()["retention_policy"] == {"infinite": {}}
@@ -88,7 +88,7 @@ def test_defaults_come_from_the_basin_at_creation_only(account):
     assert cleared["retention_policy"] == {"infinite": {}}, "null falls back to the basin's current default"
 
 
-def test_basin_config_is_whole_after_patch(account):
+def test_patch_returns_the_complete_basin_config(account):
     basin = account.create_basin({"create_stream_on_append": True})
     config = account.send("PATCH", "/basins/" + basin.name, {"create_stream_on_read": True}).json()
     assert config["create_stream_on_append"] is True and config["create_stream_on_read"] is True
@@ -103,13 +103,13 @@ def test_put_without_a_body_an_empty_body_and_an_empty_object_mean_defaults(acco
 
 
 def test_zero_retention_is_422(basin, stream):
-    for answer in [
+    for response in [
         basin.send("POST", "/streams", {"stream": raw_http.unique("s"), "config": {"retention_policy": {"age": 0}}}),
         stream.send("PATCH", "", {"retention_policy": {"age": 0}}),
         stream.send("PUT", "", {"retention_policy": {"age": 0}}),
     ]:
-        assert (answer.status, answer.code) == (422, "invalid"), answer
-        assert "age must be greater than 0 seconds" in answer.json()["message"]
+        assert (response.status, response.code) == (422, "invalid"), response
+        assert "age must be greater than 0 seconds" in response.json()["message"]
 
 
 def test_delete_on_empty_and_timestamping_round_trip(basin):
@@ -128,9 +128,9 @@ def test_pages_are_in_byte_order_and_has_more_is_exact(account):
         basin.create_stream(name=name)
 
     def page(**query):
-        answer = basin.send("GET", "/streams?" + urllib.parse.urlencode(query))
-        assert answer.status == 200, answer
-        return [info["name"] for info in answer.json()["streams"]], answer.json()["has_more"]
+        response = basin.send("GET", "/streams?" + urllib.parse.urlencode(query))
+        assert response.status == 200, response
+        return [info["name"] for info in response.json()["streams"]], response.json()["has_more"]
 
     assert page() == (names, False)
     assert page(limit=6) == (names, False)
@@ -143,35 +143,35 @@ def test_pages_are_in_byte_order_and_has_more_is_exact(account):
 
 
 @pytest.mark.parametrize("limit", ["-1", "x", "1.5", ""])
-def test_a_limit_that_is_no_number_is_bad_query(account, basin, limit):
-    for answer in [basin.send("GET", "/streams?limit=" + limit), account.send("GET", "/basins?limit=" + limit)]:
-        assert (answer.status, answer.code) == (400, "bad_query"), answer
+def test_non_numeric_limit_is_bad_query(account, basin, limit):
+    for response in [basin.send("GET", "/streams?limit=" + limit), account.send("GET", "/basins?limit=" + limit)]:
+        assert (response.status, response.code) == (400, "bad_query"), response
 
 
 def test_listing_a_basin_that_does_not_exist_is_404(account):
     name = raw_http.unique("basin")
-    answer = raw_http.Basin(account.target, name).send("GET", "/streams")
-    assert (answer.status, answer.code) == (404, "basin_not_found")
-    assert f"basin `{name}` not found" in answer.json()["message"]
+    response = raw_http.Basin(account.target, name).send("GET", "/streams")
+    assert (response.status, response.code) == (404, "basin_not_found")
+    assert f"basin `{name}` not found" in response.json()["message"]
 
 
 # ---------------------------------------------------------------- delete
 
 
-def test_a_deleted_stream_made_again_starts_from_zero(account):
+def test_recreated_stream_starts_from_zero(account):
     basin = account.create_basin({"create_stream_on_append": True})
     stream = basin.stream("again")
     stream.append("old", "older")
     stream.fence("old-holder")
     assert stream.send("DELETE").status == 202
     deadline = time.monotonic() + 70
-    while (answer := basin.send("POST", "/streams", {"stream": "again"})).status != 201:
-        assert (answer.status, answer.code) == (409, "stream_deletion_pending") or answer.code == "resource_already_exists", answer
+    while (response := basin.send("POST", "/streams", {"stream": "again"})).status != 201:
+        assert (response.status, response.code) == (409, "stream_deletion_pending") or response.code == "resource_already_exists", response
         assert time.monotonic() < deadline, "the name was not released"
         time.sleep(0.2)
     assert stream.tail() == {"seq_num": 0, "timestamp": 0}
-    answer = stream.append("new", fencing_token="")
-    assert answer.status == 200 and answer.json()["start"]["seq_num"] == 0
+    response = stream.append("new", fencing_token="")
+    assert response.status == 200 and response.json()["start"]["seq_num"] == 0
 
 
 def test_a_basin_with_streams_can_be_deleted(account):
@@ -180,20 +180,20 @@ def test_a_basin_with_streams_can_be_deleted(account):
     stream.append("x")
     assert account.send("DELETE", "/basins/" + basin.name).status == 202
     # The deletion is visible to all clients immediately. Listings show `deleted_at` until it completes.
-    answer = account.send("GET", "/basins/" + basin.name)
-    assert (answer.status, answer.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], answer
+    response = account.send("GET", "/basins/" + basin.name)
+    assert (response.status, response.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], response
     assert all(listed["deleted_at"] for listed in account.send("GET", "/basins?prefix=" + basin.name).json()["basins"])
     deadline = time.monotonic() + 10
-    while (answer := basin.send("POST", "/streams", {"stream": "late"})).status == 201 and time.monotonic() < deadline:
+    while (response := basin.send("POST", "/streams", {"stream": "late"})).status == 201 and time.monotonic() < deadline:
         time.sleep(0.1)
-    assert (answer.status, answer.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], answer
+    assert (response.status, response.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], response
 
 
-def test_deleting_what_is_not_there_is_404(account, basin):
-    answer = basin.send("DELETE", "/streams/nothing-here")
-    assert (answer.status, answer.code) == (404, "stream_not_found")
-    answer = account.send("DELETE", "/basins/" + raw_http.unique("basin"))
-    assert (answer.status, answer.code) == (404, "basin_not_found")
+def test_deleting_a_missing_resource_is_404(account, basin):
+    response = basin.send("DELETE", "/streams/nothing-here")
+    assert (response.status, response.code) == (404, "stream_not_found")
+    response = account.send("DELETE", "/basins/" + raw_http.unique("basin"))
+    assert (response.status, response.code) == (404, "basin_not_found")
 
 
 # ---------------------------------------------------------------- auto-create

@@ -27,22 +27,22 @@ RECONNECT = 0x10
 WINDOW_MAX = 8
 
 
-class Gone(Exception):
+class Rejected(Exception):
     """The request had no effect: the server returned `server_draining` or refused the connection."""
 
 
-def said_no(status, body):
+def raise_rejection(status, body):
     if status == 503 and json.loads(body)["code"] == "server_draining":
-        raise Gone
+        raise Rejected
     raise AssertionError(f"expected success or server_draining, got: {status} {body!r}")
 
 
-def connected(make):
+def try_connect(connect):
     """Returns the connection that `connect` opens. Raises `Rejected` if the connection is refused."""
     try:
-        return make()
+        return connect()
     except ConnectionRefusedError:
-        raise Gone from None
+        raise Rejected from None
 
 
 # ---------------------------------------------------------------- appenders
@@ -53,28 +53,28 @@ class Appender(threading.Thread):
 
     def __init__(self, stream):
         super().__init__(name=f"{type(self).__name__}-{stream.name}", daemon=True)
-        self.stream, self.acked, self.gone, self.tried = stream, [], 0, 0
-        self.enough, self.violation = threading.Event(), None
+        self.stream, self.acked, self.rejections, self.attempts = stream, [], 0, 0
+        self.stopped, self.violation = threading.Event(), None
 
     def run(self):
         try:
-            while not self.enough.is_set():
+            while not self.stopped.is_set():
                 try:
-                    self.turn()
-                except Gone:
-                    self.gone += 1
-                    self.leave()
+                    self.step()
+                except Rejected:
+                    self.rejections += 1
+                    self.disconnect()
                     # Back off, so that a rejected client does not spin.
                     time.sleep(0.005)
-            self.leave()
+            self.disconnect()
         except BaseException as error:  # noqa: BLE001: any exception is a violation
             self.violation = f"{self.name} after {len(self.acked)} acks: {error!r}"
 
     def body(self):
-        self.tried += 1
-        return f"{self.name}/{self.tried}"
+        self.attempts += 1
+        return f"{self.name}/{self.attempts}"
 
-    def leave(self):
+    def disconnect(self):
         """Closes the connection."""
 
 
@@ -83,11 +83,11 @@ class UnaryAppender(Appender):
 
     connection = None
 
-    def turn(self):
+    def step(self):
         if self.connection is None:
             host, port = raw_http.host_and_port(self.stream.target)
             self.connection = raw_http.http.client.HTTPConnection(host, port, timeout=30)
-            connected(self.connection.connect)
+            try_connect(self.connection.connect)
         body = self.body()
         path = "/v1" + self.stream.path + "/records"
         headers = {"s2-basin": self.stream.basin.name, "content-type": "application/json"}
@@ -96,12 +96,12 @@ class UnaryAppender(Appender):
         response = self.connection.getresponse()
         text, closes = response.read(), response.will_close
         if response.status != 200:
-            said_no(response.status, text)
+            raise_rejection(response.status, text)
         self.acked.append(body)
         if closes:
-            self.leave()
+            self.disconnect()
 
-    def leave(self):
+    def disconnect(self):
         if self.connection is not None:
             self.connection.close()
         self.connection = None
@@ -112,10 +112,10 @@ class H2Appender(Appender):
 
     connection = None
 
-    def turn(self):
+    def step(self):
         if self.connection is None:
-            self.connection = connected(lambda: h2_by_hand.Connection(self.stream.target, timeout=30))
-            self.stream_id, self.told_to_go = 1, False
+            self.connection = try_connect(lambda: h2_by_hand.Connection(self.stream.target, timeout=30))
+            self.stream_id, self.received_goaway = 1, False
             self.encoder, self.decoder = hpack.Encoder(), hpack.Decoder()
         body = self.body()
         head = [
@@ -131,10 +131,10 @@ class H2Appender(Appender):
         )
         status, text = self.read_response()
         self.stream_id += 2
-        if self.told_to_go:
-            self.leave()
+        if self.received_goaway:
+            self.disconnect()
         if status != 200:
-            said_no(status, text)
+            raise_rejection(status, text)
         self.acked.append(body)
 
     def read_response(self):
@@ -146,7 +146,7 @@ class H2Appender(Appender):
             elif kind == h2_by_hand.PING and not flags & 1:
                 self.connection.send(h2_by_hand.frame(h2_by_hand.PING, 1, 0, payload))
             elif kind == h2_by_hand.GOAWAY:
-                self.told_to_go = True
+                self.received_goaway = True
                 last, code = int.from_bytes(payload[:4], "big"), int.from_bytes(payload[4:8], "big")
                 assert code == 0 and last >= self.stream_id, f"GOAWAY {code} at {last} before the response on {self.stream_id}"
             elif kind == h2_by_hand.HEADERS:
@@ -161,7 +161,7 @@ class H2Appender(Appender):
             if for_stream == self.stream_id and kind in (h2_by_hand.HEADERS, h2_by_hand.DATA) and flags & 1:
                 return status, text
 
-    def leave(self):
+    def disconnect(self):
         if self.connection is not None:
             self.connection.socket.close()
         self.connection = None
@@ -170,24 +170,24 @@ class H2Appender(Appender):
 class SessionAppender(Appender):
     """Appends in a pipelined s2s session. Follows the advice to reconnect if `follows_advice` is set."""
 
-    def __init__(self, stream, heeds):
+    def __init__(self, stream, follows_advice):
         super().__init__(stream)
-        self.heeds = heeds
+        self.follows_advice = follows_advice
 
-    def turn(self):
-        with connected(lambda: Session.append(self.stream)) as session:
+    def step(self):
+        with try_connect(lambda: Session.append(self.stream)) as session:
             if session.read_head() != 200:
-                said_no(session.status, session.received_body())
-            waiting, advised, over = [], False, False
+                raise_rejection(session.status, session.received_body())
+            waiting, advised, finished = [], False, False
             while True:
-                while not over and not advised and len(waiting) < WINDOW_MAX:
-                    if self.enough.is_set():
-                        over = True
+                while not finished and not advised and len(waiting) < WINDOW_MAX:
+                    if self.stopped.is_set():
+                        finished = True
                         break
                     body = self.body()
                     session.send_frame(append_input([body.encode()]))
                     waiting.append(body)
-                if (over or advised) and not waiting:
+                if (finished or advised) and not waiting:
                     session.finish_body()
                     assert session.read_frame() is None, "a frame after the last ack"
                     return
@@ -195,10 +195,10 @@ class SessionAppender(Appender):
                 assert got is not None, f"the session ended without a terminal frame, with {len(waiting)} inputs in flight"
                 flag, payload = got
                 if flag & raw_http.TERMINAL:
-                    status, answer = raw_http.terminal(payload)
-                    said_no(status, json.dumps(answer))
+                    status, response = raw_http.terminal(payload)
+                    raise_rejection(status, json.dumps(response))
                 self.acked.append(waiting.pop(0))
-                advised = advised or (self.heeds and bool(flag & RECONNECT))
+                advised = advised or (self.follows_advice and bool(flag & RECONNECT))
 
 
 # ---------------------------------------------------------------- readers
@@ -207,7 +207,7 @@ class SessionAppender(Appender):
 class Reader(Appender):
     """Tails a stream, resuming after the last received record. `acked` holds the received bodies."""
 
-    def see(self, records):
+    def check_records(self, records):
         for record in records:
             assert record["seq_num"] == len(self.acked), f"record {record['seq_num']} after {len(self.acked)} others"
             body = record.get("body", "")
@@ -217,35 +217,35 @@ class Reader(Appender):
 class SessionReader(Reader):
     """Reads in an s2s session. Follows the advice to reconnect if `follows_advice` is set."""
 
-    def __init__(self, stream, heeds):
+    def __init__(self, stream, follows_advice):
         super().__init__(stream)
-        self.heeds = heeds
+        self.follows_advice = follows_advice
 
-    def turn(self):
-        with connected(lambda: Session.read(self.stream, seq_num=len(self.acked), clamp="true")) as session:
+    def step(self):
+        with try_connect(lambda: Session.read(self.stream, seq_num=len(self.acked), clamp="true")) as session:
             if session.read_head() != 200:
-                said_no(session.status, session.received_body())
-            while not self.enough.is_set():
+                raise_rejection(session.status, session.received_body())
+            while not self.stopped.is_set():
                 got = session.read_frame()
                 assert got is not None, "the session ended without a terminal frame"
                 flag, payload = got
                 if flag & raw_http.TERMINAL:
-                    status, answer = raw_http.terminal(payload)
-                    said_no(status, json.dumps(answer))
-                self.see(raw_http.read_batch(payload)["records"])
-                if self.heeds and flag & RECONNECT:
+                    status, response = raw_http.terminal(payload)
+                    raise_rejection(status, json.dumps(response))
+                self.check_records(raw_http.read_batch(payload)["records"])
+                if self.follows_advice and flag & RECONNECT:
                     return
 
 
 class EventReader(Reader):
-    def turn(self):
+    def step(self):
         path = f"/v1{self.stream.path}/records?seq_num={len(self.acked)}&clamp=true"
-        with connected(lambda: raw_http.Conversation(self.stream.target)) as events:
+        with try_connect(lambda: raw_http.Conversation(self.stream.target)) as events:
             events.send_head("GET", path, {"s2-basin": self.stream.basin.name, "accept": "text/event-stream"})
             if events.read_head() != 200:
-                said_no(events.status, events.received_body())
+                raise_rejection(events.status, events.received_body())
             text = b""
-            while not self.enough.is_set():
+            while not self.stopped.is_set():
                 chunk = events.read_chunk()
                 assert chunk is not None, "the event stream ended without an error event"
                 text += chunk
@@ -254,9 +254,9 @@ class EventReader(Reader):
                     fields = dict(line.split(": ", 1) for line in event.decode().splitlines() if ": " in line)
                     kind, data = fields.get("event"), fields.get("data", "")
                     if kind == "error":
-                        said_no(503, data)
+                        raise_rejection(503, data)
                     if kind == "batch":
-                        self.see(json.loads(data)["records"])
+                        self.check_records(json.loads(data)["records"])
 
 
 # ---------------------------------------------------------------- the server
@@ -268,7 +268,7 @@ def server(tmp_path):
         yield server
 
 
-def start_again(server):
+def restart(server):
     server.spawn()
     deadline = time.monotonic() + millrace_process.START_SECONDS_MAX
     while not server.healthy():
@@ -278,31 +278,31 @@ def start_again(server):
 
 def all_bodies(stream):
     bodies = []
-    while (answer := stream.read(seq_num=len(bodies), count=1000)).status == 200:
-        bodies += [record.get("body", "") for record in answer.json()["records"]]
-    assert answer.status == 416, answer
+    while (response := stream.read(seq_num=len(bodies), count=1000)).status == 200:
+        bodies += [record.get("body", "") for record in response.json()["records"]]
+    assert response.status == 416, response
     return bodies
 
 
-def until(what, seconds_max=30):
+def wait_until(condition, seconds_max=30):
     deadline = time.monotonic() + seconds_max
-    while not what():
+    while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
-def until_all_append(appenders):
+def wait_for_progress(appenders):
     """Waits until every appender has received several more acks."""
     acked = {worker: len(worker.acked) for worker in appenders}
-    until(lambda: all(len(worker.acked) > acked[worker] + 5 or worker.violation for worker in appenders))
+    wait_until(lambda: all(len(worker.acked) > acked[worker] + 5 or worker.violation for worker in appenders))
 
 
-def test_a_restart_under_load_loses_nothing_and_says_what_it_refuses(server):
+def test_restart_under_load_loses_nothing_and_rejects_explicitly(server):
     basin = raw_http.Account(server.target).create_basin()
     appenders = [
         *(UnaryAppender(basin.create_stream()) for _ in range(3)),
         *(H2Appender(basin.create_stream()) for _ in range(3)),
-        *(SessionAppender(basin.create_stream(), heeds) for heeds in (True, True, False)),
+        *(SessionAppender(basin.create_stream(), follows_advice) for follows_advice in (True, True, False)),
     ]
     read = appenders[6].stream
     readers = [SessionReader(read, True), SessionReader(read, False), EventReader(read), EventReader(appenders[0].stream)]
@@ -311,81 +311,81 @@ def test_a_restart_under_load_loses_nothing_and_says_what_it_refuses(server):
         worker.start()
     try:
         for _ in range(2):
-            until_all_append(appenders)
+            wait_for_progress(appenders)
             assert server.terminate() == 0, server.log_end()
-            start_again(server)
-        until_all_append(appenders)
+            restart(server)
+        wait_for_progress(appenders)
         for worker in appenders:
-            worker.enough.set()
+            worker.stopped.set()
         for worker in appenders:
             worker.join(30)
-        until(lambda: all(len(r.acked) == r.stream.tail()["seq_num"] or r.violation for r in readers))
+        wait_until(lambda: all(len(r.acked) == r.stream.tail()["seq_num"] or r.violation for r in readers))
     finally:
         for worker in workers:
-            worker.enough.set()
+            worker.stopped.set()
     assert [worker.violation for worker in workers if worker.violation] == [], server.log_end()
     for worker in workers:
         assert all_bodies(worker.stream) == worker.acked, worker.name
-        assert worker.gone > 0 or getattr(worker, "follows_advice", False), f"{worker.name} was never rejected"
+        assert worker.rejections > 0 or getattr(worker, "follows_advice", False), f"{worker.name} was never rejected"
 
 
 # ---------------------------------------------------------------- individual guarantees
 
 
-def draining(server):
+def hold_drain_open(server):
     """Starts a drain that an open append session keeps from finishing. Returns the stream and the session."""
     stream = raw_http.Account(server.target).create_basin().create_stream()
     session = Session.append(stream)
     assert session.read_head() == 200
     server.process.send_signal(signal.SIGTERM)
     # Each worker notices the drain independently, and a connection may reach any worker.
-    until(lambda: all(raw_http.request(server.target, "GET", "/health").status == 503 for _ in range(10)))
+    wait_until(lambda: all(raw_http.request(server.target, "GET", "/health").status == 503 for _ in range(10)))
     return stream, session
 
 
 def test_a_drain_lets_an_append_session_finish_and_advises_it_to_reconnect(server):
-    stream, session = draining(server)
+    stream, session = hold_drain_open(server)
     with session:
         session.send_frame(append_input([b"late"]))
         flag, payload = session.read_frame()
         assert flag == RECONNECT and raw_http.append_ack(payload)["end"]["seq_num"] == 1
-        answer = stream.append("refused")
-        assert (answer.status, answer.code, answer.headers["connection"]) == (503, "server_draining", "close")
+        response = stream.append("refused")
+        assert (response.status, response.code, response.headers["connection"]) == (503, "server_draining", "close")
         session.finish_body()
         assert session.read_frame() is None
     assert server.process.wait(10) == 0
 
 
-def test_an_upload_that_does_not_end_and_a_read_that_waits_are_told(server):
+def test_incomplete_upload_and_waiting_read_get_server_draining(server):
     basin = raw_http.Account(server.target).create_basin()
     stream = basin.create_stream()
     with raw_http.Conversation(server.target) as upload, raw_http.Conversation(server.target) as waiting:
         head = {"s2-basin": basin.name, "content-type": "application/json", "content-length": "100"}
         upload.send_head("POST", "/v1" + stream.path + "/records", head)
         waiting.send_head("GET", "/v1" + stream.path + "/records?seq_num=0&wait=60", {"s2-basin": basin.name})
-        until(lambda: b"millrace_requests_open 3" in raw_http.request(server.target, "GET", "/metrics").body)
+        wait_until(lambda: b"millrace_requests_open 3" in raw_http.request(server.target, "GET", "/metrics").body)
         server.process.send_signal(signal.SIGTERM)
         for pending in (waiting, upload):
             assert pending.read_head() == 503 and b"server_draining" in pending.received_body()
     assert server.process.wait(10) == 0
 
 
-def test_a_request_that_crosses_with_the_end_of_its_connection_is_answered(server):
+def test_request_that_races_with_connection_close_gets_a_response(server):
     """The connection is idle when the server stops, and the client sends without checking whether it was closed."""
-    with raw_http.Conversation(server.target) as kept:
-        kept.send_head("GET", "/v1/basins", {})
-        assert kept.read_head() == 200
-        kept.received_body()
+    with raw_http.Conversation(server.target) as idle:
+        idle.send_head("GET", "/v1/basins", {})
+        assert idle.read_head() == 200
+        idle.received_body()
         assert server.terminate() == 0
         try:
-            kept.send_head("POST", "/v1/basins", {"content-type": "application/json", "content-length": "0"})
+            idle.send_head("POST", "/v1/basins", {"content-type": "application/json", "content-length": "0"})
         except OSError:
             pass
-        assert kept.read_head() == 503 and json.loads(kept.received_body())["code"] == "server_draining"
+        assert idle.read_head() == 503 and json.loads(idle.received_body())["code"] == "server_draining"
 
 
-def test_who_was_connected_when_the_port_closed_is_answered(server):
-    stream, session = draining(server)
+def test_connection_opened_before_the_port_closes_gets_a_response(server):
+    stream, session = hold_drain_open(server)
     with session, socket.create_connection(raw_http.host_and_port(server.target), timeout=10) as early:
         session.finish_body()
         assert session.read_frame() is None
@@ -396,7 +396,7 @@ def test_who_was_connected_when_the_port_closed_is_answered(server):
         socket.create_connection(raw_http.host_and_port(server.target), timeout=10)
 
 
-class Newcomer(threading.Thread):
+class ReconnectingClient(threading.Thread):
     """Opens a new connection for each request, as fast as possible, until the connection is refused."""
 
     def __init__(self, target):
@@ -416,17 +416,17 @@ class Newcomer(threading.Thread):
             self.violation = repr(error)
 
 
-def test_newcomers_are_served_or_told_or_refused_and_never_reset(server):
-    newcomers = [Newcomer(server.target) for _ in range(8)]
-    for newcomer in newcomers:
-        newcomer.start()
-    until(lambda: all(newcomer.outcomes for newcomer in newcomers))
+def test_new_connections_are_served_rejected_or_refused_but_never_reset(server):
+    clients = [ReconnectingClient(server.target) for _ in range(8)]
+    for client in clients:
+        client.start()
+    wait_until(lambda: all(client.outcomes for client in clients))
     assert server.terminate() == 0
-    for newcomer in newcomers:
-        newcomer.join(10)
-    assert [newcomer.violation for newcomer in newcomers if newcomer.violation] == []
-    for newcomer in newcomers:
-        order = [outcome for i, outcome in enumerate(newcomer.outcomes) if i == 0 or outcome != newcomer.outcomes[i - 1]]
+    for client in clients:
+        client.join(10)
+    assert [client.violation for client in clients if client.violation] == []
+    for client in clients:
+        order = [outcome for i, outcome in enumerate(client.outcomes) if i == 0 or outcome != client.outcomes[i - 1]]
         assert order == [200, 503, "refused"], order
 
 
@@ -441,34 +441,34 @@ def test_the_command_drains_and_waits(server):
     drained = run("drain", "--data", server.data)
     assert (drained.returncode, server.process.wait(5)) == (0, 0), drained
     assert f"asked process {server.pid} to drain" in drained.stdout and "ended cleanly" in drained.stdout
-    again = run("drain", "--data", server.data)
-    assert again.returncode == 3 and "no server uses" in again.stderr
+    repeated = run("drain", "--data", server.data)
+    assert repeated.returncode == 3 and "no server uses" in repeated.stderr
 
 
-def test_the_command_tells_a_bad_end_and_a_wrong_place(server, tmp_path):
-    _, session = draining(server)
+def test_drain_command_reports_a_stopped_server_and_a_wrong_directory(server, tmp_path):
+    _, session = hold_drain_open(server)
     with session:
         # A second signal that arrives sooner counts as a duplicate. After this delay, it stops the server immediately.
         time.sleep(2.1)
         late = run("drain", "--data", server.data, "--wait", "0")
         assert server.process.wait(5) == 1, late
     assert run("drain", "--data", server.data).returncode == 3
-    nothing = run("drain", "--data", tmp_path / "nothing")
-    assert nothing.returncode == 2 and "no data directory" in nothing.stderr
+    missing = run("drain", "--data", tmp_path / "nothing")
+    assert missing.returncode == 2 and "no data directory" in missing.stderr
 
 
-def test_a_directory_in_use_is_told_from_a_bad_one(server, tmp_path):
+def test_locked_and_invalid_directories_have_distinct_exit_statuses(server, tmp_path):
     assert run("inspect", server.data).returncode == 75
     assert run("inspect", tmp_path / "nothing").returncode == 2
 
 
 @pytest.mark.parametrize("arguments", [["sim", "--seeds", "1..3", "--minutes", "1"], ["inspect"]], ids=["sim", "inspect"])
-def test_a_closed_pipe_ends_a_command_without_a_word(server, arguments):
+def test_closed_pipe_ends_a_command_silently(server, arguments):
     if arguments == ["inspect"]:
         server.terminate()
         arguments = ["inspect", str(server.data), "--extents"]
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "wb") as closed:
-        ended = subprocess.run([millrace_process.binary(), *arguments], stdout=closed, stderr=subprocess.PIPE, timeout=60)
-    assert (ended.returncode, ended.stderr) == (141, b""), ended
+        result = subprocess.run([millrace_process.binary(), *arguments], stdout=closed, stderr=subprocess.PIPE, timeout=60)
+    assert (result.returncode, result.stderr) == (141, b""), result

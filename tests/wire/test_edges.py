@@ -16,7 +16,7 @@ import raw_http
 pytestmark = pytest.mark.ours
 
 
-def talk(target, data, timeout=10):
+def send_raw(target, data, timeout=10):
     """Sends `data` and returns all bytes received until the server closes, or is idle for 1 s after it starts to
     respond.
     """
@@ -50,26 +50,26 @@ def test_head_is_a_get_without_its_body(target, basin, stream):
         "/v1/nothing", "/v1/basins/there-is-no-such-basin",
     ]  # fmt: skip
     for path in paths:
-        for wish in ({}, {"accept-encoding": "gzip"}, {"accept": "application/json"}):
-            headers = {"s2-basin": basin.name, **wish}
+        for accept_headers in ({}, {"accept-encoding": "gzip"}, {"accept": "application/json"}):
+            headers = {"s2-basin": basin.name, **accept_headers}
             get, head = (raw_http.request(target, method, path, headers) for method in ("GET", "HEAD"))
-            for answer in (get, head):
-                answer.headers.pop("date")
+            for response in (get, head):
+                response.headers.pop("date")
             assert (head.status, head.headers, head.body) == (get.status, get.headers, b""), path
 
 
 def test_head_over_http2_has_the_length_and_no_body(target):
-    answer = ask_h2(target, [(":method", "HEAD"), (":path", "/health")])
-    assert (answer.status, answer.headers["content-length"], answer.body) == (200, "2", b"")
+    response = request_h2(target, [(":method", "HEAD"), (":path", "/health")])
+    assert (response.status, response.headers["content-length"], response.body) == (200, "2", b"")
 
 
 def test_head_of_an_event_stream_ends_at_once(target, stream):
     headers = {"s2-basin": stream.basin.name, "accept": "text/event-stream"}
-    answer = raw_http.request(target, "HEAD", f"/v1{stream.path}/records?seq_num=0", headers, timeout=5)
-    assert answer.status == 200 and answer.headers["content-type"] == "text/event-stream" and answer.body == b""
+    response = raw_http.request(target, "HEAD", f"/v1{stream.path}/records?seq_num=0", headers, timeout=5)
+    assert response.status == 200 and response.headers["content-type"] == "text/event-stream" and response.body == b""
 
 
-def test_the_methods_of_a_route_name_head_where_it_is_answered(account):
+def test_allow_header_lists_head_where_it_is_supported(account):
     assert account.send("DELETE", "/basins").headers["allow"] == "GET, HEAD, POST"
     assert account.send("GET", "/access-tokens/some-token").headers["allow"] == "DELETE"
     assert account.send("HEAD", "/access-tokens/some-token").status == 405
@@ -78,29 +78,29 @@ def test_the_methods_of_a_route_name_head_where_it_is_answered(account):
 # ---------------------------------------------------------------- identity and health
 
 
-def test_the_root_says_who_this_is(target):
+def test_root_path_identifies_the_server(target):
     text = raw_http.request(target, "GET", "/")
     assert text.headers["content-type"] == "text/plain" and text.body.startswith(b"millrace 0.") and b"/openapi.json" in text.body
-    about = raw_http.request(target, "GET", "/", {"accept": "application/json"}).json()
-    assert about["name"] == "millrace" and raw_http.request(target, "GET", about["openapi"]).json()["info"]["version"] == about["version"]
+    identity = raw_http.request(target, "GET", "/", {"accept": "application/json"}).json()
+    assert identity["name"] == "millrace" and raw_http.request(target, "GET", identity["openapi"]).json()["info"]["version"] == identity["version"]
 
 
-def test_live_and_ready_stand_beside_health(target):
+def test_health_liveness_and_readiness_endpoints_return_ok(target):
     for path in ("/health", "/livez", "/readyz", "/caughtupz"):
-        answer = raw_http.request(target, "GET", path)
-        assert (answer.status, answer.body) == (200, b"OK"), path
+        response = raw_http.request(target, "GET", path)
+        assert (response.status, response.body) == (200, b"OK"), path
 
 
 # ---------------------------------------------------------------- request headers
 
 
-def test_a_request_has_one_host(target):
+def test_request_requires_exactly_one_host_header(target):
     head = b"GET /health HTTP/1.1\r\n"
     for hosts, status in [(b"host: localhost\r\n", 200), (b"", 400), (b"host: localhost\r\nhost: localhost\r\n", 400), (b"host: a\r\nHost: localhost\r\n", 400)]:
-        received = talk(target, head + hosts + b"connection: close\r\n\r\n")
+        received = send_raw(target, head + hosts + b"connection: close\r\n\r\n")
         assert statuses(received) == [status], (hosts, received)
         assert status == 200 or json.loads(received.split(b"\r\n\r\n", 1)[1])["code"] == "bad_header"
-    assert statuses(talk(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], "HTTP/1.0 does not require a Host header"
+    assert statuses(send_raw(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], "HTTP/1.0 does not require a Host header"
 
 
 @pytest.mark.parametrize("name, data, status", [
@@ -110,8 +110,8 @@ def test_a_request_has_one_host(target):
     ("no HTTP at all", b"\x01\x02\x03 what is this\r\n\r\n", 400),
     ("a target that is too long", b"GET /" + b"a" * 70_000 + b" HTTP/1.1\r\nhost: localhost\r\n\r\n", 414),
 ])  # fmt: skip
-def test_a_head_that_cannot_be_read_is_answered_with_a_reason(target, name, data, status):
-    received = talk(target, data)
+def test_unparsable_request_head_gets_an_error_response(target, name, data, status):
+    received = send_raw(target, data)
     assert statuses(received) == [status], (name, received[:200])
     head, body = received.split(b"\r\n\r\n", 1)
     assert b"connection: close" in head and int(head.split(b"content-length: ")[1].split(b"\r\n")[0]) == len(body)
@@ -122,89 +122,89 @@ def test_a_head_that_cannot_be_read_is_answered_with_a_reason(target, name, data
 
 
 @pytest.mark.parametrize("method, subpath", [("GET", "/records?seq_num=0"), ("GET", "/records/tail"), ("GET", ""), ("HEAD", ""), ("GET", "/lease")])
-def test_a_body_where_none_belongs_is_dropped_and_the_connection_goes_on(stream, method, below):
+def test_unexpected_body_is_discarded_and_the_connection_is_reused(stream, method, subpath):
     stream.append("a")
     host, port = raw_http.host_and_port(stream.target)
     connection = raw_http.http.client.HTTPConnection(host, port, timeout=10)
     headers = {"s2-basin": stream.basin.name}
     for _ in range(3):
-        answer = raw_http.request_on(connection, method, "/v1" + stream.path + below, headers, b"x" * 100_000)
-        assert answer.status == 200 and "connection" not in answer.headers
+        response = raw_http.request_on(connection, method, "/v1" + stream.path + subpath, headers, b"x" * 100_000)
+        assert response.status == 200 and "connection" not in response.headers
     connection.close()
 
 
-def test_a_body_that_is_not_read_ends_the_connection_and_the_answer_says_so(target):
+def test_unread_body_closes_the_connection_with_a_connection_header(target):
     head = b"GET /health HTTP/1.1\r\nhost: localhost\r\ncontent-length: %d\r\n\r\n" % (1 << 40)
-    received = talk(target, head)
+    received = send_raw(target, head)
     assert statuses(received) == [200] and b"connection: close" in received
 
 
 # ---------------------------------------------------------------- HTTP/2
 
 
-class H2Answer:
+class H2Response:
     def __init__(self):
         self.status, self.headers, self.body, self.seconds = None, {}, b"", None
 
 
-def ask_h2(target, head, body=None, hold_seconds=0, timeout=15):
+def request_h2(target, head, body=None, hold_seconds=0, timeout=15):
     """Sends one HTTP/2 request. The body, if any, is sent after `hold_seconds`, or never if that is `None`."""
     connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
-    answer, began = H2Answer(), time.monotonic()
+    response, started_at = H2Response(), time.monotonic()
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as sock:
         connection.initiate_connection()
         connection.send_headers(1, [(":scheme", "http"), (":authority", "localhost"), *head], end_stream=body is None)
         sock.sendall(connection.data_to_send())
-        is_due = body is not None and hold_seconds is not None
+        body_pending = body is not None and hold_seconds is not None
         while True:
-            if is_due and time.monotonic() - began >= hold_seconds:
+            if body_pending and time.monotonic() - started_at >= hold_seconds:
                 connection.send_data(1, body, end_stream=True)
                 sock.sendall(connection.data_to_send())
-                is_due = False
-            sock.settimeout(0.1 if is_due else timeout)
+                body_pending = False
+            sock.settimeout(0.1 if body_pending else timeout)
             try:
                 received = sock.recv(65536)
             except TimeoutError:
-                if is_due:
+                if body_pending:
                     continue
                 raise
             if not received:
                 raise EOFError("the connection closed before the response was complete")
             for event in connection.receive_data(received):
                 if isinstance(event, h2.events.ResponseReceived):
-                    answer.headers = dict(event.headers)
-                    answer.status = int(answer.headers[":status"])
+                    response.headers = dict(event.headers)
+                    response.status = int(response.headers[":status"])
                 elif isinstance(event, h2.events.DataReceived):
-                    answer.body += event.data
+                    response.body += event.data
                 elif isinstance(event, (h2.events.StreamEnded, h2.events.StreamReset)):
-                    answer.seconds = time.monotonic() - began
-                    return answer
+                    response.seconds = time.monotonic() - started_at
+                    return response
             sock.sendall(connection.data_to_send())
 
 
-def append_head(stream, *more):
+def append_head(stream, *extra):
     return [
-        (":method", "POST"), (":path", f"/v1{stream.path}/records"), ("s2-basin", stream.basin.name), ("content-type", "application/json"), *more,
+        (":method", "POST"), (":path", f"/v1{stream.path}/records"), ("s2-basin", stream.basin.name), ("content-type", "application/json"), *extra,
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("hold_seconds", [0, 1])
-def test_an_expectation_over_http2_does_not_keep_an_append(stream, hold_seconds):
+def test_expect_header_over_http2_does_not_block_an_append(stream, hold_seconds):
     body = b'{"records":[{"body":"x"}]}'
-    answer = ask_h2(stream.target, append_head(stream, ("expect", "100-continue")), body, hold_seconds)
-    assert answer.status == 200 and stream.tail()["seq_num"] == 1
+    response = request_h2(stream.target, append_head(stream, ("expect", "100-continue")), body, hold_seconds)
+    assert response.status == 200 and stream.tail()["seq_num"] == 1
 
 
-def test_who_insists_on_a_sign_over_http2_is_told_that_there_is_none(stream):
-    answer = ask_h2(stream.target, append_head(stream, ("expect", "100-continue")), b"", hold_seconds=None)
-    assert answer.status == 417 and "expect" in json.loads(answer.body)["message"] and answer.seconds < 10
+def test_waiting_for_100_continue_over_http2_gets_417(stream):
+    response = request_h2(stream.target, append_head(stream, ("expect", "100-continue")), b"", hold_seconds=None)
+    assert response.status == 417 and "expect" in json.loads(response.body)["message"] and response.seconds < 10
     assert stream.tail()["seq_num"] == 0
 
 
 # ---------------------------------------------------------------- timestamps and deadlines
 
 
-def test_the_largest_timestamp_is_a_bound(stream):
+def test_largest_timestamp_is_a_valid_until_bound(stream):
     largest = 2**64 - 1
     assert stream.append_records([{"body": "a", "timestamp": 5}, {"body": "b", "timestamp": largest}]).status == 200
     bodies = lambda **query: [record["body"] for record in stream.read(seq_num=0, **query).json()["records"]]
@@ -222,14 +222,14 @@ def call(stream, method, message, timeout):
 
 
 @pytest.mark.parametrize("timeout", ["0n", "0H", "1n"])
-def test_nothing_is_done_after_the_deadline_of_a_call(stream, timeout):
+def test_call_past_its_deadline_has_no_effect(stream, timeout):
     record = raw_http.block(2, raw_http.block(2, b"x"))
     append = raw_http.block(1, raw_http.block(1, stream.name.encode()) + record)
     assert call(stream, "StreamService/Append", append, "5S").status == 0
     before = stream.tail()["seq_num"]
     for _ in range(5):
-        answer = call(stream, "StreamService/Append", append, timeout)
-        assert answer.status == 4 and "nothing has happened" in answer.message
+        response = call(stream, "StreamService/Append", append, timeout)
+        assert response.status == 4 and "nothing has happened" in response.message
     name = raw_http.unique("too-late")
     assert call(stream, "BasinService/CreateStream", raw_http.block(1, name.encode()), timeout).status == 4
     assert stream.tail()["seq_num"] == before == 1
@@ -238,21 +238,21 @@ def test_nothing_is_done_after_the_deadline_of_a_call(stream, timeout):
 
 @pytest.mark.full
 @pytest.mark.ours
-def test_a_head_that_is_too_large_over_http2_is_told_so_and_costs_no_other_stream(stream):
+def test_oversized_http2_headers_get_431_and_do_not_affect_other_streams(stream):
     with h2_client.Client(stream.target) as client:
-        for header_bytes, answered in [(60_000, 404), (66_000, 431), (120_000, 431), (200_000, 431)]:
+        for header_bytes, expected_status in [(60_000, 404), (66_000, 431), (120_000, 431), (200_000, 431)]:
             path = "/nowhere"
-            assert client.ask("GET", path, {"x": "~" * header_bytes}) == answered, header_bytes
+            assert client.request("GET", path, {"x": "~" * header_bytes}) == expected_status, header_bytes
             body = client.bodies[max(client.bodies)]
             if header_bytes < 128 << 10:
-                assert json.loads(body)["code"] == ("bad_header" if answered == 431 else "not_found")
-        assert client.ask("GET", "/health") == 200
+                assert json.loads(body)["code"] == ("bad_header" if expected_status == 431 else "not_found")
+        assert client.request("GET", "/health") == 200
 
 
 @pytest.mark.ours
-def test_an_answer_that_takes_longer_than_the_wait_for_a_sign_is_given(stream):
+def test_slow_response_is_not_cut_off_by_the_expect_timeout(stream):
     lease = {"holder": "first", "duration_ms": 60_000}
     assert stream.send("POST", "/lease", lease).status == 200
     head = [(name, value.replace("/records", "/lease")) for name, value in append_head(stream, ("expect", "100-continue"))]
-    answer = ask_h2(stream.target, head, json.dumps(lease | {"wait_ms": 3000}).encode(), 0)
-    assert (answer.status, json.loads(answer.body)["code"]) == (409, "lease_held")
+    response = request_h2(stream.target, head, json.dumps(lease | {"wait_ms": 3000}).encode(), 0)
+    assert (response.status, json.loads(response.body)["code"]) == (409, "lease_held")

@@ -14,7 +14,7 @@ from raw_http import Session, append_input, append_record, Encoded
 
 CIPHERS = ["aegis-256", "aes-256-gcm"]
 KEY = base64.b64encode(bytes(range(32))).decode()
-OTHER = base64.b64encode(b"\xff" * 32).decode()
+OTHER_KEY = base64.b64encode(b"\xff" * 32).decode()
 SECRET = "the-secret-of-this-test"
 
 
@@ -28,7 +28,7 @@ def cipher(request):
 
 
 @pytest.fixture
-def sealed(account, cipher):
+def encrypted_stream(account, cipher):
     """Returns a stream in a basin that has a cipher and auto-creates streams."""
     basin = account.create_basin(
         {"stream_cipher": cipher, "create_stream_on_append": True, "create_stream_on_read": True}
@@ -36,149 +36,149 @@ def sealed(account, cipher):
     return basin.create_stream({"timestamping": {"uncapped": True}})
 
 
-def bodies(answer):
-    assert answer.status == 200, answer
-    return [record.get("body", "") for record in answer.json()["records"]]
+def bodies(response):
+    assert response.status == 200, response
+    return [record.get("body", "") for record in response.json()["records"]]
 
 
-def missing(cipher):
+def missing_key_error(cipher):
     return {"code": "bad_header", "message": f"missing encryption key for stream cipher '{cipher}'"}
 
 
-def failed(answer):
-    return answer.status == 400 and answer.json() == {
+def is_decryption_failure(response):
+    return response.status == 400 and response.json() == {
         "code": "decryption_failed",
         "message": "record decryption failed",
     }
 
 
 def read_proto(stream, key=KEY, **query):
-    answer = stream.read(with_key(key, accept="application/protobuf"), **query)
-    assert answer.status == 200, answer
-    return raw_http.read_batch(answer.body)["records"]
+    response = stream.read(with_key(key, accept="application/protobuf"), **query)
+    assert response.status == 200, response
+    return raw_http.read_batch(response.body)["records"]
 
 
 # ---------------------------------------------------------------- unary
 
 
-def test_the_cipher_is_shown_and_stays_when_the_basin_changes(sealed, cipher):
-    basin = sealed.basin
-    shown = basin.send("GET", "/streams").json()["streams"]
-    assert [s["cipher"] for s in shown] == [cipher]
-    sealed.append(SECRET, headers=with_key())
+def test_stream_keeps_its_cipher_when_the_basin_changes(encrypted_stream, cipher):
+    basin = encrypted_stream.basin
+    listed = basin.send("GET", "/streams").json()["streams"]
+    assert [s["cipher"] for s in listed] == [cipher]
+    encrypted_stream.append(SECRET, headers=with_key())
     account = raw_http.Account(basin.target)
     assert account.send("PATCH", f"/basins/{basin.name}", {"stream_cipher": None}).status == 200
-    clear = basin.create_stream()
-    assert clear.append("open").status == 200 and bodies(clear.read(seq_num=0)) == ["open"]
-    assert sealed.append("no key").json() == missing(cipher)
-    assert sealed.append("more", headers=with_key()).status == 200
-    assert bodies(sealed.read(with_key(), seq_num=0)) == [SECRET, "more"]
+    plaintext_stream = basin.create_stream()
+    assert plaintext_stream.append("open").status == 200 and bodies(plaintext_stream.read(seq_num=0)) == ["open"]
+    assert encrypted_stream.append("no key").json() == missing_key_error(cipher)
+    assert encrypted_stream.append("more", headers=with_key()).status == 200
+    assert bodies(encrypted_stream.read(with_key(), seq_num=0)) == [SECRET, "more"]
     assert account.send("PATCH", f"/basins/{basin.name}", {"stream_cipher": cipher}).status == 200
-    assert clear.append("still open", headers=with_key("?")).status == 200
-    assert bodies(clear.read(seq_num=0)) == ["open", "still open"]
+    assert plaintext_stream.append("still open", headers=with_key("?")).status == 200
+    assert bodies(plaintext_stream.read(seq_num=0)) == ["open", "still open"]
 
 
 @pytest.mark.parametrize("wire", ["application/json", "application/protobuf"])
-def test_records_come_back_whole(sealed, wire):
+def test_encrypted_records_round_trip(encrypted_stream, wire):
     records = [
         Encoded(append_record(b"\x00\xff", [(b"k", b"\xfe"), (b"k", b"")], timestamp=12345)),
         Encoded(append_record(b"", [], timestamp=12345)),
     ]
-    answer = sealed.send("POST", "/records", None, with_key(**{"content-type": "application/protobuf"}), append_input(records))
-    assert answer.status == 200, answer
-    answer = sealed.append_records([{"body": "json", "headers": [["a", "b"]], "timestamp": 12346}], with_key())
-    assert answer.status == 200, answer
+    response = encrypted_stream.send("POST", "/records", None, with_key(**{"content-type": "application/protobuf"}), append_input(records))
+    assert response.status == 200, response
+    response = encrypted_stream.append_records([{"body": "json", "headers": [["a", "b"]], "timestamp": 12346}], with_key())
+    assert response.status == 200, response
     if wire == "application/protobuf":
-        assert read_proto(sealed, seq_num=0) == [
+        assert read_proto(encrypted_stream, seq_num=0) == [
             {"seq_num": 0, "timestamp": 12345, "headers": [(b"k", b"\xfe"), (b"k", b"")], "body": b"\x00\xff"},
             {"seq_num": 1, "timestamp": 12345, "headers": [], "body": b""},
             {"seq_num": 2, "timestamp": 12346, "headers": [(b"a", b"b")], "body": b"json"},
         ]
     else:
-        read = sealed.read(with_key(), seq_num=2).json()["records"]
+        read = encrypted_stream.read(with_key(), seq_num=2).json()["records"]
         assert read == [{"seq_num": 2, "timestamp": 12346, "headers": [["a", "b"]], "body": "json"}]
 
 
-def test_a_missing_key_is_refused_wherever_records_pass(sealed, cipher):
-    sealed.append(SECRET, headers=with_key())
-    assert sealed.append("x").json() == missing(cipher)
+def test_missing_key_is_rejected_on_every_append_and_read_path(encrypted_stream, cipher):
+    encrypted_stream.append(SECRET, headers=with_key())
+    assert encrypted_stream.append("x").json() == missing_key_error(cipher)
     for accept in ["application/json", "application/protobuf", "text/event-stream"]:
-        answer = sealed.read({"accept": accept}, seq_num=0)
-        assert answer.status == 400 and answer.json() == missing(cipher), answer
+        response = encrypted_stream.read({"accept": accept}, seq_num=0)
+        assert response.status == 400 and response.json() == missing_key_error(cipher), response
     for open_session in [Session.append, lambda s: Session.read(s, seq_num=0)]:
-        with open_session(sealed) as session:
+        with open_session(encrypted_stream) as session:
             assert session.read_head() == 400
-    assert sealed.tail()["seq_num"] == 1
+    assert encrypted_stream.tail()["seq_num"] == 1
 
 
 @pytest.mark.parametrize("records", [0, 1])
-def test_a_missing_key_is_told_wherever_a_read_would_begin(sealed, cipher, records):
+def test_missing_key_is_reported_for_every_read_position(encrypted_stream, cipher, records):
     if records:
-        sealed.append(SECRET, headers=with_key())
+        encrypted_stream.append(SECRET, headers=with_key())
     starts = [{"seq_num": 0}, {"seq_num": 1}, {"seq_num": 9}, {"tail_offset": 0}, {"timestamp": 1 << 50}, {"seq_num": 0, "wait": 1}]
     for query in starts:
         for accept in ["application/json", "application/protobuf", "text/event-stream"]:
-            answer = sealed.read({"accept": accept}, count=1, **query)
-            assert answer.status == 400 and answer.json() == missing(cipher), (query, accept, answer)
-        with Session.read(sealed, count=1, **query) as session:
+            response = encrypted_stream.read({"accept": accept}, count=1, **query)
+            assert response.status == 400 and response.json() == missing_key_error(cipher), (query, accept, response)
+        with Session.read(encrypted_stream, count=1, **query) as session:
             assert session.read_head() == 400
-    assert sealed.read(with_key("?"), seq_num=9).status == 400, "a malformed key is also reported before the range error"
-    assert sealed.read(with_key(), seq_num=9).status == 416
-    assert sealed.read(with_key(), tail_offset=0).status == 416
+    assert encrypted_stream.read(with_key("?"), seq_num=9).status == 400, "a malformed key is also reported before the range error"
+    assert encrypted_stream.read(with_key(), seq_num=9).status == 416
+    assert encrypted_stream.read(with_key(), tail_offset=0).status == 416
 
 
 @pytest.mark.parametrize("key", ["?", "AAEC", KEY[:-1], KEY + "A", "", "A" * 45])
-def test_what_is_no_key_is_a_bad_header(sealed, key):
-    sealed.append(SECRET, headers=with_key())
-    for answer in [sealed.append("x", headers=with_key(key)), sealed.read(with_key(key), seq_num=0)]:
-        assert answer.status == 400 and answer.code == "bad_header", answer
-        assert len(key) < 4 or key not in answer.body.decode()
-    assert sealed.tail()["seq_num"] == 1
+def test_malformed_key_is_a_bad_header(encrypted_stream, key):
+    encrypted_stream.append(SECRET, headers=with_key())
+    for response in [encrypted_stream.append("x", headers=with_key(key)), encrypted_stream.read(with_key(key), seq_num=0)]:
+        assert response.status == 400 and response.code == "bad_header", response
+        assert len(key) < 4 or key not in response.body.decode()
+    assert encrypted_stream.tail()["seq_num"] == 1
 
 
-def test_a_wrong_key_may_append_but_reads_only_its_own(sealed):
-    sealed.append("first", headers=with_key())
-    assert sealed.append("second", headers=with_key(OTHER)).status == 200
+def test_wrong_key_can_append_but_reads_only_its_own_records(encrypted_stream):
+    encrypted_stream.append("first", headers=with_key())
+    assert encrypted_stream.append("second", headers=with_key(OTHER_KEY)).status == 200
     for accept in ["application/json", "application/protobuf"]:
-        assert failed(sealed.read(with_key(OTHER, accept=accept), seq_num=0))
-    assert bodies(sealed.read(with_key(OTHER), seq_num=1)) == ["second"]
-    assert bodies(sealed.read(with_key(), seq_num=0, count=1)) == ["first"]
-    assert failed(sealed.read(with_key(), seq_num=0))
+        assert is_decryption_failure(encrypted_stream.read(with_key(OTHER_KEY, accept=accept), seq_num=0))
+    assert bodies(encrypted_stream.read(with_key(OTHER_KEY), seq_num=1)) == ["second"]
+    assert bodies(encrypted_stream.read(with_key(), seq_num=0, count=1)) == ["first"]
+    assert is_decryption_failure(encrypted_stream.read(with_key(), seq_num=0))
 
 
-def test_commands_stay_clear_and_work(sealed):
+def test_command_records_are_not_encrypted(encrypted_stream):
     fence = [raw_http.command("fence", "mine"), {"body": SECRET}]
-    assert sealed.append_records(fence, with_key()).status == 200
-    assert sealed.append("x", headers=with_key(), fencing_token="other").status == 412
-    assert sealed.append("y", headers=with_key(), fencing_token="mine").status == 200
-    read = sealed.read(with_key(OTHER), seq_num=0, count=1).json()["records"]
+    assert encrypted_stream.append_records(fence, with_key()).status == 200
+    assert encrypted_stream.append("x", headers=with_key(), fencing_token="other").status == 412
+    assert encrypted_stream.append("y", headers=with_key(), fencing_token="mine").status == 200
+    read = encrypted_stream.read(with_key(OTHER_KEY), seq_num=0, count=1).json()["records"]
     assert read[0]["headers"] == [["", "fence"]] and read[0]["body"] == "mine"
 
 
-def test_limits_count_clear_bytes(sealed):
-    ack = sealed.append(*["x" * 92] * 10, headers=with_key())
+def test_limits_count_plaintext_bytes(encrypted_stream):
+    ack = encrypted_stream.append(*["x" * 92] * 10, headers=with_key())
     assert ack.status == 200, ack
-    assert len(bodies(sealed.read(with_key(), seq_num=0, bytes=350))) == 3
-    assert len(bodies(sealed.read(with_key(), seq_num=0, bytes=300))) == 3
-    assert len(bodies(sealed.read(with_key(), seq_num=0, bytes=299))) == 2
-    assert len(bodies(sealed.read(with_key(), seq_num=4, count=2))) == 2
+    assert len(bodies(encrypted_stream.read(with_key(), seq_num=0, bytes=350))) == 3
+    assert len(bodies(encrypted_stream.read(with_key(), seq_num=0, bytes=300))) == 3
+    assert len(bodies(encrypted_stream.read(with_key(), seq_num=0, bytes=299))) == 2
+    assert len(bodies(encrypted_stream.read(with_key(), seq_num=4, count=2))) == 2
 
 
-def test_the_largest_record_and_batch_fit(sealed):
+def test_the_largest_record_and_batch_fit(encrypted_stream):
     largest = b"x" * ((1 << 20) - 8)
     proto = {"content-type": "application/protobuf"}
     for records in [[largest], [b"y" * 1040] * 1000]:
-        assert sealed.send("POST", "/records", None, with_key(**proto), append_input(records)).status == 200
-    assert sealed.send("POST", "/records", None, with_key(**proto), append_input([largest + b"x"])).status == 422
-    with Session.append(sealed, with_key()) as session:
+        assert encrypted_stream.send("POST", "/records", None, with_key(**proto), append_input(records)).status == 200
+    assert encrypted_stream.send("POST", "/records", None, with_key(**proto), append_input([largest + b"x"])).status == 422
+    with Session.append(encrypted_stream, with_key()) as session:
         session.send_frame(append_input([largest]))
         session.send_frame(append_input([b"y" * 1040] * 1000))
         session.finish_body()
         session.read_head()
         assert [session.read_ack()["end"]["seq_num"] for _ in range(2)] == [1002, 2002]
-    assert read_proto(sealed, seq_num=0)[0]["body"] == largest
-    assert len(read_proto(sealed, seq_num=1)) == 1000
-    with Session.read(sealed, with_key(), seq_num=0, count=2002) as session:
+    assert read_proto(encrypted_stream, seq_num=0)[0]["body"] == largest
+    assert len(read_proto(encrypted_stream, seq_num=1)) == 1000
+    with Session.read(encrypted_stream, with_key(), seq_num=0, count=2002) as session:
         assert session.read_head() == 200
         count = 0
         while (got := session.read_frame()) is not None:
@@ -189,86 +189,86 @@ def test_the_largest_record_and_batch_fit(sealed):
 # ---------------------------------------------------------------- sessions
 
 
-def test_a_session_appends_and_reads(sealed):
-    with Session.append(sealed, with_key()) as session:
+def test_a_session_appends_and_reads(encrypted_stream):
+    with Session.append(encrypted_stream, with_key()) as session:
         for i in range(50):
             session.send_frame(append_input([b"%d" % i]))
         session.finish_body()
         assert session.read_head() == 200
         assert [session.read_ack()["end"]["seq_num"] for _ in range(50)] == list(range(1, 51))
-    with Session.read(sealed, with_key(), seq_num=0) as session:
+    with Session.read(encrypted_stream, with_key(), seq_num=0) as session:
         assert session.read_head() == 200
-        seen = []
-        while len(seen) < 51:
+        received = []
+        while len(received) < 51:
             _, payload = session.read_frame()
-            seen += [r["body"] for r in raw_http.read_batch(payload)["records"]]
-            if len(seen) == 50:
-                assert sealed.append("live", headers=with_key()).status == 200
-        assert seen == [b"%d" % i for i in range(50)] + [b"live"]
+            received += [r["body"] for r in raw_http.read_batch(payload)["records"]]
+            if len(received) == 50:
+                assert encrypted_stream.append("live", headers=with_key()).status == 200
+        assert received == [b"%d" % i for i in range(50)] + [b"live"]
 
 
-def test_a_wrong_key_ends_a_session_with_a_terminal_frame(sealed):
-    sealed.append("x", headers=with_key())
-    with Session.read(sealed, with_key(OTHER), seq_num=0) as session:
+def test_a_wrong_key_ends_a_session_with_a_terminal_frame(encrypted_stream):
+    encrypted_stream.append("x", headers=with_key())
+    with Session.read(encrypted_stream, with_key(OTHER_KEY), seq_num=0) as session:
         assert session.read_head() == 200
         status, body = session.read_terminal()
         assert status == 400 and body["code"] == "decryption_failed"
 
 
-def test_sse_reads_and_ends_with_an_error_event(sealed):
-    sealed.append(SECRET, headers=with_key())
-    answer = sealed.read(with_key(accept="text/event-stream"), seq_num=0, count=1)
-    assert answer.status == 200 and SECRET in answer.body.decode()
-    answer = sealed.read(with_key(OTHER, accept="text/event-stream"), seq_num=0, count=1)
-    assert answer.status == 200
-    assert b"event: error" in answer.body and b"decryption_failed" in answer.body
+def test_sse_reads_and_ends_with_an_error_event(encrypted_stream):
+    encrypted_stream.append(SECRET, headers=with_key())
+    response = encrypted_stream.read(with_key(accept="text/event-stream"), seq_num=0, count=1)
+    assert response.status == 200 and SECRET in response.body.decode()
+    response = encrypted_stream.read(with_key(OTHER_KEY, accept="text/event-stream"), seq_num=0, count=1)
+    assert response.status == 200
+    assert b"event: error" in response.body and b"decryption_failed" in response.body
 
 
 # ---------------------------------------------------------------- creation
 
 
-def test_streams_that_an_append_or_read_creates_are_sealed(sealed, cipher):
-    basin = sealed.basin
+def test_auto_created_streams_are_encrypted(encrypted_stream, cipher):
+    basin = encrypted_stream.basin
     appended = basin.stream(raw_http.unique("made-by-append"))
     assert appended.append(SECRET, headers=with_key()).status == 200
-    assert appended.read(seq_num=0).json() == missing(cipher)
+    assert appended.read(seq_num=0).json() == missing_key_error(cipher)
     assert bodies(appended.read(with_key(), seq_num=0)) == [SECRET]
-    session_made = basin.stream(raw_http.unique("made-by-session"))
-    with Session.append(session_made, with_key()) as session:
+    created_by_session = basin.stream(raw_http.unique("made-by-session"))
+    with Session.append(created_by_session, with_key()) as session:
         session.send_frame(append_input([SECRET.encode()]))
         session.finish_body()
         assert session.read_head() == 200 and session.read_ack()["end"]["seq_num"] == 1
-    assert bodies(session_made.read(with_key(), seq_num=0)) == [SECRET]
-    read_made = basin.stream(raw_http.unique("made-by-read"))
-    assert read_made.read(with_key(), seq_num=0, wait=0).status in (200, 416)
-    assert read_made.append("x").json() == missing(cipher)
+    assert bodies(created_by_session.read(with_key(), seq_num=0)) == [SECRET]
+    created_by_read = basin.stream(raw_http.unique("made-by-read"))
+    assert created_by_read.read(with_key(), seq_num=0, wait=0).status in (200, 416)
+    assert created_by_read.append("x").json() == missing_key_error(cipher)
 
 
-def test_deletion_creation_and_a_changing_basin_never_mix_records(sealed, cipher):
+def test_deletion_creation_and_a_changing_basin_never_mix_records(encrypted_stream, cipher):
     """Recreates one stream repeatedly, with and without a cipher. A read must never return wrong records or a 400."""
-    basin, account = sealed.basin, raw_http.Account(sealed.basin.target)
+    basin, account = encrypted_stream.basin, raw_http.Account(encrypted_stream.basin.target)
     stream = basin.stream(raw_http.unique("racing"))
     stop, wrong, acks = threading.Event(), [], [0]
 
     def append():
         while not stop.is_set():
-            answer = stream.append(SECRET, headers=with_key())
-            acks[0] += answer.status == 200
-            if answer.status not in (200, 404, 409):
-                wrong.append(answer)
+            response = stream.append(SECRET, headers=with_key())
+            acks[0] += response.status == 200
+            if response.status not in (200, 404, 409):
+                wrong.append(response)
 
     def read():
         while not stop.is_set():
-            answer = stream.read(with_key(), seq_num=0)
-            if answer.status == 200 and set(bodies(answer)) - {SECRET} or answer.status == 400:
-                wrong.append(answer)
+            response = stream.read(with_key(), seq_num=0)
+            if response.status == 200 and set(bodies(response)) - {SECRET} or response.status == 400:
+                wrong.append(response)
 
     threads = [threading.Thread(target=target) for target in [append, append, read]]
     for thread in threads:
         thread.start()
     try:
-        for turn in range(12):
-            value = None if turn % 2 == 0 else cipher
+        for round_index in range(12):
+            value = None if round_index % 2 == 0 else cipher
             assert account.send("PATCH", f"/basins/{basin.name}", {"stream_cipher": value}).status == 200
             stream.send("DELETE")
             stop.wait(0.3)
@@ -283,7 +283,7 @@ def test_deletion_creation_and_a_changing_basin_never_mix_records(sealed, cipher
 # ---------------------------------------------------------------- streams without a cipher
 
 
-def test_without_a_cipher_the_header_is_ignored_but_for_its_length(stream):
+def test_without_a_cipher_only_the_key_length_is_checked(stream):
     for key in [KEY, "?", "not base64 at all"]:
         assert stream.append("x", headers=with_key(key)).status == 200
         assert stream.read(with_key(key), seq_num=0).status == 200
@@ -295,7 +295,7 @@ def test_without_a_cipher_the_header_is_ignored_but_for_its_length(stream):
 
 
 @pytest.mark.ours
-def test_the_disk_and_the_log_hold_no_secret_and_a_restart_changes_nothing(tmp_path, cipher):
+def test_disk_and_log_contain_no_secret_and_records_survive_a_restart(tmp_path, cipher):
     server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"))
     server.environment = {"RUST_LOG": "debug", "MILLRACE_LOG": "debug"}
     with server:
@@ -303,7 +303,7 @@ def test_the_disk_and_the_log_hold_no_secret_and_a_restart_changes_nothing(tmp_p
         stream = basin.create_stream()
         record = {"headers": [["secret-name", "secret-value"]], "body": SECRET}
         assert stream.append_records([record, raw_http.command("fence", "clear-token")], with_key()).status == 200
-        assert failed(stream.read(with_key(OTHER), seq_num=0))
+        assert is_decryption_failure(stream.read(with_key(OTHER_KEY), seq_num=0))
         assert stream.append("x", headers=with_key("AAEC")).code == "bad_header"
         server.kill()
         files = [path for path in pathlib.Path(server.data).rglob("*") if path.is_file()]
@@ -317,9 +317,9 @@ def test_the_disk_and_the_log_hold_no_secret_and_a_restart_changes_nothing(tmp_p
         assert stream.append("after", headers=with_key(), fencing_token="clear-token").status == 200
         read = stream.read(with_key(), seq_num=0).json()["records"]
         assert read[0]["headers"] == record["headers"] and read[0]["body"] == SECRET and read[2]["body"] == "after"
-        assert failed(stream.read(with_key(OTHER), seq_num=0))
+        assert is_decryption_failure(stream.read(with_key(OTHER_KEY), seq_num=0))
         log = server.log_path.read_bytes()
-        for secret in [SECRET.encode(), KEY.encode(), OTHER.encode(), b"AAEC"]:
+        for secret in [SECRET.encode(), KEY.encode(), OTHER_KEY.encode(), b"AAEC"]:
             assert secret not in log
 
 
@@ -327,28 +327,28 @@ def test_the_disk_and_the_log_hold_no_secret_and_a_restart_changes_nothing(tmp_p
 
 
 @pytest.fixture
-def connect(request, target):
+def sdk_client(request, target):
     request.node.clients_open = []
     client = S2("ignored", endpoints=Endpoints(account=target, basin=target))
     request.node.clients_open.append(client)
     return client
 
 
-async def test_the_python_sdk_with_a_key(connect, sealed):
-    basin = connect.basin(sealed.basin.name)
-    stream = basin.stream(sealed.name, encryption_key=bytes(range(32)))
+async def test_the_python_sdk_with_a_key(sdk_client, encrypted_stream):
+    basin = sdk_client.basin(encrypted_stream.basin.name)
+    stream = basin.stream(encrypted_stream.name, encryption_key=bytes(range(32)))
     await stream.append(AppendInput(records=[Record(body=b"one", headers=[(b"a", b"b")])]))
     async with stream.append_session() as session:
         ticket = await session.submit(AppendInput(records=[Record(body=b"two")]))
         assert (await ticket).end.seq_num == 2
     batch = await stream.read(start=SeqNum(0))
     assert [(r.body, r.headers) for r in batch.records] == [(b"one", [(b"a", b"b")]), (b"two", [])]
-    seen = []
+    received = []
     async for batch in stream.read_session(start=SeqNum(0), limit=ReadLimit(count=2)):
-        seen += [r.body for r in batch.records]
-    assert seen == [b"one", b"two"]
-    wrong = basin.stream(sealed.name, encryption_key=b"\xff" * 32)
+        received += [r.body for r in batch.records]
+    assert received == [b"one", b"two"]
+    wrong = basin.stream(encrypted_stream.name, encryption_key=b"\xff" * 32)
     with pytest.raises(S2Error):
         await wrong.read(start=SeqNum(0))
     with pytest.raises(S2Error):
-        await basin.stream(sealed.name).read(start=SeqNum(0))
+        await basin.stream(encrypted_stream.name).read(start=SeqNum(0))

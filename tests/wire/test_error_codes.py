@@ -32,7 +32,7 @@ STATUSES = {
     "upstream_timeout": 504,
 }  # fmt: skip
 
-NOT_PROVOKED = {
+UNTRIGGERABLE = {
     "other": "sent when the OS provides no random bytes or the usage thread has exited; a client cannot cause either",
     "not_implemented": "never sent: the whole API is implemented",
     "transaction_conflict": "sent when a stream was deleted and recreated with another cipher before every retry of an "
@@ -75,13 +75,13 @@ def bad_query(account):
 def bad_frame(account):
     """Converts the status and body of a session's terminal frame into a response."""
     stream = account.create_basin().create_stream()
-    answer = stream.send("POST", "/records", None, {"content-type": "s2s/proto"}, b"\x00\x00\x00")
-    if answer.status == 200:
-        [(flag, payload)] = raw_http.frames(answer.body)
-        assert flag & raw_http.TERMINAL, answer
+    response = stream.send("POST", "/records", None, {"content-type": "s2s/proto"}, b"\x00\x00\x00")
+    if response.status == 200:
+        [(flag, payload)] = raw_http.frames(response.body)
+        assert flag & raw_http.TERMINAL, response
         status, body = raw_http.terminal(payload)
-        return raw_http.Answer(status, {"content-type": "application/json"}, json.dumps(body).encode())
-    return answer
+        return raw_http.Response(status, {"content-type": "application/json"}, json.dumps(body).encode())
+    return response
 
 
 def basin_deletion_pending(account):
@@ -127,30 +127,30 @@ def client_hangup(account):
     with socket.create_connection((host, port), timeout=20) as connection:
         connection.sendall(b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{")
         connection.shutdown(socket.SHUT_WR)
-        return answer_on(connection)
+        return read_response(connection)
 
 
-PROVOKED_ANYWHERE = [
+TRIGGERS = [
     access_token_not_found, bad_header, bad_json, bad_path, bad_proto, bad_query, bad_frame, basin_deletion_pending, basin_not_found,
     client_hangup, decryption_failed, invalid, resource_already_exists, stream_deletion_pending, stream_not_found,
 ]  # fmt: skip
 
 
-def check(code, answer):
-    assert (answer.status, answer.code) == (STATUSES[code], code), answer
-    assert answer.headers["content-type"] == "application/json"
-    assert set(answer.json()) == {"code", "message"} and len(answer.json()["message"]) > 5, answer
+def check(code, response):
+    assert (response.status, response.code) == (STATUSES[code], code), response
+    assert response.headers["content-type"] == "application/json"
+    assert set(response.json()) == {"code", "message"} and len(response.json()["message"]) > 5, response
 
 
-def answer_on(connection):
+def read_response(connection):
     response = http.client.HTTPResponse(connection)
     response.begin()
-    return raw_http.Answer(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
+    return raw_http.Response(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
 
 
-@pytest.mark.parametrize("trigger", PROVOKED_ANYWHERE, ids=lambda provoke: provoke.__name__)
-def test_a_request_provokes(account, provoke):
-    check(provoke.__name__, provoke(account))
+@pytest.mark.parametrize("trigger", TRIGGERS, ids=lambda trigger: trigger.__name__)
+def test_request_triggers_its_error_code(account, trigger):
+    check(trigger.__name__, trigger(account))
 
 
 # ---------------------------------------------------------------- codes that need a dedicated server
@@ -172,7 +172,7 @@ def start(tmp_path):
         server.kill()
 
 
-def test_tokens_provoke_authn_and_permission_denied(start):
+def test_tokens_trigger_authn_and_permission_denied(start):
     account = raw_http.Account(start(MILLRACE_ROOT_TOKEN=ROOT).target)
     check("authn", account.send("GET", "/basins"))
     scope = {"basins": {"prefix": ""}, "ops": ["list-basins"]}
@@ -188,7 +188,7 @@ TOKENS_MAX = 10_000
 
 
 @pytest.mark.full
-def test_one_token_too_many_provokes_quota_exhausted(start):
+def test_too_many_tokens_trigger_quota_exhausted(start):
     server = start()
     scope = {"ops": ["list-basins"]}
 
@@ -197,38 +197,38 @@ def test_one_token_too_many_provokes_quota_exhausted(start):
         connection = http.client.HTTPConnection(host, port, timeout=30)
         for number in numbers:
             body = json.dumps({"id": f"token-{number}", "scope": scope})
-            answer = raw_http.request_on(connection, "POST", "/v1/access-tokens", JSON, body)
-            assert answer.status == 201, answer
+            response = raw_http.request_on(connection, "POST", "/v1/access-tokens", JSON, body)
+            assert response.status == 201, response
         connection.close()
 
     with concurrent.futures.ThreadPoolExecutor(16) as pool:
         list(pool.map(issue, (range(part, TOKENS_MAX, 16) for part in range(16))))
-    answer = raw_http.Account(server.target).send("POST", "/access-tokens", {"id": "one-more", "scope": scope})
-    check("quota_exhausted", answer)
+    response = raw_http.Account(server.target).send("POST", "/access-tokens", {"id": "one-more", "scope": scope})
+    check("quota_exhausted", response)
 
 
-def test_one_session_too_many_provokes_rate_limited(start):
+def test_too_many_sessions_trigger_rate_limited(start):
     server = start("--sessions-max", "1", "--fronts", "1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Session.read(stream) as session:
         assert session.read_head() == 200
-        answer = stream.read({"content-type": "s2s/proto"}, seq_num=0)
-    check("rate_limited", answer)
-    assert int(answer.headers["retry-after-ms"]) > 0
+        response = stream.read({"content-type": "s2s/proto"}, seq_num=0)
+    check("rate_limited", response)
+    assert int(response.headers["retry-after-ms"]) > 0
 
 
 SMALL = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "80MiB", "--cache-bytes-max", "16MiB"]
 
 
-def test_a_full_log_provokes_hot_server_and_a_damaged_one_storage(start):
+def test_full_log_triggers_hot_server_and_corrupt_log_triggers_storage(start):
     server = start(*SMALL)
     stream = raw_http.Account(server.target).create_basin().create_stream()
-    answer = stream.append("x" * 1_000_000)
+    response = stream.append("x" * 1_000_000)
     for _ in range(200):
-        if answer.status != 200:
+        if response.status != 200:
             break
-        answer = stream.append("x" * 1_000_000)
-    check("hot_server", answer)
+        response = stream.append("x" * 1_000_000)
+    check("hot_server", response)
     assert stream.read(seq_num=0, count=1).status == 200, "reads must still succeed"
     first = sorted(pathlib.Path(server.data).rglob("*.seg"))[0]
     with open(first, "r+b") as segment:
@@ -238,7 +238,7 @@ def test_a_full_log_provokes_hot_server_and_a_damaged_one_storage(start):
     check("storage", stream.read(seq_num=2, count=1))
 
 
-def test_a_server_that_stops_answers_server_draining(start):
+def test_draining_server_returns_server_draining(start):
     # Each worker starts draining independently. With one worker, every request after the first 503 also gets a 503.
     server = start("--fronts", "1")
     account = raw_http.Account(server.target)
@@ -246,7 +246,7 @@ def test_a_server_that_stops_answers_server_draining(start):
     # An open session keeps the server from exiting immediately.
     with Session.append(stream) as session:
         assert session.read_head() == 200
-        server.begin_to_drain()
+        server.start_drain()
         check("server_draining", account.send("GET", "/basins"))
         assert raw_http.request(server.target, "GET", "/openapi.json").status == 200, "the document must still be served"
         session.finish_body()
@@ -258,7 +258,7 @@ def test_a_server_that_stops_answers_server_draining(start):
 
 
 @pytest.mark.full
-def test_a_body_that_takes_two_minutes_provokes_request_timeout(target):
+def test_body_that_takes_two_minutes_triggers_request_timeout(target):
     """The server waits 120 s for a body. One byte every 5 s keeps the 30 s idle timeout from closing the connection."""
     with socket.create_connection(raw_http.host_and_port(target), timeout=30) as connection:
         head = ["POST /v1/basins HTTP/1.1", "host: localhost", "content-type: application/json", "content-length: 1000"]
@@ -270,21 +270,21 @@ def test_a_body_that_takes_two_minutes_provokes_request_timeout(target):
         response = http.client.HTTPResponse(connection)
         response.begin()
         headers = {name.lower(): value for name, value in response.getheaders()}
-        check("request_timeout", raw_http.Answer(response.status, headers, response.read()))
+        check("request_timeout", raw_http.Response(response.status, headers, response.read()))
 
 
 # ---------------------------------------------------------------- completeness
 
 
-PROVOKED_APART = {
+TRIGGERED_SEPARATELY = {
     "authn", "permission_denied", "quota_exhausted", "rate_limited", "hot_server", "storage", "server_draining", "request_timeout",
 }  # fmt: skip
 
 
-def test_every_code_of_the_document_is_provoked_or_named(every_answer_is_described):
-    provoked = {provoke.__name__ for provoke in PROVOKED_ANYWHERE} | PROVOKED_APART
-    assert not provoked & set(NOT_PROVOKED)
-    assert provoked | set(NOT_PROVOKED) == set(every_answer_is_described.codes()) == set(STATUSES)
-    about = every_answer_is_described.value["components"]["schemas"]["Error"]["description"]
+def test_every_documented_code_is_triggered_or_listed_as_untriggerable(validate_responses):
+    triggered = {trigger.__name__ for trigger in TRIGGERS} | TRIGGERED_SEPARATELY
+    assert not triggered & set(UNTRIGGERABLE)
+    assert triggered | set(UNTRIGGERABLE) == set(validate_responses.codes()) == set(STATUSES)
+    description = validate_responses.value["components"]["schemas"]["Error"]["description"]
     for code, status in STATUSES.items():
-        assert f"- `{code}` ({status}): " in about, code
+        assert f"- `{code}` ({status}): " in description, code

@@ -8,17 +8,17 @@ JSON = {"content-type": "application/json"}
 PROTO = {"content-type": "application/protobuf"}
 
 
-def check(answer, status, code):
-    assert (answer.status, answer.code) == (status, code), answer
-    assert answer.headers["content-type"].startswith("application/json")
-    assert isinstance(answer.json()["message"], str) and answer.json()["message"]
-    assert set(answer.json()) == {"code", "message"}
+def check(response, status, code):
+    assert (response.status, response.code) == (status, code), response
+    assert response.headers["content-type"].startswith("application/json")
+    assert isinstance(response.json()["message"], str) and response.json()["message"]
+    assert set(response.json()) == {"code", "message"}
 
 
 def test_missing_basin_header(account, stream):
-    answer = account.send("GET", "/streams")
-    check(answer, 400, "bad_header")
-    assert answer.json()["message"] == "Missing header `s2-basin`"
+    response = account.send("GET", "/streams")
+    check(response, 400, "bad_header")
+    assert response.json()["message"] == "Missing header `s2-basin`"
     for path in [stream.path, stream.path + "/records?seq_num=0", stream.path + "/records/tail"]:
         check(account.send("GET", path), 400, "bad_header")
     check(account.send("POST", stream.path + "/records", {"records": [{}]}), 400, "bad_header")
@@ -26,17 +26,17 @@ def test_missing_basin_header(account, stream):
 
 def test_unknown_basin(account):
     name = raw_http.unique("basin")
-    nowhere = raw_http.Basin(account.target, name)
+    missing_basin = raw_http.Basin(account.target, name)
     check(account.send("GET", "/basins/" + name), 404, "basin_not_found")
     check(account.send("PATCH", "/basins/" + name, {}), 404, "basin_not_found")
-    check(nowhere.send("POST", "/streams", {"stream": "s"}), 404, "basin_not_found")
-    for answer in [nowhere.stream("s").append("x"), nowhere.stream("s").read(seq_num=0)]:
-        assert answer.status == 404 and answer.code in ("basin_not_found", "stream_not_found"), answer
+    check(missing_basin.send("POST", "/streams", {"stream": "s"}), 404, "basin_not_found")
+    for response in [missing_basin.stream("s").append("x"), missing_basin.stream("s").read(seq_num=0)]:
+        assert response.status == 404 and response.code in ("basin_not_found", "stream_not_found"), response
 
 
 def test_unknown_stream(basin):
     stream = basin.stream("no-such-stream")
-    for answer in [
+    for response in [
         stream.send("GET"),
         stream.send("PATCH", "", {}),
         stream.send("GET", "/records/tail"),
@@ -46,7 +46,7 @@ def test_unknown_stream(basin):
         stream.read({"content-type": "s2s/proto"}, seq_num=0),
         stream.read({"accept": "application/protobuf"}, seq_num=0),
     ]:
-        check(answer, 404, "stream_not_found")
+        check(response, 404, "stream_not_found")
     assert f"stream `no-such-stream` in basin `{basin.name}` not found" in stream.read(seq_num=0).json()["message"]
 
 
@@ -62,22 +62,22 @@ def test_bad_json(stream, body):
     check(stream.send("POST", "/records", None, JSON, body), 400, "bad_json")
 
 
-def test_deeply_nested_json_is_refused_and_survived(account, stream):
+def test_deeply_nested_json_is_rejected_without_a_crash(account, stream):
     for body in [b"[" * 100_000, b'{"records":' + b"[" * 100_000, b'{"a":' * 50_000 + b"1" + b"}" * 50_000]:
-        answer = stream.send("POST", "/records", None, JSON, body)
-        assert answer.status == 400, answer
+        response = stream.send("POST", "/records", None, JSON, body)
+        assert response.status == 400, response
     assert raw_http.request(account.target, "GET", "/health").status == 200
 
 
 def test_a_body_without_a_known_content_type_is_bad_json(stream):
     body = b'{"records":[{"body":"x"}]}'
     for headers in [{}, {"content-type": "text/plain"}, {"content-type": "nonsense"}]:
-        answer = stream.send("POST", "/records", None, headers, body)
-        check(answer, 400, "bad_json")
-    assert "Expected request with `Content-Type: application/json`" in answer.json()["message"]
+        response = stream.send("POST", "/records", None, headers, body)
+        check(response, 400, "bad_json")
+    assert "Expected request with `Content-Type: application/json`" in response.json()["message"]
     for content_type in ["application/json; charset=utf-8", "application/vnd.api+json", "APPLICATION/JSON"]:
-        answer = stream.send("POST", "/records", None, {"content-type": content_type}, body)
-        assert answer.status == 200, (content_type, answer)
+        response = stream.send("POST", "/records", None, {"content-type": content_type}, body)
+        assert response.status == 200, (content_type, response)
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x0a\x05ab", b"\x0a", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f", b"\x07"])
@@ -107,11 +107,11 @@ def test_path_names_are_checked(basin):
 @pytest.mark.parametrize("value", ["none", "1,2", "1,2,3,4", "-1,0,0", "a,b,c"])
 def test_a_bad_last_event_id_is_bad_header(stream, value):
     stream.append("x")
-    answer = stream.read({"accept": "text/event-stream", "last-event-id": value}, seq_num=0)
-    check(answer, 400, "bad_header")
+    response = stream.read({"accept": "text/event-stream", "last-event-id": value}, seq_num=0)
+    check(response, 400, "bad_header")
 
 
-def test_nul_bytes_in_queries_are_refused(basin):
+def test_nul_bytes_in_queries_are_rejected(basin):
     check(basin.send("GET", "/streams?prefix=a%00b"), 400, "bad_query")
     check(basin.send("GET", "/streams?start_after=a%00b"), 400, "bad_query")
 

@@ -30,10 +30,10 @@ def basin(account):
 @pytest.mark.parametrize("headers", [CURL, {}, {"content-type": "text/plain"}, {"content-type": "application/json"}])
 def test_the_published_call(basin, headers):
     name = raw_http.unique("a/stream")
-    answer = post(basin, name, {"records": [{"body": "aGVsbG8gd29ybGQ="}]}, headers)
-    assert (answer.status, answer.json()) == (200, {"seq_nums": [0], "latest_seq_num": 0}), answer
-    answer = post(basin, name, {"records": [{"body": b64("b")}, {"body": b64("c")}]}, headers)
-    assert answer.json() == {"seq_nums": [1, 2], "latest_seq_num": 2}
+    response = post(basin, name, {"records": [{"body": "aGVsbG8gd29ybGQ="}]}, headers)
+    assert (response.status, response.json()) == (200, {"seq_nums": [0], "latest_seq_num": 0}), response
+    response = post(basin, name, {"records": [{"body": b64("b")}, {"body": b64("c")}]}, headers)
+    assert response.json() == {"seq_nums": [1, 2], "latest_seq_num": 2}
     records = basin.stream(name).read(seq_num=0).json()["records"]
     assert [record["body"] for record in records] == ["hello world", "b", "c"]
 
@@ -45,28 +45,28 @@ def test_headers_in_both_forms(basin):
     assert basin.stream(name).read(seq_num=0).json()["records"][0]["headers"] == [["k", "v"], ["n", "w"]]
 
 
-def test_the_latest_number_is_a_precondition(basin):
+def test_latest_seq_num_is_a_precondition(basin):
     name = raw_http.unique("stream")
     record = {"records": [{"body": b64("x")}]}
     assert post(basin, name, {**record, "match_seq_num": 0}).status == 200
     assert post(basin, name, {**record, "latest_seq_num": 0}).json()["latest_seq_num"] == 1
-    answer = post(basin, name, {**record, "latest_seq_num": 0})
-    assert (answer.status, answer.json()) == (412, {"seq_num_mismatch": 2})
+    response = post(basin, name, {**record, "latest_seq_num": 0})
+    assert (response.status, response.json()) == (412, {"seq_num_mismatch": 2})
     assert basin.stream(name).tail()["seq_num"] == 2
 
 
-def test_the_first_call_of_all_makes_what_it_names(account):
+def test_first_append_creates_the_basin_and_stream(account):
     fresh = raw_http.Basin(account.target, raw_http.unique("first-basin"))
     for i, value in enumerate([{"records": []}, "hello"]):
         assert post(fresh, "greetings", value).status in (400, 422), "an invalid request must not create anything"
         assert fresh.send("GET", "/streams").code == "basin_not_found"
     for seq_num in range(2):
-        answer = post(fresh, "greetings", {"records": [{"body": "aGVsbG8="}]})
-        assert (answer.status, answer.json()) == (200, {"seq_nums": [seq_num], "latest_seq_num": seq_num}), answer
+        response = post(fresh, "greetings", {"records": [{"body": "aGVsbG8="}]})
+        assert (response.status, response.json()) == (200, {"seq_nums": [seq_num], "latest_seq_num": seq_num}), response
     assert fresh.send("GET", f"/basins/{fresh.name}").json()["create_stream_on_append"] is True
 
 
-def test_it_makes_no_basin_where_tokens_are_required(tmp_path):
+def test_basin_is_not_auto_created_when_tokens_are_required(tmp_path):
     root = "the-root-token-of-the-first-form"
     with millrace_process.Millrace(tmp_path / "data", arguments=["--root-token", root]) as server:
         headers = {**CURL, "authorization": f"Bearer {root}"}
@@ -84,13 +84,13 @@ BAD = [
 
 
 @pytest.mark.parametrize("value,status,code", BAD)
-def test_what_is_wrong_says_so(basin, value, status, code):
-    answer = post(basin, "stream", value)
-    assert (answer.status, answer.code) == (status, code), answer
+def test_invalid_request_returns_its_error_code(basin, value, status, code):
+    response = post(basin, "stream", value)
+    assert (response.status, response.code) == (status, code), response
 
 
 def test_names_and_methods(account, basin):
     record = {"records": [{"body": ""}]}
     assert post(raw_http.Basin(account.target, "BAD-NAME"), "s", record).code == "bad_path"
-    answer = raw_http.request(account.target, "GET", f"/v1/{basin.name}/s")
-    assert answer.status == 405 and answer.headers["allow"] == "POST"
+    response = raw_http.request(account.target, "GET", f"/v1/{basin.name}/s")
+    assert response.status == 405 and response.headers["allow"] == "POST"

@@ -52,12 +52,12 @@ def start(server, spec):
 
 
 def get(server, path, basin=None):
-    answer = raw_http.request(server.target, "GET", "/v1" + path, {"s2-basin": basin} if basin else {})
-    assert answer.status == 200, answer
-    return answer.json()
+    response = raw_http.request(server.target, "GET", "/v1" + path, {"s2-basin": basin} if basin else {})
+    assert response.status == 200, response
+    return response.json()
 
 
-def test_a_start_makes_what_the_file_names_and_the_next_one_changes_nothing(server):
+def test_start_creates_the_listed_resources_and_a_restart_changes_nothing(server):
     assert start(server, SPEC) == "4 made, 0 changed, 0 as they were"
     assert get(server, "/basins/init-first") == {
         "default_stream_config": {
@@ -76,7 +76,7 @@ def test_a_start_makes_what_the_file_names_and_the_next_one_changes_nothing(serv
     assert get(server, "/basins") == basins
 
 
-def test_a_start_configures_what_is_there_and_leaves_the_rest_alone(server):
+def test_start_reconfigures_listed_resources_and_leaves_others_unchanged(server):
     start(server, SPEC)
     first = raw_http.Account(server.target)
     other = first.create_basin(name="made-by-hand")
@@ -92,7 +92,7 @@ def test_a_start_configures_what_is_there_and_leaves_the_rest_alone(server):
     assert raw_http.Basin(server.target, "init-first").stream("kept").tail()["seq_num"] == 2
 
 
-def test_what_is_being_deleted_is_made_anew_once_it_is_gone(server):
+def test_resource_pending_deletion_is_recreated_after_the_deletion(server):
     start(server, SPEC)
     basin = raw_http.Basin(server.target, "init-first")
     basin.stream("kept").append("a")
@@ -117,7 +117,7 @@ BAD_FILES = [
 ]
 
 
-def refused(server, seconds_max=20):
+def start_and_expect_exit(server, seconds_max=20):
     """Starts a server that is expected to exit. Returns its exit status and last log line."""
     server.spawn()
     status = server.process.wait(seconds_max)
@@ -125,35 +125,35 @@ def refused(server, seconds_max=20):
 
 
 @pytest.mark.parametrize("case,text,fragments", BAD_FILES, ids=[row[0] for row in BAD_FILES])
-def test_a_bad_file_refuses_the_start_before_anything_is_touched(server, what, text, said):
+def test_invalid_file_fails_start_up_before_any_change(server, case, text, fragments):
     if text is not None:
         server.spec.write_text(text)
-    status, why = refused(server)
+    status, message = start_and_expect_exit(server)
     assert status == 2
-    for part in [str(server.spec), *said]:
-        assert part in why, why
+    for part in [str(server.spec), *fragments]:
+        assert part in message, message
     assert not server.data.exists()
 
 
-def test_what_cannot_be_made_refuses_the_start(server):
+def test_start_up_fails_if_a_resource_cannot_be_created(server):
     """A full log rejects new streams. Existing data survives the failed start and is served without the init file."""
     server.arguments += ["--log-bytes-max", "64MiB", "--shards", "1"]
     start(server, SPEC)
     stream = raw_http.Basin(server.target, "init-first").stream("kept")
     records = 0
-    while (answer := stream.append(*["x" * 100_000] * 10)).status == 200:
-        records = answer.json()["tail"]["seq_num"]
-    assert (answer.status, answer.code) == (502, "hot_server")
+    while (response := stream.append(*["x" * 100_000] * 10)).status == 200:
+        records = response.json()["tail"]["seq_num"]
+    assert (response.status, response.code) == (502, "hot_server")
     server.terminate()
-    more = json.loads(json.dumps(SPEC))
-    more["basins"][1]["streams"] = [{"name": f"new-{i}"} for i in range(200)]
-    server.spec.write_text(json.dumps(more))
-    begun = time.monotonic()
-    status, why = refused(server)
-    took = time.monotonic() - begun
-    assert status == 73, why
-    assert "cannot make stream `new-" in why and "`init-second`" in why and "the log is full" in why, why
-    assert took < 15, took
+    larger_spec = json.loads(json.dumps(SPEC))
+    larger_spec["basins"][1]["streams"] = [{"name": f"new-{i}"} for i in range(200)]
+    server.spec.write_text(json.dumps(larger_spec))
+    started_at = time.monotonic()
+    status, message = start_and_expect_exit(server)
+    elapsed = time.monotonic() - started_at
+    assert status == 73, message
+    assert "cannot make stream `new-" in message and "`init-second`" in message and "the log is full" in message, message
+    assert elapsed < 15, elapsed
     server.arguments = server.arguments[2:]
     server.start()
     assert raw_http.Basin(server.target, "init-first").stream("kept").tail()["seq_num"] == records

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.ours
 
 ROOT = "the-root-token-of-the-limits"
 SCOPES = ("token", "basin", "stream")
-TRIES_SECONDS_MAX = 60
+RETRY_SECONDS_MAX = 60
 
 
 class Server(millrace_process.Millrace):
@@ -34,11 +34,11 @@ class Server(millrace_process.Millrace):
         """Creates a stream, in a new basin unless one is given."""
         account, headers = self.account()
         if basin is None:
-            basin = Holder(self.target, raw_http.unique("basin"), ROOT)
+            basin = TokenClient(self.target, raw_http.unique("basin"), ROOT)
             assert account.send("POST", "/basins", {"basin": basin.name}, headers).status == 201
         return basin.create_stream()
 
-    def holder(self, stream):
+    def with_new_token(self, stream):
         """Issues a token. Returns a client for `stream` that uses the token, and the token's ID."""
         account, headers = self.account()
         all_ops = {"stream": {"read": True, "write": True}}
@@ -46,15 +46,15 @@ class Server(millrace_process.Millrace):
         token_id = raw_http.unique("token")
         issued = account.send("POST", "/access-tokens", {"id": token_id, "scope": scope}, headers)
         assert issued.status == 201, issued
-        return Holder(self.target, stream.basin.name, issued.json()["access_token"]).stream(stream.name), token_id
+        return TokenClient(self.target, stream.basin.name, issued.json()["access_token"]).stream(stream.name), token_id
 
-    def counted(self, name, scope, kind):
+    def counter_value(self, name, scope, kind):
         page = raw_http.request(self.target, "GET", "/metrics", {"authorization": f"Bearer {ROOT}"}).body.decode()
         start = f'millrace_{name}{{scope="{scope}",kind="{kind}"}} '
         return sum(int(line.removeprefix(start)) for line in page.splitlines() if line.startswith(start))
 
 
-class Holder(raw_http.Basin):
+class TokenClient(raw_http.Basin):
     """A basin client that authenticates with one token."""
 
     def __init__(self, target, name, secret):
@@ -84,64 +84,64 @@ def start(tmp_path):
 
 def session(stream):
     headers = {"authorization": f"Bearer {stream.basin.secret}"}
-    opened = raw_http.Session.append(stream, headers, timeout=TRIES_SECONDS_MAX)
+    opened = raw_http.Session.append(stream, headers, timeout=RETRY_SECONDS_MAX)
     assert opened.read_head() == 200
     return opened
 
 
-def refused(answer, scope, text):
+def assert_rate_limited(response, scope, text):
     """Checks that the response is a rate-limit error and returns its retry delay in seconds."""
-    assert (answer.status, answer.code) == (429, "rate_limited"), answer
-    assert f"this {scope} " in answer.json()["message"] and text in answer.json()["message"], answer
-    return int(answer.headers["retry-after-ms"]) / 1000
+    assert (response.status, response.code) == (429, "rate_limited"), response
+    assert f"this {scope} " in response.json()["message"] and text in response.json()["message"], response
+    return int(response.headers["retry-after-ms"]) / 1000
 
 
-def append_as_told(stream, body):
+def append_with_retries(stream, body):
     """Retries an append after each delay that the server returns. Returns the number of rejections."""
-    deadline = time.monotonic() + TRIES_SECONDS_MAX
-    for refusals in range(1000):
-        answer = stream.append(body)
-        if answer.status == 200:
-            return refusals
-        assert answer.code == "rate_limited" and time.monotonic() < deadline, answer
-        time.sleep(int(answer.headers["retry-after-ms"]) / 1000)
+    deadline = time.monotonic() + RETRY_SECONDS_MAX
+    for rejections in range(1000):
+        response = stream.append(body)
+        if response.status == 200:
+            return rejections
+        assert response.code == "rate_limited" and time.monotonic() < deadline, response
+        time.sleep(int(response.headers["retry-after-ms"]) / 1000)
     raise AssertionError("rejected 1,000 times")
 
 
 # ---------------------------------------------------------------- unary appends
 
 
-def test_without_limits_nothing_is_refused_and_nothing_counted(start):
+def test_without_limits_nothing_is_rejected_or_counted(start):
     server = start()
     stream = server.stream()
     for _ in range(100):
         assert stream.append("x" * 1000).status == 200
     for scope in SCOPES:
         for kind in ("appends", "bytes", "sessions"):
-            assert server.counted("limited_total", scope, kind) == server.counted("limit_waits_total", scope, kind) == 0
+            assert server.counter_value("limited_total", scope, kind) == server.counter_value("limit_waits_total", scope, kind) == 0
 
 
 @pytest.mark.parametrize("scope", SCOPES)
-def test_a_limit_refuses_every_form_of_append_to_its_name_and_to_no_other(start, scope):
+def test_limit_rejects_every_append_format_within_its_scope_only(start, scope):
     server = start(f"--{scope}-limits", "bytes-per-second=10")
-    ours, _ = server.holder(server.stream())
+    limited, _ = server.with_new_token(server.stream())
     # The first append finds a full token bucket and leaves a deficit of 100 seconds.
-    assert ours.append("x" * 1000).status == 200
+    assert limited.append("x" * 1000).status == 200
     body = base64.b64encode(b"y").decode()
-    first_form = f"/{ours.basin.name}/{ours.name}"
+    legacy_path = f"/{limited.basin.name}/{limited.name}"
     protobuf = {"content-type": "application/protobuf"}
-    for answer in (
-        ours.append("y"),
-        ours.send("POST", "/records", body=raw_http.append_input([b"y"]), headers=protobuf),
-        ours.basin.send("POST", first_form, {"records": [{"body": body}]}),
+    for response in (
+        limited.append("y"),
+        limited.send("POST", "/records", body=raw_http.append_input([b"y"]), headers=protobuf),
+        limited.basin.send("POST", legacy_path, {"records": [{"body": body}]}),
     ):
-        assert 0 < refused(answer, scope, "10 metered bytes") <= 110
-    assert ours.tail()["seq_num"] == 1, "a rejected append must have no effect"
-    assert server.counted("limited_total", scope, "bytes") == 3
+        assert 0 < assert_rate_limited(response, scope, "10 metered bytes") <= 110
+    assert limited.tail()["seq_num"] == 1, "a rejected append must have no effect"
+    assert server.counter_value("limited_total", scope, "bytes") == 3
     others = {
-        "token": server.holder(ours)[0],
+        "token": server.with_new_token(limited)[0],
         "basin": server.stream(),
-        "stream": ours.basin.stream(server.stream(Holder(server.target, ours.basin.name, ROOT)).name),
+        "stream": limited.basin.stream(server.stream(TokenClient(server.target, limited.basin.name, ROOT)).name),
     }
     for name, other in others.items():
         # The "token" and "stream" cases differ from the limited client in that scope only. The "basin" case differs in
@@ -150,44 +150,44 @@ def test_a_limit_refuses_every_form_of_append_to_its_name_and_to_no_other(start,
         assert other.append("z").status == expected, (scope, name)
 
 
-def test_an_append_that_breaks_the_rules_uses_nothing_up(start):
+def test_invalid_append_consumes_no_quota(start):
     stream = start("--stream-limits", "bytes-per-second=10").stream()
     assert stream.append_records([]).status == 422
     assert stream.append("x" * 1000).status == 200
     # An append whose condition fails still counts toward the limit.
     other = stream.basin.create_stream()
     assert other.append("x" * 1000, match_seq_num=7).status == 412
-    refused(other.append("y"), "stream", "metered bytes")
+    assert_rate_limited(other.append("y"), "stream", "metered bytes")
 
 
-def test_who_comes_again_as_told_is_admitted_and_no_sooner_than_the_rate_permits(start):
+def test_retry_after_the_delay_is_admitted_at_the_configured_rate(start):
     server = start("--stream-limits", "appends-per-second=20, burst-ms=1")
     stream = server.stream()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     for number in range(10):
-        assert append_as_told(stream, str(number)) <= 1, "one retry must suffice without competing clients"
-    assert time.monotonic() - begun >= 9 / 20
+        assert append_with_retries(stream, str(number)) <= 1, "one retry must suffice without competing clients"
+    assert time.monotonic() - started_at >= 9 / 20
     assert stream.tail()["seq_num"] == 10
 
 
-def test_a_batch_beyond_the_burst_is_admitted_and_its_debt_is_waited_for(start):
+def test_batch_larger_than_the_burst_is_admitted_and_delays_the_next(start):
     stream = start("--basin-limits", "bytes-per-second=1000, burst-ms=100").stream()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     for _ in range(2):
-        append_as_told(stream, "x" * 1000)
+        append_with_retries(stream, "x" * 1000)
     # 1008 metered bytes each, and a burst of 100.
-    assert time.monotonic() - begun >= 0.9
+    assert time.monotonic() - started_at >= 0.9
 
 
-def test_all_fronts_share_one_limit(start):
+def test_all_workers_share_one_limit(start):
     server = start("--fronts", "2", "--stream-limits", "appends-per-second=50, burst-ms=20")
     stream = server.stream()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         # Each attempt uses a new connection, and the kernel spreads the connections over both workers.
-        list(pool.map(lambda number: append_as_told(stream, str(number)), range(60)))
+        list(pool.map(lambda number: append_with_retries(stream, str(number)), range(60)))
     # With a separate limit per worker, this would take half as long.
-    assert time.monotonic() - begun >= 59 / 50
+    assert time.monotonic() - started_at >= 59 / 50
     assert stream.tail()["seq_num"] == 60
 
 
@@ -195,10 +195,10 @@ def test_all_fronts_share_one_limit(start):
 
 
 @pytest.mark.parametrize("scope", SCOPES)
-def test_a_session_is_slowed_down_and_gets_everything_in(start, scope):
+def test_session_is_throttled_without_losing_records(start, scope):
     server = start(f"--{scope}-limits", "appends-per-second=20, burst-ms=1")
-    stream, _ = server.holder(server.stream())
-    begun = time.monotonic()
+    stream, _ = server.with_new_token(server.stream())
+    started_at = time.monotonic()
     with session(stream) as writer:
         for number in range(12):
             writer.send_frame(raw_http.append_input([b"%d" % number]))
@@ -206,12 +206,12 @@ def test_a_session_is_slowed_down_and_gets_everything_in(start, scope):
         starts = [writer.read_ack()["start"]["seq_num"] for _ in range(12)]
         assert writer.read_frame() is None
     assert starts == list(range(12))
-    assert time.monotonic() - begun >= 11 / 20
-    assert server.counted("limit_waits_total", scope, "appends") > 0
-    assert server.counted("limited_total", scope, "appends") == 0
+    assert time.monotonic() - started_at >= 11 / 20
+    assert server.counter_value("limit_waits_total", scope, "appends") > 0
+    assert server.counter_value("limited_total", scope, "appends") == 0
 
 
-def test_sessions_of_all_fronts_share_one_limit_with_single_appends(start):
+def test_sessions_on_all_workers_share_one_limit_with_unary_appends(start):
     server = start("--fronts", "2", "--basin-limits", "bytes-per-second=10KiB, burst-ms=100")
     stream = server.stream()
     streams = [stream.basin.create_stream() for _ in range(6)]
@@ -223,18 +223,18 @@ def test_sessions_of_all_fronts_share_one_limit_with_single_appends(start):
             writer.finish_body()
             return [writer.read_ack()["end"]["seq_num"] for _ in range(4)]
 
-    begun = time.monotonic()
+    started_at = time.monotonic()
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         written = [pool.submit(write, stream) for stream in streams]
-        append_as_told(stream, "x" * 1016)
+        append_with_retries(stream, "x" * 1016)
         assert [done.result() for done in written] == [[1, 2, 3, 4]] * 6
     # 25 KiB at 10 KiB/s. The burst covers 1 KiB, and the last batch may be admitted with only one byte of budget.
-    assert time.monotonic() - begun >= 2.25
+    assert time.monotonic() - started_at >= 2.25
 
 
-def test_a_session_that_waits_ends_with_its_token_and_the_batch_is_not_applied(start):
+def test_revocation_ends_a_throttled_session_without_applying_its_batch(start):
     server = start("--stream-limits", "bytes-per-second=10")
-    stream, token_id = server.holder(server.stream())
+    stream, token_id = server.with_new_token(server.stream())
     with session(stream) as writer:
         for _ in range(2):
             writer.send_frame(raw_http.append_input([b"x" * 1000]))
@@ -243,10 +243,10 @@ def test_a_session_that_waits_ends_with_its_token_and_the_batch_is_not_applied(s
         assert account.send("DELETE", f"/access-tokens/{token_id}", headers=headers).status == 204
         status, error = writer.read_terminal()
     assert (status, error["code"]) == (401, "authn")
-    assert Holder(server.target, stream.basin.name, ROOT).stream(stream.name).tail()["seq_num"] == 1
+    assert TokenClient(server.target, stream.basin.name, ROOT).stream(stream.name).tail()["seq_num"] == 1
 
 
-def test_a_session_is_told_what_failed_though_more_of_it_waits(start):
+def test_session_reports_a_failure_while_later_batches_are_throttled(start):
     stream = start("--stream-limits", "appends-per-second=1, burst-ms=1").stream()
     with session(stream) as writer:
         writer.send_chunk(raw_http.frame(raw_http.append_input([b"x"], match_seq_num=7)) + raw_http.frame(raw_http.append_input([b"y"])))
@@ -255,7 +255,7 @@ def test_a_session_is_told_what_failed_though_more_of_it_waits(start):
     assert stream.tail()["seq_num"] == 0
 
 
-def test_a_session_that_waits_does_not_keep_the_server(start):
+def test_throttled_session_does_not_block_shutdown(start):
     server = start("--stream-limits", "bytes-per-second=10")
     with session(server.stream()) as writer:
         for _ in range(2):
@@ -270,17 +270,17 @@ def test_a_session_that_waits_does_not_keep_the_server(start):
 
 
 @pytest.mark.parametrize("scope", SCOPES)
-def test_sessions_beyond_the_limit_are_refused_until_one_is_over(start, scope):
+def test_sessions_beyond_the_limit_are_rejected_until_one_ends(start, scope):
     server = start("--fronts", "2", f"--{scope}-limits", "sessions=2")
-    stream, _ = server.holder(server.stream())
+    stream, _ = server.with_new_token(server.stream())
     headers = {"authorization": f"Bearer {stream.basin.secret}"}
 
     def opened(kind):
-        tried = getattr(raw_http.Session, kind)(stream, headers)
+        attempt = getattr(raw_http.Session, kind)(stream, headers)
         if kind == "append":
             # A rejected session gets its response immediately, whether or not it sends a body.
-            tried.finish_body()
-        return tried
+            attempt.finish_body()
+        return attempt
 
     first, second = session(stream), raw_http.Session.read(stream, headers, clamp="true")
     assert second.read_head() == 200
@@ -288,42 +288,42 @@ def test_sessions_beyond_the_limit_are_refused_until_one_is_over(start, scope):
         with opened(kind) as third:
             assert third.read_head() == 429
             assert third.headers["retry-after-ms"] == "1000"
-            error = json.loads(third.read_rest() if "content-length" not in third.headers else rest(third))
+            error = json.loads(third.read_rest() if "content-length" not in third.headers else read_body(third))
         assert error["code"] == "rate_limited" and f"this {scope} may have 2 open sessions" in error["message"]
-    assert server.counted("limited_total", scope, "sessions") == 2
+    assert server.counter_value("limited_total", scope, "sessions") == 2
     # Unary requests do not count as sessions.
     assert stream.append("x").status == 200 and stream.read(seq_num=0).status == 200
     first.finish_body()
     assert first.read_frame() is None
     first.socket.close()
-    deadline = time.monotonic() + TRIES_SECONDS_MAX
+    deadline = time.monotonic() + RETRY_SECONDS_MAX
     while True:
-        with raw_http.Session.read(stream, headers, clamp="true") as again:
-            if again.read_head() == 200:
+        with raw_http.Session.read(stream, headers, clamp="true") as retry:
+            if retry.read_head() == 200:
                 break
         assert time.monotonic() < deadline, "the session slot was not released"
     second.socket.close()
 
 
-def rest(conversation):
+def read_body(conversation):
     """Reads a response body that has a `content-length` header."""
     while len(conversation.received) < int(conversation.headers["content-length"]):
         conversation._receive()
     return conversation.received
 
 
-def test_a_connection_beyond_the_limit_gets_an_answer(start):
+def test_connection_beyond_the_limit_gets_a_429(start):
     server = start("--fronts", "1", "--connections-max", "2")
     address = raw_http.host_and_port(server.target)
-    sockets = [socket.create_connection(address, timeout=TRIES_SECONDS_MAX) for _ in range(4)]
+    sockets = [socket.create_connection(address, timeout=RETRY_SECONDS_MAX) for _ in range(4)]
     try:
         # No client has sent anything, so only the rejected connections are readable.
-        ready = select.select(sockets, [], [], TRIES_SECONDS_MAX)[0]
-        answer = b"".join(iter(lambda: ready[0].recv(65536), b""))
+        ready = select.select(sockets, [], [], RETRY_SECONDS_MAX)[0]
+        response = b"".join(iter(lambda: ready[0].recv(65536), b""))
     finally:
         for each in sockets:
             each.close()
-    head, body = answer.split(b"\r\n\r\n", 1)
+    head, body = response.split(b"\r\n\r\n", 1)
     assert head.startswith(b"HTTP/1.1 429 ") and b"retry-after-ms: 1000" in head
     assert json.loads(body)["code"] == "rate_limited"
 
@@ -337,19 +337,19 @@ def test_a_connection_beyond_the_limit_gets_an_answer(start):
     ("appends-per-second=lots", "must be a whole number"),
     ("burst-ms=100", "give appends-per-second or bytes-per-second"),
 ])
-def test_limits_that_make_no_sense_are_refused_with_what_to_do(tmp_path, text, why):
+def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
     config = tmp_path / "millrace.toml"
     config.write_text(f'stream-limits = "{text}"\n')
     for arguments in (["--stream-limits", text], ["--config", str(config)]):
-        ran = subprocess.run(
+        result = subprocess.run(
             [millrace_process.binary(), "serve", "--print-config", *arguments], capture_output=True, text=True, timeout=60
         )
-        assert ran.returncode == 2 and why in ran.stderr, ran
+        assert result.returncode == 2 and message in result.stderr, result
 
 
-def test_the_banner_says_what_is_in_force(start):
+def test_banner_lists_the_active_limits(start):
     server = start("--token-limits", "sessions=7", "--stream-limits", "burst-ms=50,bytes-per-second=4MiB")
-    deadline = time.monotonic() + TRIES_SECONDS_MAX
+    deadline = time.monotonic() + RETRY_SECONDS_MAX
     # The server responds to its first requests while it is still printing the banner.
     while "access tokens:" not in (banner := server.log_path.read_text()):
         assert time.monotonic() < deadline, banner
@@ -358,7 +358,7 @@ def test_the_banner_says_what_is_in_force(start):
     assert lines == ["limits of each token: sessions=7", "limits of each stream: bytes-per-second=4MiB, burst-ms=50"]
 
 
-def test_limits_come_from_the_file_and_are_printed_as_they_are_read(tmp_path):
+def test_limits_round_trip_through_the_config_file(tmp_path):
     config = tmp_path / "millrace.toml"
     config.write_text('basin-limits = "sessions=3,bytes-per-second = 100 MiB"\n')
     command = [millrace_process.binary(), "serve", "--print-config", "--config"]
@@ -369,7 +369,7 @@ def test_limits_come_from_the_file_and_are_printed_as_they_are_read(tmp_path):
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0
 
 
-def test_nobody_is_held_back_for_appends_that_do_not_come(tmp_path):
+def test_catch_up_reads_are_not_throttled_without_appends(tmp_path):
     with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "1KiB"]) as server:
         stream = raw_http.Account(server.target).create_basin().create_stream()
         for _ in range(24):

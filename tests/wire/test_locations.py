@@ -9,33 +9,33 @@ pytestmark = pytest.mark.ours
 LOCAL = {"name": "local", "is_private": True, "storage_classes": ["native"], "default_storage_class": "native"}
 
 
-def test_there_is_one_and_it_is_the_default(account):
+def test_only_location_is_the_default(account):
     assert account.send("GET", "/locations").json() == [LOCAL]
     for method, value in [("GET", None), ("PUT", "local")]:
-        answer = account.send(method, "/locations/default", value)
-        assert (answer.status, answer.json()) == (200, LOCAL), answer
+        response = account.send(method, "/locations/default", value)
+        assert (response.status, response.json()) == (200, LOCAL), response
 
 
 @pytest.mark.parametrize("value,status,code", [("aws:us-east-1", 422, "invalid"), ("", 400, "bad_json"), (7, 400, "bad_json")])
-def test_no_other_can_be_the_default(account, value, status, code):
-    answer = account.send("PUT", "/locations/default", value)
-    assert (answer.status, answer.code) == (status, code), answer
+def test_other_location_cannot_be_the_default(account, value, status, code):
+    response = account.send("PUT", "/locations/default", value)
+    assert (response.status, response.code) == (status, code), response
 
 
-def test_basins_are_where_they_are_asked_for_or_nowhere(account):
+def test_basin_is_created_in_the_requested_location_or_rejected(account):
     for location, status in [(None, 201), ("local", 201), ("aws:us-east-1", 422), ("no good", 400)]:
         name = raw_http.unique("basin")
-        answer = account.send("POST", "/basins", {"basin": name, "location": location})
-        assert answer.status == status, answer
+        response = account.send("POST", "/basins", {"basin": name, "location": location})
+        assert response.status == status, response
         if status == 201:
-            assert answer.json()["location"] == "local"
+            assert response.json()["location"] == "local"
             assert account.send("PUT", f"/basins/{name}", {"location": "local"}).status == 200
-            answer = account.send("PUT", f"/basins/{name}", {"location": "elsewhere"})
-            assert (answer.status, answer.code) == (422, "invalid"), answer
-            assert "`local`" in answer.json()["message"]
+            response = account.send("PUT", f"/basins/{name}", {"location": "elsewhere"})
+            assert (response.status, response.code) == (422, "invalid"), response
+            assert "`local`" in response.json()["message"]
 
 
-def test_the_name_is_a_setting(tmp_path):
+def test_location_name_is_configurable(tmp_path):
     with millrace_process.Millrace(tmp_path / "data", arguments=["--location", "rack:7"]) as server:
         account = raw_http.Account(server.target)
         assert [location["name"] for location in account.send("GET", "/locations").json()] == ["rack:7"]

@@ -22,19 +22,19 @@ def now():
 
 def metric_set(account, path, name, **options):
     query = {"set": name, "start": now() - 3600, "end": now() + 30, **options}
-    answer = account.send("GET", path + "?" + "&".join(f"{k}={v}" for k, v in query.items()))
-    assert answer.status == 200, answer
-    return answer.json()["values"]
+    response = account.send("GET", path + "?" + "&".join(f"{k}={v}" for k, v in query.items()))
+    assert response.status == 200, response
+    return response.json()["values"]
 
 
 def totals(metrics):
     return {m["accumulation"]["name"]: sum(n for _, n in m["accumulation"]["values"]) for m in metrics}
 
 
-def eventually(ask, expected):
+def eventually(fetch, expected):
     """Polls until `fetch` returns `expected`. Workers publish their counters every two seconds."""
     deadline = time.monotonic() + 10
-    while (got := ask()) != expected and time.monotonic() < deadline:
+    while (got := fetch()) != expected and time.monotonic() < deadline:
         time.sleep(0.2)
     assert got == expected
 
@@ -45,7 +45,7 @@ def server(tmp_path):
         yield server
 
 
-def used(server):
+def generate_usage(server):
     """Creates a basin and runs two appends, an append session, two reads and a read session on it."""
     account = raw_http.Account(server.target)
     basin = account.create_basin()
@@ -65,8 +65,8 @@ def used(server):
     return account, basin
 
 
-def test_what_was_done_is_what_was_metered(server):
-    account, basin = used(server)
+def test_metered_usage_matches_the_operations(server):
+    account, basin = generate_usage(server)
     path = f"/metrics/{basin.name}"
     zero = {"standard": 0, "express": 0}
     eventually(lambda: totals(metric_set(account, path, "append-throughput")), {**zero, "native": 3 * METERED})
@@ -84,7 +84,7 @@ def test_what_was_done_is_what_was_metered(server):
     assert usage == [{"accumulation": {"name": "total", "unit": "usd", "interval": "hour", "values": []}}]
 
 
-def test_the_class_of_a_stream_is_told_apart(server):
+def test_throughput_is_reported_per_storage_class(server):
     account = raw_http.Account(server.target)
     basin = account.create_basin()
     for name in ["express", "standard", "native", "something-else"]:
@@ -100,7 +100,7 @@ def gauge(metrics):
     return metric["gauge"]["values"]
 
 
-def test_what_is_stored_is_a_gauge_of_basin_and_stream(server):
+def test_storage_is_a_gauge_per_basin_and_stream(server):
     account = raw_http.Account(server.target)
     basin = account.create_basin()
     first, second = basin.create_stream(), basin.create_stream()
@@ -109,15 +109,15 @@ def test_what_is_stored_is_a_gauge_of_basin_and_stream(server):
             assert stream.send("POST", "/records", {"records": RECORDS}).status == 200
     path = f"/metrics/{basin.name}"
 
-    def of_stream(stream):
+    def stream_storage(stream):
         return gauge(metric_set(account, f"{path}/{stream.name}", "storage"))
 
-    def of_basin():
+    def basin_storage():
         return gauge(metric_set(account, path, "storage", start=now() - 7200))
 
-    (at, stored), = of_stream(second)
+    (at, stored), = stream_storage(second)
     assert stored == 2 * METERED and at % 60 == 0 and now() - 120 < at <= now()
-    (at, stored), = of_basin()
+    (at, stored), = basin_storage()
     assert stored == 3 * METERED and at % 3600 == 0
     # Storage history is not kept for streams, so a past range is empty.
     assert gauge(metric_set(account, f"{path}/{second.name}", "storage", start=now() - 7200, end=now() - 3600)) == []
@@ -126,19 +126,19 @@ def test_what_is_stored_is_a_gauge_of_basin_and_stream(server):
 
     trim = {"records": [{"headers": [["", "dHJpbQ=="]], "body": "AAAAAAAAAAc="}]}
     assert second.send("POST", "/records", trim, {"s2-format": "base64"}).status == 200
-    assert of_stream(second)[0][1] == 0
+    assert stream_storage(second)[0][1] == 0
     assert first.send("DELETE", "").status == 202
 
     server.terminate()
     server.start()
     account = raw_http.Account(server.target)
-    assert of_stream(second)[0][1] == 0
+    assert stream_storage(second)[0][1] == 0
     second = raw_http.Basin(server.target, basin.name).stream(second.name)
     assert second.send("POST", "/records", {"records": RECORDS}).status == 200
-    assert of_stream(second)[0][1] == METERED
+    assert stream_storage(second)[0][1] == METERED
 
 
-def test_an_hour_keeps_what_was_stored_when_it_began_or_the_server_started(server):
+def test_stored_bytes_are_sampled_at_start_up_and_persisted(server):
     account = raw_http.Account(server.target)
     basin = account.create_basin()
     stream = basin.create_stream()
@@ -156,8 +156,8 @@ def test_an_hour_keeps_what_was_stored_when_it_began_or_the_server_started(serve
     assert written()
 
 
-def test_intervals_widen_points(server):
-    account, basin = used(server)
+def test_points_are_aggregated_by_interval(server):
+    account, basin = generate_usage(server)
     path = f"/metrics/{basin.name}"
     eventually(lambda: totals(metric_set(account, path, "read-throughput")), {"read": 3 * METERED})
     for interval, secs in [("minute", 60), ("hour", 3600), ("day", DAY)]:
@@ -167,8 +167,8 @@ def test_intervals_widen_points(server):
     assert metric_set(account, path, "read-ops", start=now() - 7200, end=now() - 3600)[0]["accumulation"]["values"] == []
 
 
-def test_a_restart_keeps_what_was_metered(server):
-    account, basin = used(server)
+def test_metered_usage_survives_a_restart(server):
+    account, basin = generate_usage(server)
     path = f"/metrics/{basin.name}"
     eventually(lambda: totals(metric_set(account, path, "read-throughput")), {"read": 3 * METERED})
     server.terminate()
@@ -200,7 +200,7 @@ BAD = [
 
 # Parallel workers must agree on the test IDs, and some queries contain the current time.
 @pytest.mark.parametrize("path,query,status,code", BAD, ids=map(str, range(len(BAD))))
-def test_what_cannot_be_answered_says_why(account, path, query, status, code):
-    answer = account.send("GET", f"{path}?{query}")
-    assert (answer.status, answer.code) == (status, code), answer
-    assert answer.json()["message"]
+def test_invalid_query_returns_an_error_with_a_message(account, path, query, status, code):
+    response = account.send("GET", f"{path}?{query}")
+    assert (response.status, response.code) == (status, code), response
+    assert response.json()["message"]

@@ -16,13 +16,13 @@ def page(target):
     return raw_http.request(target, "GET", "/metrics").body.decode()
 
 
-def test_the_alarms_ask_for_metrics_that_there_are(target):
-    here = {line.split()[2] for line in page(target).splitlines() if line.startswith("# TYPE ")}
+def test_alert_rules_use_only_existing_metrics(target):
+    exported = {line.split()[2] for line in page(target).splitlines() if line.startswith("# TYPE ")}
     # The later rule groups need a cluster or TLS: see cluster/test_observability.py.
     rules = ALERTS.read_text().partition("- name: millrace-replication")[0]
-    asked = set(re.findall(r"\b(?:millrace|process)_[a-z_]+(?=[{\[])", rules))
-    assert len(asked) > 15
-    assert {re.sub(r"_bucket$", "", name) for name in asked} <= here
+    referenced = set(re.findall(r"\b(?:millrace|process)_[a-z_]+(?=[{\[])", rules))
+    assert len(referenced) > 15
+    assert {re.sub(r"_bucket$", "", name) for name in referenced} <= exported
 
 
 def test_requests_are_timed_by_their_route(target, stream):
@@ -37,7 +37,7 @@ def test_requests_are_timed_by_their_route(target, stream):
     assert {route: count(route) - before[route] for route in before} == {"append": 1, "read": 1, "tail": 1}
 
 
-def test_the_process_is_described(target):
+def test_process_metrics_are_exported(target):
     values = dict(line.rsplit(" ", 1) for line in page(target).splitlines() if line.startswith("process_"))
     assert set(values) == {
         "process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes", "process_open_fds", "process_max_fds",

@@ -16,7 +16,7 @@ import h2_by_hand
 import millrace_process
 import raw_http
 from raw_http import Session, append_input
-from test_tls import Tls, make_certificate
+from test_tls import TlsServer, make_certificate
 
 ROWS = 19
 
@@ -27,7 +27,7 @@ def test_row_01_one_port_speaks_http1_and_h2c_with_prior_knowledge(target):
         assert connection.get("/health") == 200
 
 
-def test_row_02_an_append_session_answers_while_its_request_body_is_open(stream):
+def test_row_02_append_session_responds_while_its_request_body_is_open(stream):
     with Session.append(stream) as session:
         assert session.read_head() == 200, "headers come before the first frame"
         session.send_frame(append_input([b"one"]))
@@ -51,25 +51,25 @@ def test_row_03_the_request_content_type_selects_a_session_even_on_get(stream):
 
 def test_row_04_condition_and_range_failures_have_no_code(stream):
     stream.append("a", "b")
-    answer = stream.append("x", match_seq_num=7)
-    assert (answer.status, answer.body) == (412, b'{"seq_num_mismatch":2}')
+    response = stream.append("x", match_seq_num=7)
+    assert (response.status, response.body) == (412, b'{"seq_num_mismatch":2}')
     stream.fence("holder")
-    answer = stream.append("x", fencing_token="other")
-    assert (answer.status, answer.body) == (412, b'{"fencing_token_mismatch":"holder"}')
-    answer = stream.read(seq_num=9)
-    assert answer.status == 416
-    assert set(answer.json()) == {"tail"} and answer.json()["tail"]["seq_num"] == 3
+    response = stream.append("x", fencing_token="other")
+    assert (response.status, response.body) == (412, b'{"fencing_token_mismatch":"holder"}')
+    response = stream.read(seq_num=9)
+    assert response.status == 416
+    assert set(response.json()) == {"tail"} and response.json()["tail"]["seq_num"] == 3
 
 
 def test_row_05_reading_at_the_tail_without_waiting_is_416(stream):
     stream.append("a")
     assert stream.read(seq_num=1).status == 416
     assert stream.read(seq_num=1, clamp="true").status == 416
-    answer = stream.read(seq_num=1, wait=1)
-    assert answer.status == 200 and answer.json()["records"] == []
+    response = stream.read(seq_num=1, wait=1)
+    assert response.status == 200 and response.json()["records"] == []
 
 
-def test_row_06_the_exceptions_that_answer_200_empty(stream):
+def test_row_06_reads_that_return_an_empty_200(stream):
     assert stream.read(timestamp=0).status == 416, "a timestamp that resolves to the tail of an empty stream"
     stream.append_records([{"body": "first", "timestamp": 100}, {"body": "second", "timestamp": 200}])
     for query in [
@@ -80,11 +80,11 @@ def test_row_06_the_exceptions_that_answer_200_empty(stream):
         {"seq_num": 0, "bytes": 5},
         {"seq_num": 1, "until": 200},
     ]:
-        answer = stream.read(**query)
-        assert answer.status == 200 and answer.json()["records"] == [], (query, answer)
+        response = stream.read(**query)
+        assert response.status == 200 and response.json()["records"] == [], (query, response)
 
 
-def test_row_07_a_heartbeat_has_no_records_and_a_tail_and_comes_at_once(stream):
+def test_row_07_first_heartbeat_is_immediate_and_has_a_tail_but_no_records(stream):
     stream.append("a")
     with Session.read(stream, seq_num=0) as session:
         assert session.read_head() == 200
@@ -101,7 +101,7 @@ def test_row_07_a_heartbeat_has_no_records_and_a_tail_and_comes_at_once(stream):
         assert heartbeat[:4] == b"\x12\x09\x08\x01", "field 2 only: the tail {1, milliseconds}"
 
 
-def test_row_07_heartbeats_go_on_every_15_seconds_at_most(stream):
+def test_row_07_heartbeats_are_at_most_15_seconds_apart(stream):
     with Session.read(stream, timeout=20) as session:
         session.read_head()
         for _ in range(2):
@@ -111,7 +111,7 @@ def test_row_07_heartbeats_go_on_every_15_seconds_at_most(stream):
             assert time.monotonic() - started < 16
 
 
-def test_row_08_info_has_the_keys_that_clients_insist_on(account, basin, stream):
+def test_row_08_info_has_the_keys_that_clients_require(account, basin, stream):
     info = basin.send("GET", f"/streams?prefix={stream.name}").json()["streams"][0]
     assert info["name"] == stream.name and "deleted_at" in info and info["deleted_at"] is None
     assert info["created_at"][10] == "T"
@@ -120,7 +120,7 @@ def test_row_08_info_has_the_keys_that_clients_insist_on(account, basin, stream)
     assert info["state"] == "active"
 
 
-def test_row_09_any_storage_class_is_stored_and_echoed_only_to_who_set_it(basin):
+def test_row_09_any_storage_class_is_stored_and_returned_only_if_set(basin):
     for storage_class in ["native", "express", "standard", "anything-else"]:
         stream = basin.create_stream({"storage_class": storage_class})
         assert stream.send("GET").json()["storage_class"] == storage_class
@@ -133,29 +133,29 @@ def test_row_10_provision_result_is_on_every_create_and_ensure(account, basin):
     path = "/streams/" + name
     assert basin.send("PUT", path).headers["s2-provision-result"] == "created"
     assert basin.send("PUT", path).headers["s2-provision-result"] == "noop"
-    answer = basin.send("PUT", path, {"retention_policy": {"age": 60}})
-    assert (answer.status, answer.headers["s2-provision-result"]) == (200, "updated")
-    answer = basin.send("POST", "/streams", {"stream": raw_http.unique("stream")})
-    assert (answer.status, answer.headers["s2-provision-result"]) == (201, "created")
-    answer = account.send("PUT", "/basins/" + raw_http.unique("basin"))
-    assert (answer.status, answer.headers["s2-provision-result"]) == (201, "created")
+    response = basin.send("PUT", path, {"retention_policy": {"age": 60}})
+    assert (response.status, response.headers["s2-provision-result"]) == (200, "updated")
+    response = basin.send("POST", "/streams", {"stream": raw_http.unique("stream")})
+    assert (response.status, response.headers["s2-provision-result"]) == (201, "created")
+    response = account.send("PUT", "/basins/" + raw_http.unique("basin"))
+    assert (response.status, response.headers["s2-provision-result"]) == (201, "created")
 
 
-def test_row_11_delete_answers_202_with_an_empty_body(account, basin, stream):
-    for answer in [stream.send("DELETE"), account.send("DELETE", "/basins/" + account.create_basin().name)]:
-        assert (answer.status, answer.body, answer.headers.get("content-length")) == (202, b"", "0")
+def test_row_11_delete_returns_202_with_an_empty_body(account, basin, stream):
+    for response in [stream.send("DELETE"), account.send("DELETE", "/basins/" + account.create_basin().name)]:
+        assert (response.status, response.body, response.headers.get("content-length")) == (202, b"", "0")
 
 
 def test_row_12_a_deleted_name_is_taken_until_purged(stream):
     assert stream.send("DELETE").status == 202
-    again = stream.send("DELETE")
-    assert again.status == 202 or (again.status, again.code) == (404, "stream_not_found"), again
+    repeated = stream.send("DELETE")
+    assert repeated.status == 202 or (repeated.status, repeated.code) == (404, "stream_not_found"), repeated
     deadline = time.monotonic() + 5
     while time.monotonic() < deadline:
-        answer = stream.append("late")
-        if answer.status != 200:
+        response = stream.append("late")
+        if response.status != 200:
             break
-    assert (answer.status, answer.code) in [(409, "stream_deletion_pending"), (404, "stream_not_found")], answer
+    assert (response.status, response.code) in [(409, "stream_deletion_pending"), (404, "stream_not_found")], response
 
 
 def test_row_13_put_replaces_the_config_and_patch_merges_it(stream):
@@ -173,8 +173,8 @@ def test_row_13_put_replaces_the_config_and_patch_merges_it(stream):
 
 @pytest.mark.parametrize("limit", [0, 1001, 4_000_000])
 def test_row_14_limit_zero_and_above_1000_mean_1000(basin, stream, limit):
-    answer = basin.send("GET", f"/streams?limit={limit}")
-    assert answer.status == 200 and len(answer.json()["streams"]) <= 1000
+    response = basin.send("GET", f"/streams?limit={limit}")
+    assert response.status == 200 and len(response.json()["streams"]) <= 1000
     assert any(info["name"] == stream.name for info in basin.send("GET", f"/streams?prefix={stream.name}&limit={limit}").json()["streams"])
 
 
@@ -201,7 +201,7 @@ def test_row_17_a_client_that_trusts_only_a_root_file_gets_h2_over_tls(tmp_path)
     """The retired gRPC clients require TLS with a trusted root, ALPN `h2`, and HTTP/2 directly after the handshake."""
     root = make_certificate(tmp_path, "root")
     cert, key = make_certificate(tmp_path, "server", root)
-    with Tls(tmp_path / "data", ["--tls-cert", str(cert), "--tls-key", str(key)], trust=root[0]) as server:
+    with TlsServer(tmp_path / "data", ["--tls-cert", str(cert), "--tls-key", str(key)], trust=root[0]) as server:
         plain = socket.create_connection(("127.0.0.1", server.port), timeout=10)
         with server.context(["h2"]).wrap_socket(plain, server_hostname="localhost") as stream:
             assert stream.selected_alpn_protocol() == "h2"
@@ -221,8 +221,8 @@ def test_row_18_stream_config_header_counts_only_when_the_request_creates_the_st
     assert by_append.append("b", headers={"s2-stream-config": '{"retention_policy":{"age":99}}'}).status == 200
     assert by_append.send("GET").json()["retention_policy"] == {"age": 1234}
     for bad in ["{", '{"retention_policy":{"age":0}}']:
-        answer = by_append.append("c", headers={"s2-stream-config": bad})
-        assert (answer.status, answer.code) == (400, "bad_header"), answer
+        response = by_append.append("c", headers={"s2-stream-config": bad})
+        assert (response.status, response.code) == (400, "bad_header"), response
 
 
 def test_row_19_no_frame_advises_a_reconnect_in_normal_service(stream):
@@ -235,7 +235,7 @@ def test_row_19_no_frame_advises_a_reconnect_in_normal_service(stream):
 
 
 @pytest.mark.ours
-def test_row_19_a_server_that_stops_advises_a_reconnect_and_says_that_it_drains(tmp_path):
+def test_row_19_draining_server_advises_a_reconnect_and_returns_server_draining(tmp_path):
     server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--fronts", "1"])
     with server:
         stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -243,9 +243,9 @@ def test_row_19_a_server_that_stops_advises_a_reconnect_and_says_that_it_drains(
             session.send_frame(append_input([b"before"]))
             assert session.read_head() == 200
             assert session.read_frame()[0] == 0
-            server.begin_to_drain()
-            answer = raw_http.Account(server.target).send("GET", "/basins")
-            assert (answer.status, answer.code) == (503, "server_draining"), answer
+            server.start_drain()
+            response = raw_http.Account(server.target).send("GET", "/basins")
+            assert (response.status, response.code) == (503, "server_draining"), response
             session.send_frame(append_input([b"after"]))
             flag, ack = session.read_frame()
             assert flag == 0x10 and raw_http.append_ack(ack)["end"]["seq_num"] == 2, "still acknowledged, with the advice"

@@ -37,16 +37,16 @@ def test_the_document_is_valid(document):
     assert document.value["servers"][0]["url"] == "/"
 
 
-def test_the_document_is_compressed_for_those_who_ask(target, document):
-    answer = raw_http.request(target, "GET", "/openapi.json", {"accept-encoding": "gzip"})
-    assert answer.headers["content-encoding"] == "gzip" and json.loads(openapi.plain(answer)) == document.value
-    assert "etag" not in answer.headers
+def test_document_is_compressed_on_request(target, document):
+    response = raw_http.request(target, "GET", "/openapi.json", {"accept-encoding": "gzip"})
+    assert response.headers["content-encoding"] == "gzip" and json.loads(openapi.plain(response)) == document.value
+    assert "etag" not in response.headers
 
 
 # ---------------------------------------------------------------- calls of every operation
 
 
-def call_the_server_itself(account):
+def call_server_endpoints(account):
     raw_http.request(account.target, "GET", "/", {"accept": "application/json"})
     for path in ("/", "/health", "/ping", "/livez", "/readyz", "/caughtupz", "/metrics", "/openapi.json"):
         assert raw_http.request(account.target, "GET", path).status == 200
@@ -138,20 +138,20 @@ def call_locations(account):
 
 
 CALLS = [
-    call_the_server_itself, call_basins, call_streams, call_records, call_leases, call_access_tokens, call_metrics, call_locations,
+    call_server_endpoints, call_basins, call_streams, call_records, call_leases, call_access_tokens, call_metrics, call_locations,
 ]  # fmt: skip
 
 # Error statuses that are specific to an operation.
-OWN_ANSWERS = (409, 412, 416)
+OPERATION_ERROR_STATUSES = (409, 412, 416)
 
 
-def test_every_operation_is_called_and_answers_as_described(account, document, witness):
+def test_every_operation_responds_as_documented(account, document, witness):
     for calls in CALLS:
         calls(account)
     expected = set()
     for (method, template), operation in document.operations().items():
-        for status, answer in operation["responses"].items():
-            media_types = answer.get("content", {None: None})
+        for status, response in operation["responses"].items():
+            media_types = response.get("content", {None: None})
             if status.startswith("2") or (template.endswith("/lease") and method != "GET" and status == "409") or status in ("412", "416"):
                 expected |= {(method, template, int(status), media_type) for media_type in media_types}
     missing = expected - witness.seen
@@ -159,20 +159,20 @@ def test_every_operation_is_called_and_answers_as_described(account, document, w
     assert {(method, template) for method, template, *_ in filter(None, witness.seen)} == set(document.operations())
 
 
-def test_the_witness_notices_a_key_too_much_and_a_key_too_few(document, stream):
-    answer = stream.send("GET", "/records/tail")
+def test_validator_detects_extra_and_missing_keys(document, stream):
+    response = stream.send("GET", "/records/tail")
     path = f"/v1{stream.path}/records/tail"
-    assert document.check("GET", path, answer)
+    assert document.check("GET", path, response)
     for body in [{"tail": {"seq_num": 0}}, {"tail": {"seq_num": 0, "timestamp": 0, "more": 1}}, {}, {"tail": {"seq_num": -1, "timestamp": 0}}]:
         with pytest.raises(AssertionError):
-            document.check("GET", path, raw_http.Answer(200, answer.headers, json.dumps(body).encode()))
+            document.check("GET", path, raw_http.Response(200, response.headers, json.dumps(body).encode()))
     with pytest.raises(AssertionError, match="has no 201"):
-        document.check("GET", path, raw_http.Answer(201, answer.headers, answer.body))
+        document.check("GET", path, raw_http.Response(201, response.headers, response.body))
     with pytest.raises(AssertionError, match="has no header x-new"):
-        document.check("GET", path, raw_http.Answer(200, {**answer.headers, "x-new": "1"}, answer.body))
+        document.check("GET", path, raw_http.Response(200, {**response.headers, "x-new": "1"}, response.body))
     with pytest.raises(AssertionError):
         body = b'{"code":"bad_json","message":"a code that this operation never has"}'
-        document.check("GET", path, raw_http.Answer(400, {"content-type": "application/json"}, body))
+        document.check("GET", path, raw_http.Response(400, {"content-type": "application/json"}, body))
 
 
 # ---------------------------------------------------------------- bodies: accepted exactly when the document permits them
@@ -198,9 +198,9 @@ SCOPES = [
     {"op_groups": {"account": {"read": True}}}, {"op_groups": {"stream": None, "basin": {"read": True, "write": None}}},
     {"op_groups": {"account": {"read": "yes"}}}, {"op_groups": [], "ops": ["read"]}, None, [],
 ] + [
-    {"ops": ["read"], kind: {how: name}}
+    {"ops": ["read"], kind: {match_kind: name}}
     for kind in ("basins", "streams", "access_tokens")
-    for how in ("exact", "prefix")
+    for match_kind in ("exact", "prefix")
     for name in ("", "a", "a-", "-a", "A", "a b", "my-basin", "a" * 48, "a" * 49, "a" * 96, "a" * 97, "a" * 512, "a" * 513, ".", "..", "a\0", "ä", 5)
 ]  # fmt: skip
 RECORDS = [
@@ -233,11 +233,11 @@ def token_bodies():
         yield {"id": token_id, "scope": {"ops": ["read"]}}
     for scope in SCOPES:
         yield {"id": raw_http.unique("token"), "scope": scope}
-    for more in ({"expires_at": None}, {"expires_at": "2126-01-31T12:00:00Z"}, {"expires_at": "tomorrow"}, {"expires_at": 5}, {"expires_at": ""},
+    for fields in ({"expires_at": None}, {"expires_at": "2126-01-31T12:00:00Z"}, {"expires_at": "tomorrow"}, {"expires_at": 5}, {"expires_at": ""},
                  {"expires_at": "1969-12-31T23:59:59Z"}, {"expires_at": "2126-02-30T00:00:00Z"}, {"expires_at": "2126-01-31T12:00:00"},
                  {"expires_at": "2126-01-31T12:00:00.25+01:30"}, {"expires_at": "2126-01-31"}, {"expires_at": "2126-13-01T00:00:00Z"},
                  {"auto_prefix_streams": False}, {"auto_prefix_streams": None}, {"auto_prefix_streams": "no"}, {"unknown": 1}):  # fmt: skip
-        yield {"id": raw_http.unique("token"), "scope": {"ops": ["read"]}, **more}
+        yield {"id": raw_http.unique("token"), "scope": {"ops": ["read"]}, **fields}
     yield from ({"id": raw_http.unique("token")}, {}, [])
 
 
@@ -245,12 +245,12 @@ def append_bodies():
     for record in RECORDS:
         yield {"records": [record]}
     yield from ({"records": []}, {"records": [{}] * 1000}, {"records": [{}] * 1001}, {"records": {}}, {}, [], {"records": [{}], "x": 1})
-    for more in ({"match_seq_num": None}, {"match_seq_num": "0"}, {"match_seq_num": -1}, {"fencing_token": None}, {"fencing_token": ""},
+    for fields in ({"match_seq_num": None}, {"match_seq_num": "0"}, {"match_seq_num": -1}, {"fencing_token": None}, {"fencing_token": ""},
                  {"fencing_token": "x" * 37}, {"fencing_token": 5}):  # fmt: skip
-        yield {"records": [{}], **more}
+        yield {"records": [{}], **fields}
 
 
-def first_form_bodies():
+def legacy_append_bodies():
     """Yields legacy append bodies, whose strings are base64."""
     for record in RECORDS:
         yield {"records": [record]}
@@ -279,7 +279,7 @@ def patches(configs):
     return [config for config in configs if config is not None] + [None]
 
 
-def tables(account):
+def body_cases(account):
     """Yields `(method, path, bodies, headers)`. A callable path is called once for each body."""
     basin = account.create_basin()
     basin_header = {"s2-basin": basin.name}
@@ -293,7 +293,7 @@ def tables(account):
     yield "PATCH", stream.path, patches(CONFIGS), basin_header
     stream.send("PUT", "", {"timestamping": {"uncapped": True}})
     yield "POST", stream.path + "/records", list(append_bodies()), basin_header
-    yield "POST", f"/{basin.name}/{stream.name}", list(first_form_bodies()), {}
+    yield "POST", f"/{basin.name}/{stream.name}", list(legacy_append_bodies()), {}
     yield "POST", "/access-tokens", list(token_bodies()), {}
     yield "POST", lambda: fresh_stream() + "/lease", list(acquire_bodies()), basin_header
     leased = basin.create_stream()
@@ -302,23 +302,23 @@ def tables(account):
     yield "PUT", "/locations/default", ["", "a b", 5, None, {}, account.send("GET", "/locations/default").json()["name"]], {}
 
 
-def test_the_server_takes_the_bodies_that_the_document_permits_and_no_others(account, document):
-    disagreements, tried = [], set()
-    for method, path, bodies, headers in tables(account):
+def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, document):
+    mismatches, tried = [], set()
+    for method, path, bodies, headers in body_cases(account):
         verdicts = set()
         for body in bodies:
-            here = path() if callable(path) else path
-            template = document.template("/v1" + here)
+            actual_path = path() if callable(path) else path
+            template = document.template("/v1" + actual_path)
             permitted = document.permits(method, template, body)
             sent = {"content-type": "application/json", **headers}
-            answer = account.send(method, here, None, sent, json.dumps(body).encode())
-            assert answer.status in (200, 201, 400, 422), answer
+            response = account.send(method, actual_path, None, sent, json.dumps(body).encode())
+            assert response.status in (200, 201, 400, 422), response
             verdicts.add(permitted)
-            if permitted != (answer.status < 300):
-                disagreements.append(f"{method} {template} {json.dumps(body)[:200]}: permitted {permitted}, but {answer}")
+            if permitted != (response.status < 300):
+                mismatches.append(f"{method} {template} {json.dumps(body)[:200]}: permitted {permitted}, but {response}")
         assert verdicts == {True, False}, f"{method} {template}: the cases must include valid and invalid bodies"
         tried.add((method, template))
-    assert not disagreements, "\n".join(disagreements)
+    assert not mismatches, "\n".join(mismatches)
     with_json = {key for key, op in document.operations().items() if "application/json" in op.get("requestBody", {}).get("content", {})}
     assert tried == with_json
 
@@ -338,10 +338,10 @@ PARAMETERS = {
     "s2-stream-config": ["{}", '{"storage_class":"x"}', '{"retention_policy":{"age":0}}', '{"storage_class":5}', "[]", "text", ""],
     "set": ["append-ops", "no-such-set", ""], "interval": ["minute", "hour", "second", ""], "start": NUMBERS, "end": NUMBERS,
 }  # fmt: skip
-REFUSED = ("bad_query", "bad_header", "bad_path")
+PARAMETER_ERROR_CODES = ("bad_query", "bad_header", "bad_path")
 
 
-def typed(schema, text):
+def parse_parameter(schema, text):
     """Converts the text of a parameter to the type in its schema."""
     if schema.get("type") == "integer":
         return int(text) if text.isascii() and text.isdigit() else text
@@ -350,37 +350,37 @@ def typed(schema, text):
     return text
 
 
-def permits_parameter(document, parameter, at, text):
+def permits_parameter(document, parameter, pointer, text):
     """Returns whether the document permits `text`, including any JSON content that its `contentSchema` describes."""
-    if not document.requests([*at, "schema"]).is_valid(typed(parameter["schema"], text)):
+    if not document.requests([*pointer, "schema"]).is_valid(parse_parameter(parameter["schema"], text)):
         return False
     if "contentSchema" not in parameter["schema"]:
         return True
     try:
-        return document.requests([*at, "schema", "contentSchema"]).is_valid(json.loads(text))
+        return document.requests([*pointer, "schema", "contentSchema"]).is_valid(json.loads(text))
     except ValueError:
         return False
 
 
-def test_the_server_refuses_no_parameter_that_the_document_permits(account, document):
+def test_server_accepts_every_parameter_that_the_document_permits(account, document):
     """The converse is not checked: the server may ignore an irrelevant value, such as a key for an unencrypted stream.
     """
     basin = account.create_basin({"stream_cipher": "aegis-256"})
     stream = basin.create_stream()
     plain = account.create_basin().create_stream()
-    disagreements, tried = [], set()
+    mismatches, tried = [], set()
     for (method, template), operation in document.operations().items():
         for index, parameter in enumerate(operation.get("parameters", [])):
-            name, place = parameter["name"], parameter["in"]
-            if place == "path" or name not in PARAMETERS or name in ("set", "interval", "start", "end"):
+            name, location = parameter["name"], parameter["in"]
+            if location == "path" or name not in PARAMETERS or name in ("set", "interval", "start", "end"):
                 continue
-            at = ["paths", template, method.lower(), "parameters", str(index)]
+            pointer = ["paths", template, method.lower(), "parameters", str(index)]
             for text in PARAMETERS[name]:
-                on = stream if name == "s2-encryption-key" else plain
-                path = template.replace("/v1", "", 1).replace("{basin}", on.basin.name).replace("{stream}", on.name).replace("{id}", "none")
-                headers = {"s2-basin": on.basin.name, "content-type": "application/json"}
+                target_stream = stream if name == "s2-encryption-key" else plain
+                path = template.replace("/v1", "", 1).replace("{basin}", target_stream.basin.name).replace("{stream}", target_stream.name).replace("{id}", "none")
+                headers = {"s2-basin": target_stream.basin.name, "content-type": "application/json"}
                 query = "?seq_num=0" if template.endswith("/records") and method == "GET" and name not in ("seq_num", "timestamp", "tail_offset") else ""
-                if place == "header":
+                if location == "header":
                     headers[name] = text
                 else:
                     query += ("&" if query else "?") + f"{name}={urllib.parse.quote(text)}"
@@ -388,15 +388,15 @@ def test_the_server_refuses_no_parameter_that_the_document_permits(account, docu
                     headers["accept"] = "text/event-stream"
                     query += "&count=0"
                 body = b'{"records":[{"body":""}]}' if template.endswith(("/records", "{stream}")) and method == "POST" else b"{}"
-                answer = account.send(method, path + query, None, headers, None if method in ("GET", "DELETE") else body)
-                was_refused = answer.status in (400, 422) and answer.json().get("code") in REFUSED + ("invalid",)
-                permitted = permits_parameter(document, parameter, at, text)
-                if permitted and was_refused and name not in answer.json()["message"] and answer.code == "invalid":
-                    was_refused = False  # The request was rejected for a reason other than this value.
-                if permitted and was_refused:
-                    disagreements.append(f"{method} {template} {name}={text!r}: permitted, but {answer}")
+                response = account.send(method, path + query, None, headers, None if method in ("GET", "DELETE") else body)
+                was_rejected = response.status in (400, 422) and response.json().get("code") in PARAMETER_ERROR_CODES + ("invalid",)
+                permitted = permits_parameter(document, parameter, pointer, text)
+                if permitted and was_rejected and name not in response.json()["message"] and response.code == "invalid":
+                    was_rejected = False  # The request was rejected for a reason other than this value.
+                if permitted and was_rejected:
+                    mismatches.append(f"{method} {template} {name}={text!r}: permitted, but {response}")
             tried.add(name)
-    assert not disagreements, "\n".join(disagreements)
-    described = {p["name"] for op in document.operations().values() for p in op.get("parameters", []) if p["in"] != "path"}
-    assert described <= set(PARAMETERS), described - set(PARAMETERS)
-    assert tried == described - {"set", "interval", "start", "end"}
+    assert not mismatches, "\n".join(mismatches)
+    documented = {p["name"] for op in document.operations().values() for p in op.get("parameters", []) if p["in"] != "path"}
+    assert documented <= set(PARAMETERS), documented - set(PARAMETERS)
+    assert tried == documented - {"set", "interval", "start", "end"}

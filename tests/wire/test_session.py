@@ -16,7 +16,7 @@ HEADERS = {"cache-control": "no-cache, no-transform", "content-type": "s2s/proto
 # ---------------------------------------------------------------- bytes
 
 
-def test_the_frames_of_the_description_byte_by_byte(stream):
+def test_append_frames_have_the_specified_bytes(stream):
     assert frame(b"") == b"\x00\x00\x01\x00"
     with Session.append(stream) as session:
         session.send_frame(append_input([b"a", b"b", b"c"]))
@@ -34,8 +34,8 @@ def test_a_heartbeat_byte_by_byte(basin):
     with Session.read(stream, seq_num=1) as session:
         session.read_head()
         _, payload = session.read_frame()
-        whole = frame(payload)
-        assert whole[:8] == b"\x00\x00\x0c\x00\x12\x09\x08\x01" and whole[8] == 0x10 and len(whole) == 15
+        encoded = frame(payload)
+        assert encoded[:8] == b"\x00\x00\x0c\x00\x12\x09\x08\x01" and encoded[8] == 0x10 and len(encoded) == 15
 
 
 @pytest.mark.parametrize("open_session", [Session.append, Session.read])
@@ -74,7 +74,7 @@ def test_match_seq_num_counts_inputs_not_yet_durable(stream):
         assert [session.read_ack()["end"]["seq_num"] for _ in range(50)] == list(range(1, 51))
 
 
-def test_a_fence_in_the_session_holds_for_the_next_input(stream):
+def test_fence_in_a_session_applies_to_the_next_input(stream):
     fence = raw_http.Encoded(raw_http.append_record(b"mine", [(b"", b"fence")]))
     with Session.append(stream) as session:
         session.send_frame(append_input([fence]))
@@ -112,7 +112,7 @@ BAD_INPUTS = [
 
 
 @pytest.mark.parametrize("case,data,status,code", BAD_INPUTS, ids=[row[0] for row in BAD_INPUTS])
-def test_a_bad_frame_ends_the_session_after_the_acks_before_it(stream, what, data, status, code):
+def test_a_bad_frame_ends_the_session_after_the_acks_before_it(stream, case, data, status, code):
     with Session.append(stream) as session:
         session.send_frame(append_input([b"good"]))
         session.send_chunk(data)
@@ -193,14 +193,14 @@ def test_limits_end_a_session_cleanly(stream):
             assert [record["seq_num"] for record in read_all(session)] == expected, query
 
 
-def test_a_count_above_1000_is_delivered_whole(stream):
+def test_count_above_1000_is_delivered_in_full(stream):
     for _ in range(3):
         stream.append(*["x"] * 1000)
     with Session.read(stream, seq_num=0, count=2500) as session:
         assert [record["seq_num"] for record in read_all(session)] == list(range(2500))
 
 
-def test_a_follower_gets_each_batch_as_it_comes_with_a_tail(stream):
+def test_tailing_reader_gets_each_new_batch_with_the_tail(stream):
     with Session.read(stream, seq_num=0) as session:
         session.read_head()
         _, payload = session.read_frame()
@@ -213,7 +213,7 @@ def test_a_follower_gets_each_batch_as_it_comes_with_a_tail(stream):
             assert batch["tail"]["seq_num"] == i + 1
 
 
-def test_the_batch_of_a_catch_up_that_reaches_the_tail_says_so(stream):
+def test_catch_up_batch_that_reaches_the_tail_includes_it(stream):
     for _ in range(3):
         stream.append(*["x"] * 1000)
     for query in [{}, {"count": 3000}, {"wait": 0}]:
@@ -226,7 +226,7 @@ def test_the_batch_of_a_catch_up_that_reaches_the_tail_says_so(stream):
         assert tails == [None] * (len(tails) - 1) + [3000], query
 
 
-def test_many_followers_see_the_same(stream):
+def test_many_tailing_readers_get_the_same_records(stream):
     sessions = [Session.read(stream, seq_num=0, count=50, wait=30) for _ in range(20)]
     for session in sessions:
         assert session.read_head() == 200
@@ -238,7 +238,7 @@ def test_many_followers_see_the_same(stream):
         session.__exit__()
 
 
-def test_wait_ends_a_follow_after_silence(stream):
+def test_wait_ends_an_idle_read_session(stream):
     started = time.monotonic()
     with Session.read(stream, seq_num=0, wait=2) as session:
         assert read_all(session) == []
@@ -246,7 +246,7 @@ def test_wait_ends_a_follow_after_silence(stream):
 
 
 @pytest.mark.parametrize("accept_encoding,flag", [("gzip", GZIP), ("zstd", ZSTD), ("gzip, zstd", ZSTD), ("br", 0), ("gzip, zstd;q=0", GZIP)])
-def test_large_frames_are_compressed_as_asked(stream, accept_encoding, flag):
+def test_large_frames_are_compressed_as_requested(stream, accept_encoding, flag):
     stream.append("x" * 4000)
     with Session.read(stream, {"accept-encoding": accept_encoding}, seq_num=0, count=1) as session:
         session.read_head()
@@ -263,7 +263,7 @@ def test_small_frames_are_never_compressed(stream):
         assert [flag for flag, _ in raw_http.frames(session.read_rest())] == [0]
 
 
-def test_deleting_a_followed_stream_ends_the_follow_with_an_error(stream):
+def test_deleting_a_stream_ends_its_read_session_with_an_error(stream):
     stream.append("x")
     with Session.read(stream, seq_num=1, timeout=60) as session:
         session.read_head()

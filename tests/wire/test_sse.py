@@ -33,7 +33,7 @@ class Events(raw_http.Conversation):
         return events
 
 
-def sizes(events):
+def ids_and_bodies(events):
     return [(dict(e)["id"], [r["body"] for r in json.loads(dict(e)["data"])["records"]]) for e in events if e[0] == ("event", "batch")]
 
 
@@ -46,17 +46,17 @@ def test_a_bounded_read_ends_with_done(stream):
         *batches, done = events.read_all()
     assert done == [("data", "[DONE]")]
     assert [name for name, _ in batches[0]] == ["event", "id", "data"]
-    assert sizes(batches)[-1][0] == "1,2,19", "the ID is the last sequence number, record count and metered bytes"
+    assert ids_and_bodies(batches)[-1][0] == "1,2,19", "the ID is the last sequence number, record count and metered bytes"
 
 
-def test_resume_goes_on_after_the_last_event_and_counts_on(stream):
+def test_resume_continues_after_the_last_event_and_keeps_its_counts(stream):
     stream.append("a", "b", "c", "d", "e")
     query = {"seq_num": 0, "count": 4}
     with Events.open(stream, {"Last-Event-ID": "1,2,18"}, **query) as events:
         events.read_head()
         *batches, done = events.read_all()
-    assert [body for _, bodies in sizes(batches) for body in bodies] == ["c", "d"]
-    assert sizes(batches)[-1][0] == "3,4,36" and done == [("data", "[DONE]")]
+    assert [body for _, bodies in ids_and_bodies(batches) for body in bodies] == ["c", "d"]
+    assert ids_and_bodies(batches)[-1][0] == "3,4,36" and done == [("data", "[DONE]")]
 
 
 def test_resume_with_nothing_left_is_done_at_once(stream):
@@ -66,7 +66,7 @@ def test_resume_with_nothing_left_is_done_at_once(stream):
         assert events.read_all() == [[("data", "[DONE]")]]
 
 
-def test_a_follower_is_pinged_at_once_and_then_fed(stream):
+def test_tailing_reader_gets_an_immediate_ping_and_then_records(stream):
     stream.append("a")
     with Events.open(stream, seq_num=1) as events:
         events.read_head()
@@ -87,7 +87,7 @@ def test_base64_and_raw(stream):
     for headers, body in [({}, "hé"), ({"s2-format": "base64"}, "aMOp")]:
         with Events.open(stream, headers, seq_num=0, count=1) as events:
             events.read_head()
-            assert sizes(events.read_all())[0][1] == [body]
+            assert ids_and_bodies(events.read_all())[0][1] == [body]
 
 
 def test_events_are_never_compressed(stream):
@@ -95,18 +95,18 @@ def test_events_are_never_compressed(stream):
     with Events.open(stream, {"accept-encoding": "gzip, zstd"}, seq_num=0, count=1) as events:
         events.read_head()
         assert "content-encoding" not in events.headers
-        assert sizes(events.read_all())[0][1] == ["x" * 5000]
+        assert ids_and_bodies(events.read_all())[0][1] == ["x" * 5000]
 
 
-def test_a_failure_before_the_start_is_an_ordinary_answer(stream):
-    answer = stream.read({"accept": "text/event-stream"}, seq_num=5)
-    assert answer.status == 416 and answer.json() == {"tail": {"seq_num": 0, "timestamp": 0}}
+def test_failure_before_the_first_event_is_an_ordinary_response(stream):
+    response = stream.read({"accept": "text/event-stream"}, seq_num=5)
+    assert response.status == 416 and response.json() == {"tail": {"seq_num": 0, "timestamp": 0}}
 
 
 def test_only_the_first_accepted_type_counts(stream):
     stream.append("a")
-    answer = stream.read({"accept": "application/json, text/event-stream"}, seq_num=0)
-    assert answer.headers["content-type"].startswith("application/json")
+    response = stream.read({"accept": "application/json, text/event-stream"}, seq_num=0)
+    assert response.headers["content-type"].startswith("application/json")
     with Events.open(stream, {"accept": "text/event-stream, application/json"}, seq_num=0, count=1) as events:
         events.read_head()
         assert events.headers["content-type"].startswith("text/event-stream")

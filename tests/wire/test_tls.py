@@ -33,19 +33,19 @@ def make_certificate(folder, name, signer=None):
     return cert, key
 
 
-class Tls(millrace_process.Millrace):
+class TlsServer(millrace_process.Millrace):
     """A server that is accessed over TLS. `trust` is the client's CA file, and `client_cert` is its certificate and
     key.
     """
 
-    def __init__(self, data, arguments, trust=None, shows=None):
+    def __init__(self, data, arguments, trust=None, client_cert=None):
         super().__init__(data, arguments=arguments)
-        self.trust, self.shows = trust, shows
+        self.trust, self.client_cert = trust, client_cert
 
     def context(self, alpn=None):
         context = ssl.create_default_context(cafile=self.trust or self.data / "tls-self.crt")
-        if self.shows:
-            context.load_cert_chain(*self.shows)
+        if self.client_cert:
+            context.load_cert_chain(*self.client_cert)
         if alpn:
             context.set_alpn_protocols(alpn)
         return context
@@ -54,8 +54,8 @@ class Tls(millrace_process.Millrace):
         connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=10, context=self.context())
         try:
             connection.request(method, path, body, headers or {})
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
         finally:
             connection.close()
 
@@ -73,26 +73,26 @@ class Tls(millrace_process.Millrace):
 
 
 @pytest.fixture
-def own(tmp_path):
-    with Tls(tmp_path / "data", ["--tls-self"]) as server:
+def tls_server(tmp_path):
+    with TlsServer(tmp_path / "data", ["--tls-self"]) as server:
         yield server
 
 
-def test_tls_self_serves_and_keeps_its_certificate(own):
+def test_self_signed_certificate_is_served_and_survives_a_restart(tls_server):
     headers = {"content-type": "application/json"}
-    assert own.request("POST", "/v1/basins", b'{"basin":"over-tls-1"}', headers)[0] == 201
-    before = own.certificate()
-    assert f"https://127.0.0.1:{own.port}" in own.log_end() and "tls-self.crt" in own.log_end()
-    assert (own.data / "tls-self.key").stat().st_mode & 0o077 == 0
-    own.terminate()
-    own.start()
-    assert own.certificate() == before
+    assert tls_server.request("POST", "/v1/basins", b'{"basin":"over-tls-1"}', headers)[0] == 201
+    before = tls_server.certificate()
+    assert f"https://127.0.0.1:{tls_server.port}" in tls_server.log_end() and "tls-self.crt" in tls_server.log_end()
+    assert (tls_server.data / "tls-self.key").stat().st_mode & 0o077 == 0
+    tls_server.terminate()
+    tls_server.start()
+    assert tls_server.certificate() == before
 
 
 @pytest.mark.parametrize("offered,chosen", [(["h2", "http/1.1"], "h2"), (["http/1.1"], "http/1.1"), (None, None)])
-def test_alpn_chooses_the_protocol(own, offered, chosen):
-    raw = socket.create_connection(("127.0.0.1", own.port), timeout=10)
-    with own.context(offered).wrap_socket(raw, server_hostname="127.0.0.1") as stream:
+def test_alpn_chooses_the_protocol(tls_server, offered, chosen):
+    raw = socket.create_connection(("127.0.0.1", tls_server.port), timeout=10)
+    with tls_server.context(offered).wrap_socket(raw, server_hostname="127.0.0.1") as stream:
         assert stream.selected_alpn_protocol() == chosen
 
 
@@ -101,115 +101,115 @@ def curl(server, *arguments):
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-def test_curl_speaks_both_protocols_and_sends_a_file(own, tmp_path):
-    base = f"https://127.0.0.1:{own.port}/v1"
+def test_curl_speaks_both_protocols_and_sends_a_file(tls_server, tmp_path):
+    base = f"https://127.0.0.1:{tls_server.port}/v1"
     json_type = ["-H", "content-type: application/json"]
     config = '{"basin":"over-tls-2","config":{"create_stream_on_append":true}}'
-    curl(own, *json_type, "-d", config, f"{base}/basins")
+    curl(tls_server, *json_type, "-d", config, f"{base}/basins")
     body = tmp_path / "body.json"
     body.write_text('{"records":[{"body":"' + "x" * 700_000 + '"}]}')
     for protocol, version in [("--http1.1", "1.1"), ("--http2", "2")]:
         to_stream = [*json_type, "-H", "s2-basin: over-tls-2", f"{base}/streams/s/records"]
-        out = curl(own, protocol, "-w", " %{http_version} %{http_code}", "-d", f"@{body}", *to_stream)
+        out = curl(tls_server, protocol, "-w", " %{http_version} %{http_code}", "-d", f"@{body}", *to_stream)
         assert out.endswith(f" {version} 200"), out
-    read = curl(own, "-H", "s2-basin: over-tls-2", f"{base}/streams/s/records?seq_num=0&count=1")
+    read = curl(tls_server, "-H", "s2-basin: over-tls-2", f"{base}/streams/s/records?seq_num=0&count=1")
     assert read.count("x") >= 700_000
 
 
-def test_a_request_that_crosses_with_the_end_of_the_server_is_answered(own):
-    kept = http.client.HTTPSConnection("127.0.0.1", own.port, timeout=10, context=own.context())
-    kept.request("GET", "/v1/basins")
-    assert kept.getresponse().read().startswith(b'{"basins"')
-    assert own.terminate() == 0
-    kept.auto_open = False
-    kept.request("GET", "/v1/basins")
-    answer = kept.getresponse()
-    assert answer.status == 503 and b"server_draining" in answer.read()
+def test_request_that_races_with_shutdown_gets_a_response(tls_server):
+    idle = http.client.HTTPSConnection("127.0.0.1", tls_server.port, timeout=10, context=tls_server.context())
+    idle.request("GET", "/v1/basins")
+    assert idle.getresponse().read().startswith(b'{"basins"')
+    assert tls_server.terminate() == 0
+    idle.auto_open = False
+    idle.request("GET", "/v1/basins")
+    response = idle.getresponse()
+    assert response.status == 503 and b"server_draining" in response.read()
 
 
-def test_plain_http_is_told_what_to_do(own):
-    connection = http.client.HTTPConnection("127.0.0.1", own.port, timeout=10)
+def test_plaintext_request_is_advised_to_use_https(tls_server):
+    connection = http.client.HTTPConnection("127.0.0.1", tls_server.port, timeout=10)
     connection.request("GET", "/health")
-    answer = connection.getresponse()
-    assert answer.status == 400 and b"https" in answer.read()
+    response = connection.getresponse()
+    assert response.status == 400 and b"https" in response.read()
 
 
 @pytest.mark.parametrize("sent", [b"\x16\x03\x01\xff\xff" + b"\0" * 5000, b"\0" * 64, b"\x80\x2e\x01\x00\x02", os.urandom(3000)])
-def test_garbage_ends_its_own_connection(own, sent):
-    with socket.create_connection(("127.0.0.1", own.port), timeout=20) as stream:
+def test_malformed_handshake_closes_only_its_own_connection(tls_server, sent):
+    with socket.create_connection(("127.0.0.1", tls_server.port), timeout=20) as stream:
         stream.sendall(sent)
         try:
             while stream.recv(4096):
                 pass
         except ConnectionResetError:
             pass
-    assert own.healthy() and "panicked" not in own.log_end(100_000)
+    assert tls_server.healthy() and "panicked" not in tls_server.log_end(100_000)
 
 
-def test_a_handshake_that_does_not_go_on_is_cut(own):
-    with socket.create_connection(("127.0.0.1", own.port), timeout=25) as stream:
-        began = time.monotonic()
+def test_stalled_handshake_times_out(tls_server):
+    with socket.create_connection(("127.0.0.1", tls_server.port), timeout=25) as stream:
+        started_at = time.monotonic()
         stream.sendall(b"\x16\x03\x01")
         assert stream.recv(1) == b""
-        assert 5 < time.monotonic() - began < 20
-    assert own.healthy()
+        assert 5 < time.monotonic() - started_at < 20
+    assert tls_server.healthy()
 
 
-def eventually(ask, expected):
+def eventually(fetch, expected):
     deadline = time.monotonic() + 15
-    while ask() != expected and time.monotonic() < deadline:
+    while fetch() != expected and time.monotonic() < deadline:
         time.sleep(0.2)
-    assert ask() == expected
+    assert fetch() == expected
 
 
-def test_new_certificates_are_taken_up_and_bad_ones_are_not(tmp_path):
+def test_valid_certificates_are_reloaded_and_invalid_ones_are_ignored(tmp_path):
     folder = tmp_path / "certificates"
     folder.mkdir()
     authority = make_certificate(folder, "authority")
     first, second = (make_certificate(folder, name, authority) for name in ["first", "second"])
-    used = folder / "used.crt", folder / "used.key"
+    active_files = folder / "used.crt", folder / "used.key"
 
-    def use(pair):
-        for source, place in zip(pair, used):
-            place.write_bytes(pathlib.Path(source).read_bytes())
+    def install(pair):
+        for source, destination in zip(pair, active_files):
+            destination.write_bytes(pathlib.Path(source).read_bytes())
 
     def der(pair):
         return ssl.PEM_cert_to_DER_cert(pathlib.Path(pair[0]).read_text())
 
-    use(first)
-    arguments = ["--tls-cert", str(used[0]), "--tls-key", str(used[1])]
-    with Tls(tmp_path / "data", arguments, trust=authority[0]) as server:
+    install(first)
+    arguments = ["--tls-cert", str(active_files[0]), "--tls-key", str(active_files[1])]
+    with TlsServer(tmp_path / "data", arguments, trust=authority[0]) as server:
         assert server.certificate() == der(first)
-        use(second)
+        install(second)
         eventually(server.certificate, der(second))
-        used[0].write_text("no certificate")
+        active_files[0].write_text("no certificate")
         server.process.send_signal(signal.SIGHUP)
         deadline = time.monotonic() + 10
         while "stay in force" not in server.log_end() and time.monotonic() < deadline:
             time.sleep(0.1)
-        assert "stay in force" in server.log_end() and str(used[0]) in server.log_end()
+        assert "stay in force" in server.log_end() and str(active_files[0]) in server.log_end()
         assert server.certificate() == der(second)
-        use(first)
+        install(first)
         eventually(server.certificate, der(first))
 
 
-def test_clients_must_show_a_certificate_when_an_authority_for_them_is_named(tmp_path):
+def test_client_certificate_is_required_when_a_client_ca_is_set(tmp_path):
     folder = tmp_path / "certificates"
     folder.mkdir()
-    authority, stranger = make_certificate(folder, "authority"), make_certificate(folder, "stranger")
-    served, client = (make_certificate(folder, name, authority) for name in ["server", "client"])
-    arguments = ["--tls-cert", str(served[0]), "--tls-key", str(served[1]), "--tls-client-ca", str(authority[0])]
-    with Tls(tmp_path / "data", arguments, trust=authority[0], shows=client) as server:
+    authority, untrusted = make_certificate(folder, "authority"), make_certificate(folder, "stranger")
+    server_cert, client = (make_certificate(folder, name, authority) for name in ["server", "client"])
+    arguments = ["--tls-cert", str(server_cert[0]), "--tls-key", str(server_cert[1]), "--tls-client-ca", str(authority[0])]
+    with TlsServer(tmp_path / "data", arguments, trust=authority[0], client_cert=client) as server:
         assert server.request("GET", "/health")[0] == 200
-        for shows in [None, stranger]:
-            server.shows = shows
+        for client_cert in [None, untrusted]:
+            server.client_cert = client_cert
             with pytest.raises((ssl.SSLError, ConnectionError)):
                 server.request("GET", "/health")
-        server.shows = client
+        server.client_cert = client
         assert server.healthy()
 
 
-REFUSED = [
+INVALID_SETTINGS = [
     (["--tls-cert", "a.crt"], "belong together"),
     (["--tls-key", "a.key"], "belong together"),
     (["--tls-cert", "none.crt", "--tls-key", "none.key"], "none.crt"),
@@ -218,8 +218,8 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize("arguments,text", REFUSED)
-def test_settings_that_make_no_sense_say_so(tmp_path, arguments, text):
+@pytest.mark.parametrize("arguments,text", INVALID_SETTINGS)
+def test_invalid_tls_settings_are_rejected_with_a_message(tmp_path, arguments, text):
     server = millrace_process.Millrace(tmp_path / "data", arguments=arguments)
     server.spawn()
     assert server.process.wait(20) == 2

@@ -15,39 +15,39 @@ SLOW_CLIENT_SECONDS_MAX = 45
 
 def test_health(target):
     for path in ["/health", "/ping"]:
-        answer = raw_http.request(target, "GET", path)
-        assert answer.status == 200 and answer.body == b"OK"
+        response = raw_http.request(target, "GET", path)
+        assert response.status == 200 and response.body == b"OK"
 
 
 def test_metrics_are_prometheus_text(target):
-    answer = raw_http.request(target, "GET", "/metrics")
-    assert answer.status == 200 and answer.headers["content-type"].startswith("text/plain")
+    response = raw_http.request(target, "GET", "/metrics")
+    assert response.status == 200 and response.headers["content-type"].startswith("text/plain")
 
 
 def test_an_unknown_route_is_404_and_a_wrong_method_405(account, target):
     for path in ["/v2/basins", "/v1/nothing", "/v1/streams/a/b/c"]:
-        answer = raw_http.request(target, "GET", path, {"s2-basin": "basin-name-x"})
-        assert answer.status in (404, 400) if path.startswith("/v1/s") else answer.status == 404, (path, answer)
-    answer = account.send("DELETE", "/basins")
-    assert answer.status == 405 and "GET" in answer.headers["allow"]
-    answer = account.send("POST", "/basins/some-basin-name", {})
-    assert answer.status == 405
+        response = raw_http.request(target, "GET", path, {"s2-basin": "basin-name-x"})
+        assert response.status in (404, 400) if path.startswith("/v1/s") else response.status == 404, (path, response)
+    response = account.send("DELETE", "/basins")
+    assert response.status == 405 and "GET" in response.headers["allow"]
+    response = account.send("POST", "/basins/some-basin-name", {})
+    assert response.status == 405
 
 
 @pytest.mark.ours
 def test_404_and_405_have_json_bodies(account, target):
     """The Rust SDK decodes the body of every failure as JSON."""
-    for answer in [raw_http.request(target, "GET", "/v1/nothing"), account.send("DELETE", "/basins")]:
-        assert answer.json()["code"] and answer.json()["message"]
+    for response in [raw_http.request(target, "GET", "/v1/nothing"), account.send("DELETE", "/basins")]:
+        assert response.json()["code"] and response.json()["message"]
 
 
-def test_head_has_no_body_and_does_not_upset_the_connection(target, basin, stream):
+def test_head_has_no_body_and_keeps_the_connection_usable(target, basin, stream):
     host, port = raw_http.host_and_port(target)
     connection = raw_http.http.client.HTTPConnection(host, port, timeout=10)
     for path in ["/health", "/v1" + stream.path, "/v1" + stream.path + "/records/tail", "/v1/nothing"]:
-        answer = raw_http.request_on(connection, "HEAD", path, {"s2-basin": basin.name})
-        assert answer.body == b""
-        assert answer.status == (404 if path == "/v1/nothing" else answer.status) and answer.status in (200, 404, 405), (path, answer)
+        response = raw_http.request_on(connection, "HEAD", path, {"s2-basin": basin.name})
+        assert response.body == b""
+        assert response.status == (404 if path == "/v1/nothing" else response.status) and response.status in (200, 404, 405), (path, response)
     assert raw_http.request_on(connection, "GET", "/health").status == 200
     connection.close()
 
@@ -63,23 +63,23 @@ def test_many_requests_on_one_connection(basin, stream):
     connection.close()
 
 
-def test_cors_preflight_and_answers(target):
+def test_cors_preflight_and_responses(target):
     origin = {"origin": "http://localhost:3000"}
-    wish = {"access-control-request-method": "PUT", "access-control-request-headers": "s2-basin,s2-format,content-type"}
-    answer = raw_http.request(target, "OPTIONS", "/v1/basins", {**origin, **wish})
-    assert answer.status in (200, 204)
-    assert answer.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
-    assert "PUT" in answer.headers["access-control-allow-methods"] or answer.headers["access-control-allow-methods"] == "*"
-    allowed = answer.headers["access-control-allow-headers"].lower()
+    preflight_headers = {"access-control-request-method": "PUT", "access-control-request-headers": "s2-basin,s2-format,content-type"}
+    response = raw_http.request(target, "OPTIONS", "/v1/basins", {**origin, **preflight_headers})
+    assert response.status in (200, 204)
+    assert response.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
+    assert "PUT" in response.headers["access-control-allow-methods"] or response.headers["access-control-allow-methods"] == "*"
+    allowed = response.headers["access-control-allow-headers"].lower()
     assert allowed == "*" or {"s2-basin", "s2-format", "content-type"} <= {name.strip() for name in allowed.split(",")}
-    answer = raw_http.request(target, "GET", "/v1/basins", origin)
-    assert answer.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
+    response = raw_http.request(target, "GET", "/v1/basins", origin)
+    assert response.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
 
 
 @pytest.mark.ours
 def test_browsers_may_read_the_provision_result(target):
-    answer = raw_http.request(target, "GET", "/v1/basins", {"origin": "http://localhost:3000"})
-    exposed = answer.headers["access-control-expose-headers"].lower()
+    response = raw_http.request(target, "GET", "/v1/basins", {"origin": "http://localhost:3000"})
+    exposed = response.headers["access-control-expose-headers"].lower()
     assert exposed == "*" or "s2-provision-result" in exposed
 
 
@@ -106,7 +106,7 @@ def test_a_chunked_unary_body(stream):
 
 
 @pytest.mark.ours
-def test_an_oversized_body_is_refused_before_it_is_read(stream):
+def test_oversized_body_is_rejected_before_it_is_read(stream):
     """Sends only the headers, so any response shows that the server checked the declared length first."""
     for size in [64 << 20, 1 << 40]:
         with raw_http.Conversation(stream.target, timeout=10) as conversation:
@@ -147,7 +147,7 @@ SLOW_CLIENTS = {
 @pytest.fixture(scope="module")
 def slow_clients(target):
     """Runs all slow clients concurrently. Returns the seconds until each was disconnected, or `None` if it was not."""
-    let_go = {}
+    disconnected_after = {}
 
     def wait(name, data):
         started = time.monotonic()
@@ -156,18 +156,18 @@ def slow_clients(target):
             try:
                 while client.recv(4096):
                     pass
-                let_go[name] = time.monotonic() - started
+                disconnected_after[name] = time.monotonic() - started
             except ConnectionError:
-                let_go[name] = time.monotonic() - started
+                disconnected_after[name] = time.monotonic() - started
             except TimeoutError:
-                let_go[name] = None
+                disconnected_after[name] = None
 
     threads = [threading.Thread(target=wait, args=item) for item in SLOW_CLIENTS.items()]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return let_go
+    return disconnected_after
 
 
 @pytest.mark.xdist_group("slow-clients")
@@ -181,7 +181,7 @@ def test_a_client_that_stalls_loses_its_connection(slow_clients, name):
 # ---------------------------------------------------------------- raw HTTP/2
 
 
-def test_h2_answers_pings_and_many_streams(target):
+def test_h2_serves_pings_and_many_streams(target):
     with h2_by_hand.Connection(target) as connection:
         for i in range(20):
             assert connection.get("/health", 2 * i + 1) == 200

@@ -25,34 +25,34 @@ use tokio::task::JoinSet;
 use url::Url;
 
 use crate::chunk::{ChunkId, OpenChunk};
-use crate::create::{Name, Sink, create};
+use crate::create::{CreateOutcome, Sink, create};
 use crate::directory::Directory;
-pub use crate::directory::InParts;
+pub use crate::directory::WritePacer;
 use crate::failures::{Monitor, Operation};
-use crate::find::{CATALOGS, Failure, chunk_of, name};
-use crate::gate::Gate;
-use crate::hedge::Usual;
-use crate::inventory::{Dated, catalogs_and_notes};
+use crate::find::{CATALOGS, TierError, chunk_name, parse_chunk_name};
+use crate::gate::BucketGate;
+use crate::hedge::LatencyEstimate;
+use crate::inventory::{CatalogObject, split_catalogs_and_notes};
 use crate::listing::CompleteListings;
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 
 /// Counters of billable object storage requests.
 #[derive(Debug)]
-pub struct Requests {
+pub struct RequestCounters {
     /// Number of PUT and LIST requests.
     pub writes: AtomicU64,
     /// Number of GET requests.
     pub reads: AtomicU64,
     /// Number of GET requests avoided by the disk cache.
-    pub spared: AtomicU64,
+    pub cache_hits: AtomicU64,
 }
 
 /// Request counters of this process, summed over all buckets.
-pub static REQUESTS: Requests =
-    Requests { writes: AtomicU64::new(0), reads: AtomicU64::new(0), spared: AtomicU64::new(0) };
+pub static REQUESTS: RequestCounters =
+    RequestCounters { writes: AtomicU64::new(0), reads: AtomicU64::new(0), cache_hits: AtomicU64::new(0) };
 
-pub(crate) fn count(requests: &AtomicU64) {
+pub(crate) fn increment(requests: &AtomicU64) {
     requests.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -61,22 +61,22 @@ pub(crate) fn count(requests: &AtomicU64) {
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    usual: Arc<Usual>,
+    read_latency: Arc<LatencyEstimate>,
     /// Direct I/O access, if the bucket is a local directory.
     directory: Option<Arc<Directory>>,
     /// Paces the writes of large objects to `directory`.
-    parts: Option<InParts>,
+    write_pacer: Option<WritePacer>,
     monitor: Arc<Monitor>,
-    gate: Option<Gate>,
+    gate: Option<BucketGate>,
 }
 
 /// The reason why a bucket failed its checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unfit {
+pub enum BucketCheckError {
     /// A request failed. A later check may succeed.
     Unreachable(String),
     /// The bucket violates a guarantee that the tier depends on.
-    Lies(String),
+    Incompatible(String),
 }
 
 impl Bucket {
@@ -104,7 +104,7 @@ impl Bucket {
     ///
     /// [`Bucket::part`] is exempt, so that known chunks stay readable while the bucket refuses the writes of a probe.
     #[must_use]
-    pub fn behind(&self, gate: Gate) -> Self {
+    pub fn with_gate(&self, gate: BucketGate) -> Self {
         Self { gate: Some(gate), ..self.clone() }
     }
 
@@ -115,7 +115,7 @@ impl Bucket {
     }
 
     /// Waits until the gate, if any, admits a request.
-    async fn admit(&self, operation: Operation) -> Result<(), Failure> {
+    async fn admit(&self, operation: Operation) -> Result<(), TierError> {
         let Some(gate) = &self.gate else { return Ok(()) };
         gate.pass().await.inspect_err(|failure| self.monitor.failed(operation, failure))
     }
@@ -129,8 +129,8 @@ impl Bucket {
             false => format!("invalid bucket URL `{text}`: {error}"),
         })?;
         let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|error| error.to_string())?;
-        let retry = retry();
-        let made = match scheme {
+        let retry = retry_config();
+        let built = match scheme {
             ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()
                 .with_url(text)
                 .with_retry(retry)
@@ -153,7 +153,7 @@ impl Bucket {
                 return Err(format!("unsupported bucket URL `{text}`: use s3://, gs://, az:// or file:"));
             }
         };
-        Ok(Self { prefix, ..Self::over(made.map_err(|error| told(&error))?) })
+        Ok(Self { prefix, ..Self::from_store(built.map_err(|error| error_chain(&error))?) })
     }
 
     /// Returns the path of a `file:` URL, or `None` for any other URL.
@@ -168,24 +168,28 @@ impl Bucket {
         if let Err(error) = std::fs::create_dir(dir)
             && error.kind() != ErrorKind::AlreadyExists
         {
-            let is_lost = error.kind() == ErrorKind::NotFound;
-            return Err(if is_lost { failed(&"parent directory does not exist; mount the volume or create the parent directory") } else { failed(&error) });
+            let is_parent_missing = error.kind() == ErrorKind::NotFound;
+            return Err(if is_parent_missing {
+                failed(&"parent directory does not exist; mount the volume or create the parent directory")
+            } else {
+                failed(&error)
+            });
         }
         let dir: PathBuf = dir.canonicalize().map_err(|error| failed(&error))?;
         // Objects must be durable, because the log releases records once they are in the tier.
         let store = LocalFileSystem::new_with_prefix(&dir).map_err(|error| failed(&error))?.with_fsync(true);
-        Ok(Self { directory: Some(Directory::at(dir)), ..Self::over(Arc::new(store)) })
+        Ok(Self { directory: Some(Directory::new(dir)), ..Self::from_store(Arc::new(store)) })
     }
 
     /// Wraps an arbitrary object store. Intended for tests.
     #[must_use]
-    pub fn over(store: Arc<dyn ObjectStore>) -> Self {
+    pub fn from_store(store: Arc<dyn ObjectStore>) -> Self {
         Self {
             store,
             prefix: Path::default(),
-            usual: Arc::default(),
+            read_latency: Arc::default(),
             directory: None,
-            parts: None,
+            write_pacer: None,
             monitor: Arc::default(),
             gate: None,
         }
@@ -193,8 +197,8 @@ impl Bucket {
 
     /// Returns the same bucket with paced writes of large objects. Only affects a directory.
     #[must_use]
-    pub fn writing(&self, parts: InParts) -> Self {
-        Self { parts: Some(parts), ..self.clone() }
+    pub fn with_write_pacer(&self, write_pacer: WritePacer) -> Self {
+        Self { write_pacer: Some(write_pacer), ..self.clone() }
     }
 
     /// Returns true if the bucket is a directory. A directory can suddenly appear empty if its volume is unmounted.
@@ -218,56 +222,67 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns the first check that failed.
-    pub async fn probe(&self, name: &str) -> Result<(), Unfit> {
+    pub async fn probe(&self, name: &str) -> Result<(), BucketCheckError> {
         let path = self.path(name);
-        let unreachable = |operation, what: &str, error: &Error| {
-            let reason = format!("{what}: {}", told(error));
+        let unreachable = |operation, context: &str, error: &Error| {
+            let reason = format!("{context}: {}", error_chain(error));
             self.monitor.failed(operation, &reason);
-            Unfit::Unreachable(reason)
+            BucketCheckError::Unreachable(reason)
         };
-        let lies = |what: &str| Err(Unfit::Lies(format!("{what} (test object: {path})")));
+        let incompatible =
+            |message: &str| Err(BucketCheckError::Incompatible(format!("{message} (test object: {path})")));
         // Some stores check for the name and then write, non-atomically. Only concurrent writes reveal this.
         let race = |writer: u8| {
             let (store, path, object) = (Arc::clone(&self.store), path.clone(), [&b"millrace"[..], &[writer]].concat());
             async move { store.put_opts(&path, object.into(), PutMode::Create.into()).await }
         };
-        let raced = (0..RACERS).map(race).collect::<JoinSet<_>>().join_all().await;
-        let winners_count = raced.iter().filter(|created| created.is_ok()).count();
+        let results = (0..PROBE_WRITERS).map(race).collect::<JoinSet<_>>().join_all().await;
+        let winners_count = results.iter().filter(|created| created.is_ok()).count();
         // A retried request may have conflicted with its own first attempt.
-        let is_there = |created: &Result<_, _>| matches!(created, Ok(_) | Err(Error::AlreadyExists { .. }));
-        if let (false, Some(Err(error))) = (raced.iter().any(is_there), raced.first()) {
+        let object_exists = |created: &Result<_, _>| matches!(created, Ok(_) | Err(Error::AlreadyExists { .. }));
+        if let (false, Some(Err(error))) = (results.iter().any(object_exists), results.first()) {
             return Err(unreachable(Operation::Put, "cannot create an object", error));
         }
-        let again = race(RACERS).await;
+        let repeated_put = race(PROBE_WRITERS).await;
         let part = self.store.get_range(&path, 4..8).await;
         let listed = self.store.list_with_delimiter(Some(&self.path("probe"))).await;
         // If the delete fails, a later listing of the bucket reports the leftover object.
         let _ = self.delete(name).await;
-        match again {
+        match repeated_put {
             Err(Error::AlreadyExists { .. }) if winners_count > 1 => {
-                return lies("the object store does not enforce conditional PUT under concurrent writes, so two leaders \
-                 could write the same object");
+                return incompatible(
+                    "the object store does not enforce conditional PUT under concurrent writes, so two leaders \
+                 could write the same object",
+                );
             }
             Err(Error::AlreadyExists { .. }) => {}
             Ok(_) if winners_count == 0 => {
-                return Err(Unfit::Unreachable("concurrent conditional PUTs all failed with conflicts".to_owned()));
+                return Err(BucketCheckError::Unreachable(
+                    "concurrent conditional PUTs all failed with conflicts".to_owned(),
+                ));
             }
             Ok(_) => {
-                return lies(
+                return incompatible(
                     "the object store ignores conditional PUT and overwrites existing objects, so two leaders \
                      could write the same object",
                 );
             }
-            Err(error) => return Err(unreachable(Operation::Put, "conditional PUT of an existing object failed unexpectedly", &error)),
+            Err(error) => {
+                return Err(unreachable(
+                    Operation::Put,
+                    "conditional PUT of an existing object failed unexpectedly",
+                    &error,
+                ));
+            }
         }
         match part {
             Ok(part) if part[..] == b"race"[..] => {}
-            Ok(_) => return lies("the object store returned the wrong bytes for a range read"),
+            Ok(_) => return incompatible("the object store returned the wrong bytes for a range read"),
             Err(error) => return Err(unreachable(Operation::Get, "cannot read a range of an object", &error)),
         }
         match listed {
             Ok(listed) if listed.objects.iter().any(|object| object.location == path) => Ok(()),
-            Ok(_) => lies("the object store omitted an existing object from a listing"),
+            Ok(_) => incompatible("the object store omitted an existing object from a listing"),
             Err(error) => Err(unreachable(Operation::List, "cannot list objects", &error)),
         }
     }
@@ -277,11 +292,11 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn chunks(&self, group: GroupId, age: Duration) -> Result<Vec<ChunkId>, Failure> {
-        let objects = self.folder(&format!("{:08x}", group.0)).await?.objects;
+    pub async fn list_chunks_older_than(&self, group: GroupId, age: Duration) -> Result<Vec<ChunkId>, TierError> {
+        let objects = self.list_folder(&format!("{:08x}", group.0)).await?.objects;
         let before = SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
         let old = objects.iter().filter(|object| SystemTime::from(object.last_modified) <= before);
-        Ok(old.filter_map(|object| chunk_of(object.location.filename()?)).collect())
+        Ok(old.filter_map(|object| parse_chunk_name(object.location.filename()?)).collect())
     }
 
     /// Lists the ID and size in bytes of every object of a group that has a chunk name.
@@ -289,9 +304,12 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn objects(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, Failure> {
-        let objects = self.folder(&format!("{:08x}", group.0)).await?.objects;
-        Ok(objects.iter().filter_map(|object| Some((chunk_of(object.location.filename()?)?, object.size))).collect())
+    pub async fn list_chunk_objects(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+        let objects = self.list_folder(&format!("{:08x}", group.0)).await?.objects;
+        Ok(objects
+            .iter()
+            .filter_map(|object| Some((parse_chunk_name(object.location.filename()?)?, object.size)))
+            .collect())
     }
 
     /// Opens a chunk given only its ID and object size, without an entry from the group's chunk list.
@@ -299,18 +317,18 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the chunk is corrupt or the bucket is unavailable.
-    pub async fn find_out(&self, group: GroupId, id: ChunkId, bytes: u64) -> Result<OpenChunk, Failure> {
-        let name = name(group, id);
+    pub async fn open_unlisted_chunk(&self, group: GroupId, id: ChunkId, bytes: u64) -> Result<OpenChunk, TierError> {
+        let name = chunk_name(group, id);
         if bytes == 0 {
-            return Err(Failure::Lost(format!("{name} is empty")));
+            return Err(TierError::Lost(format!("{name} is empty")));
         }
-        let mut end_bytes = ENDS_BYTES;
+        let mut end_bytes = INITIAL_TAIL_BYTES;
         loop {
-            let end = self.part(&name, bytes.saturating_sub(end_bytes)..bytes).await?;
-            match OpenChunk::found(id, bytes, &end) {
+            let end = self.get_range(&name, bytes.saturating_sub(end_bytes)..bytes).await?;
+            match OpenChunk::from_suffix(id, bytes, &end) {
                 Ok(Some(open)) => return Ok(open),
                 Ok(None) => end_bytes *= 8,
-                Err(what) => return Err(Failure::Lost(format!("{name}: {what}"))),
+                Err(reason) => return Err(TierError::Lost(format!("{name}: {reason}"))),
             }
         }
     }
@@ -318,7 +336,7 @@ impl Bucket {
     /// Starts the upload of a group's catalog. The object becomes visible only when the upload completes.
     #[must_use]
     pub fn write_catalog(&self, group: GroupId, index: u64, term: u64) -> BufWriter {
-        count(&REQUESTS.writes);
+        increment(&REQUESTS.writes);
         let path = self.path(&format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}", group.0));
         BufWriter::with_capacity(Arc::clone(&self.store), path, CATALOG_PART_BYTES)
     }
@@ -328,15 +346,15 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn groups(&self) -> Result<Vec<GroupId>, Failure> {
-        let folders = self.folders(CATALOGS).await?;
+    pub async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
+        let folders = self.list_subfolders(CATALOGS).await?;
         Ok(folders.iter().filter_map(|name| u32::from_str_radix(name, 16).ok().map(GroupId)).collect())
     }
 
     /// Lists the names of the subfolders of `folder`.
-    pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn list_subfolders(&self, folder: &str) -> Result<Vec<String>, TierError> {
         let name = |folder: &Path| Some(folder.parts().next_back()?.as_ref().to_owned());
-        Ok(self.folder(folder).await?.common_prefixes.iter().filter_map(name).collect())
+        Ok(self.list_folder(folder).await?.common_prefixes.iter().filter_map(name).collect())
     }
 
     /// Lists the catalogs of a group and the notes about its streams, newest first.
@@ -344,12 +362,12 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
+    pub async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
         let folder = format!("{CATALOGS}/{:08x}", group.0);
         let age = |object: &ObjectMeta| SystemTime::now().duration_since(object.last_modified.into());
-        let objects = self.folder(&folder).await?.objects;
+        let objects = self.list_folder(&folder).await?.objects;
         let files = objects.iter().filter_map(|it| Some((it.location.filename()?, age(it).unwrap_or_default())));
-        Ok(catalogs_and_notes(group, files))
+        Ok(split_catalogs_and_notes(group, files))
     }
 
     /// Returns the term of a group when an operator last confirmed a restore, or 0.
@@ -357,8 +375,8 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn confirmed_term(&self, group: GroupId) -> Result<u64, Failure> {
-        let markers = self.sizes(&format!("{CONFIRMED}/{:08x}", group.0)).await?;
+    pub async fn confirmed_term(&self, group: GroupId) -> Result<u64, TierError> {
+        let markers = self.list_sizes(&format!("{CONFIRMED}/{:08x}", group.0)).await?;
         Ok(markers.iter().filter_map(|(name, _)| u64::from_str_radix(name, 16).ok()).max().unwrap_or(0))
     }
 
@@ -367,7 +385,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn confirm_restore(&self, group: GroupId, term: u64) -> Result<(), Failure> {
+    pub async fn confirm_restore(&self, group: GroupId, term: u64) -> Result<(), TierError> {
         create(self, &format!("{CONFIRMED}/{:08x}/{term:016x}", group.0), Bytes::new()).await
     }
 
@@ -376,32 +394,32 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn all(&self) -> Result<Vec<String>, Failure> {
-        let below = |path: &Path| {
+    pub async fn list_all(&self) -> Result<Vec<String>, TierError> {
+        let relative_name = |path: &Path| {
             let parts = path.prefix_match(&self.prefix)?;
             Some(parts.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/"))
         };
         let (mut folders, mut names) = (vec![String::new()], Vec::new());
         while let Some(folder) = folders.pop() {
-            let listed = self.folder(&folder).await?;
-            folders.extend(listed.common_prefixes.iter().filter_map(below));
-            names.extend(listed.objects.iter().filter_map(|object| below(&object.location)));
+            let listed = self.list_folder(&folder).await?;
+            folders.extend(listed.common_prefixes.iter().filter_map(relative_name));
+            names.extend(listed.objects.iter().filter_map(|object| relative_name(&object.location)));
         }
         Ok(names)
     }
 
     /// Lists the file name and size in bytes of each object in `folder`.
-    pub(crate) async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, Failure> {
-        let objects = self.folder(folder).await?.objects;
+    pub(crate) async fn list_sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, TierError> {
+        let objects = self.list_folder(folder).await?.objects;
         Ok(objects.iter().filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
     }
 
-    async fn folder(&self, name: &str) -> Result<ListResult, Failure> {
+    async fn list_folder(&self, name: &str) -> Result<ListResult, TierError> {
         self.admit(Operation::List).await?;
-        count(&REQUESTS.writes);
+        increment(&REQUESTS.writes);
         let path = self.path(name);
         let listed = self.store.list_with_delimiter(Some(&path)).await;
-        let mut listed = self.monitor.record(Operation::List, listed.map_err(|error| failure(name, &error)))?;
+        let mut listed = self.monitor.record(Operation::List, listed.map_err(|error| to_tier_error(name, &error)))?;
         // Consoles and copy tools create empty objects as folder markers: `a/`, `a` or `a_$folder$`.
         let is_marker = |location: &Path| {
             *location == path || listed.common_prefixes.contains(location) || location.as_ref().ends_with("_$folder$")
@@ -415,11 +433,11 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn owners(&self) -> Result<Vec<String>, Failure> {
+    pub async fn owners(&self) -> Result<Vec<String>, TierError> {
         let mut owners = Vec::new();
-        for object in self.folder(OWNERS).await?.objects {
+        for object in self.list_folder(OWNERS).await?.objects {
             let name = object.location.filename().unwrap_or_default();
-            let owner = self.whole(&format!("{OWNERS}/{name}")).await?;
+            let owner = self.get_object(&format!("{OWNERS}/{name}")).await?;
             owners.push(String::from_utf8_lossy(&owner).into_owned());
         }
         Ok(owners)
@@ -430,11 +448,11 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn owner(&self) -> Result<Option<(u32, String)>, Failure> {
-        let objects = self.folder(OWNERS).await?.objects;
+    pub async fn owner(&self) -> Result<Option<(u32, String)>, TierError> {
+        let objects = self.list_folder(OWNERS).await?.objects;
         let number = |object: &ObjectMeta| u32::from_str_radix(object.location.filename()?, 16).ok();
         let Some(number) = objects.iter().filter_map(number).max() else { return Ok(None) };
-        let owner = self.whole(&format!("{OWNERS}/{number:08x}")).await?;
+        let owner = self.get_object(&format!("{OWNERS}/{number:08x}")).await?;
         Ok(Some((number, String::from_utf8_lossy(&owner).into_owned())))
     }
 
@@ -443,8 +461,8 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn own(&self, number: u32, id: &str) -> Result<(), Failure> {
-        self.put_new(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await.map(drop)
+    pub async fn claim_ownership(&self, number: u32, id: &str) -> Result<(), TierError> {
+        self.put_if_absent(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await.map(drop)
     }
 
     /// Returns the ID of this location, after setting it to `new` if it has none. The ID is stored as an object, so a
@@ -453,9 +471,9 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn place(&self, new: &str) -> Result<String, Failure> {
-        self.put_new(PLACE, new.to_owned().into()).await?;
-        Ok(String::from_utf8_lossy(&self.whole(PLACE).await?).into_owned())
+    pub async fn location_id(&self, new: &str) -> Result<String, TierError> {
+        self.put_if_absent(LOCATION_ID, new.to_owned().into()).await?;
+        Ok(String::from_utf8_lossy(&self.get_object(LOCATION_ID).await?).into_owned())
     }
 
     /// Deletes an object. Succeeds if the object does not exist.
@@ -463,11 +481,11 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn delete(&self, name: &str) -> Result<(), Failure> {
+    pub async fn delete(&self, name: &str) -> Result<(), TierError> {
         self.admit(Operation::Delete).await?;
         let deleted = match self.store.delete(&self.path(name)).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(failure(name, &error)),
+            Err(error) => Err(to_tier_error(name, &error)),
         };
         self.monitor.record(Operation::Delete, deleted)
     }
@@ -477,76 +495,76 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable, or if the object is missing or too short.
-    pub async fn part(&self, name: &str, range: Range<u64>) -> Result<Bytes, Failure> {
+    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, TierError> {
         let path = self.path(name);
         let read = || async {
-            count(&REQUESTS.reads);
+            increment(&REQUESTS.reads);
             if let Some(directory) = self.directory.as_ref().filter(|_| range.end - range.start == PAGE_BYTES)
-                && let Some(page) = directory.page(name, range.start).await
+                && let Some(page) = directory.read_page(name, range.start).await
             {
                 return Ok(page);
             }
             self.store.get_range(&path, range.clone()).await
         };
-        let bytes = self.usual.hedged(read).await;
-        let bytes = self.monitor.record(Operation::Get, bytes.map_err(|error| failure(name, &error)))?;
-        let is_whole = bytes.len() as u64 == range.end - range.start;
-        let short = || Failure::Lost(format!("{name}: object is shorter than expected"));
-        if is_whole { Ok(bytes) } else { Err(short()) }
+        let bytes = self.read_latency.hedged(read).await;
+        let bytes = self.monitor.record(Operation::Get, bytes.map_err(|error| to_tier_error(name, &error)))?;
+        let is_complete = bytes.len() as u64 == range.end - range.start;
+        let short = || TierError::Lost(format!("{name}: object is shorter than expected"));
+        if is_complete { Ok(bytes) } else { Err(short()) }
     }
 }
 
 impl Sink for Bucket {
-    async fn put_new(&self, name: &str, object: Bytes) -> Result<Name, Failure> {
+    async fn put_if_absent(&self, name: &str, object: Bytes) -> Result<CreateOutcome, TierError> {
         self.admit(Operation::Put).await?;
-        count(&REQUESTS.writes);
+        increment(&REQUESTS.writes);
         if let Some(directory) = &self.directory
-            && let Some(created) = directory.create(name, &object, self.parts.clone()).await
+            && let Some(created) = directory.create(name, &object, self.write_pacer.clone()).await
         {
             return self
                 .monitor
-                .record(Operation::Put, created.map_err(|error| Failure::NotNow(format!("{name}: {error}"))));
+                .record(Operation::Put, created.map_err(|error| TierError::Unavailable(format!("{name}: {error}"))));
         }
         let created = match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(Name::Free),
-            Err(Error::AlreadyExists { .. }) => Ok(Name::Taken),
+            Ok(_) => Ok(CreateOutcome::Created),
+            Err(Error::AlreadyExists { .. }) => Ok(CreateOutcome::Conflict),
             // Even a missing bucket is retryable: the operator can recreate it or fix its name, and no data is lost.
-            Err(error) => Err(Failure::NotNow(format!("{name}: {}", told(&error)))),
+            Err(error) => Err(TierError::Unavailable(format!("{name}: {}", error_chain(&error)))),
         };
         self.monitor.record(Operation::Put, created)
     }
 
-    async fn whole(&self, name: &str) -> Result<Bytes, Failure> {
+    async fn get_object(&self, name: &str) -> Result<Bytes, TierError> {
         self.admit(Operation::Get).await?;
-        count(&REQUESTS.reads);
+        increment(&REQUESTS.reads);
         let read = async { self.store.get(&self.path(name)).await?.bytes().await };
-        match read.await.map_err(|error| failure(name, &error)) {
+        match read.await.map_err(|error| to_tier_error(name, &error)) {
             // Callers also use this request to test whether an object exists.
-            Err(absent @ Failure::Lost(_)) => {
-                self.monitor.record(Operation::Get, Ok::<_, Failure>(())).and(Err(absent))
+            Err(absent @ TierError::Lost(_)) => {
+                self.monitor.record(Operation::Get, Ok::<_, TierError>(())).and(Err(absent))
             }
-            read @ (Ok(_) | Err(Failure::NotNow(_))) => self.monitor.record(Operation::Get, read),
+            read @ (Ok(_) | Err(TierError::Unavailable(_))) => self.monitor.record(Operation::Get, read),
         }
     }
 }
 
 /// Size of the first suffix read of a chunk whose tail size is unknown.
-const ENDS_BYTES: u64 = 256 << 10;
+const INITIAL_TAIL_BYTES: u64 = 256 << 10;
 /// Number of concurrent conditional PUTs in a probe.
-const RACERS: u8 = 4;
+const PROBE_WRITERS: u8 = 4;
 const OWNERS: &str = "owner";
 const CONFIRMED: &str = "confirmed";
-const PLACE: &str = "place";
+const LOCATION_ID: &str = "place";
 /// Part size of a catalog's multipart upload. Smaller catalogs use a single PUT.
 const CATALOG_PART_BYTES: usize = 8 << 20;
 
-fn failure(name: &str, error: &Error) -> Failure {
-    let text = format!("{name}: {}", told(error));
-    if matches!(error, Error::NotFound { .. }) { Failure::Lost(text) } else { Failure::NotNow(text) }
+fn to_tier_error(name: &str, error: &Error) -> TierError {
+    let text = format!("{name}: {}", error_chain(error));
+    if matches!(error, Error::NotFound { .. }) { TierError::Lost(text) } else { TierError::Unavailable(text) }
 }
 
 /// Formats an error with its chain of sources, because the outermost error is often too generic.
-fn told(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -560,7 +578,7 @@ fn told(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns a short retry policy: readers are waiting, and uploaders have their own retry loop.
-fn retry() -> RetryConfig {
+fn retry_config() -> RetryConfig {
     let backoff =
         BackoffConfig { init_backoff: Duration::from_millis(50), max_backoff: Duration::from_secs(2), base: 2. };
     RetryConfig { backoff, max_retries: 6, retry_timeout: Duration::from_secs(20) }

@@ -9,7 +9,7 @@
 //! header  0 magic "MRCHUNK1" | 8 term u64 | 16 number u32 | 20 group u32 | 24 zeros | 60 crc u32 (over bytes 0..60)
 //! ```
 //!
-//! Table rows hold offsets into the uncompressed frames, and [`Pages`] maps those offsets to positions in the object.
+//! Table rows hold offsets into the uncompressed frames, and [`PageDirectory`] maps those offsets to positions in the object.
 //! The frames of a stream are contiguous, so a read needs a single range.
 
 use std::ops::Range;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::GroupId;
-use table::{BLOCK_BYTES, Builder, FileId, NotAdded, Place, Row, Table, TableId, Unreadable};
+use table::{AddRowError, BLOCK_BYTES, FileId, FileOffset, Row, Table, TableBuilder, TableDecodeError, TableId};
 
-use crate::pages::{Compression, Pages, PagesBuilder};
+use crate::pages::{Compression, PageDirectory, PagesBuilder};
 
 /// Identifies a chunk within its group. IDs are unique because each term has at most one leader, which numbers its own
 /// chunks.
@@ -48,23 +48,23 @@ pub struct Chunk {
 
 /// Options for building chunks. Readers do not need them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packing {
+pub struct ChunkOptions {
     /// A chunk is closed once it holds this many bytes of frames.
     pub chunk_bytes: usize,
     /// The compression of the pages.
     pub compression: Compression,
 }
 
-impl Packing {
+impl ChunkOptions {
     /// Returns the number of bytes in a segment from which a stream gets dedicated chunks. When the stream is trimmed,
     /// such chunks can be deleted without rewriting the records of other streams.
     #[must_use]
-    pub const fn large_bytes(self) -> usize {
+    pub const fn dedicated_chunk_threshold_bytes(self) -> usize {
         self.chunk_bytes / 4
     }
 }
 
-impl Default for Packing {
+impl Default for ChunkOptions {
     fn default() -> Self {
         Self { chunk_bytes: 32 << 20, compression: Compression::Zstd }
     }
@@ -74,9 +74,9 @@ impl Default for Packing {
 #[derive(Debug)]
 pub struct ChunkBuilder {
     id: ChunkId,
-    rows: Builder,
+    rows: TableBuilder,
     /// The row for the latest frames. It is not in `rows` yet because it may still grow.
-    open: Option<Row>,
+    open_row: Option<Row>,
     arrived_s: (u32, u32),
     pages: PagesBuilder,
 }
@@ -87,16 +87,16 @@ pub struct OpenChunk {
     chunk: Chunk,
     /// The chunk's index table.
     pub table: Arc<Table>,
-    pages: Pages,
+    pages: PageDirectory,
 }
 
 impl ChunkBuilder {
     /// Starts an empty chunk for a group.
     #[must_use]
     pub fn new(group: GroupId, id: ChunkId, compression: Compression) -> Self {
-        let rows = Builder::new(TableId(id.number.into()), 0);
-        let pages = PagesBuilder::behind(header(group, id).to_vec(), compression);
-        Self { id, rows, open: None, arrived_s: (u32::MAX, 0), pages }
+        let rows = TableBuilder::new(TableId(id.number.into()), 0);
+        let pages = PagesBuilder::appending_to(header(group, id).to_vec(), compression);
+        Self { id, rows, open_row: None, arrived_s: (u32::MAX, 0), pages }
     }
 
     /// Adds one or more frames. `frame` describes them (its location is ignored), and `parts` holds their bytes. Frames
@@ -105,13 +105,13 @@ impl ChunkBuilder {
     /// # Errors
     ///
     /// Fails if the frame is out of order or the table is full.
-    pub fn push(&mut self, frame: &Row, parts: &[&[u8]]) -> Result<(), NotAdded> {
-        let place = Place { file: FileId(self.id.number.into()), offset: self.pages.frames_bytes() as u64 };
-        match self.open.as_mut().and_then(|open| joined(open, frame)) {
-            Some(joined) => self.open = Some(joined),
+    pub fn push(&mut self, frame: &Row, parts: &[&[u8]]) -> Result<(), AddRowError> {
+        let place = FileOffset { file: FileId(self.id.number.into()), offset: self.pages.frames_bytes() as u64 };
+        match self.open_row.as_mut().and_then(|open_row| extend_row(open_row, frame)) {
+            Some(extended) => self.open_row = Some(extended),
             None => {
-                let before = self.open.replace(Row { place, ..*frame });
-                before.map_or(Ok(()), |row| self.rows.push(&row))?;
+                let previous = self.open_row.replace(Row { location: place, ..*frame });
+                previous.map_or(Ok(()), |row| self.rows.push(&row))?;
             }
         }
         self.arrived_s = (self.arrived_s.0.min(frame.arrived_s), self.arrived_s.1.max(frame.arrived_s));
@@ -135,8 +135,8 @@ impl ChunkBuilder {
     /// # Errors
     ///
     /// Fails if the table cannot accept the last row.
-    pub fn finish(mut self) -> Result<Option<(Chunk, Vec<u8>)>, NotAdded> {
-        self.open.take().map_or(Ok(()), |row| self.rows.push(&row))?;
+    pub fn finish(mut self) -> Result<Option<(Chunk, Vec<u8>)>, AddRowError> {
+        self.open_row.take().map_or(Ok(()), |row| self.rows.push(&row))?;
         let blocks = self.rows.take();
         let Some(table) = self.rows.finish() else { return Ok(None) };
         let Self { id, arrived_s, pages, .. } = self;
@@ -153,11 +153,12 @@ impl ChunkBuilder {
 ///
 /// A placeholder for lost records contains no records and keeps a separate row, because another chunk may have those
 /// records.
-fn joined(row: &Row, frame: &Row) -> Option<Row> {
-    let goes_on = row.key.is_of(frame.key.group, frame.key.stream) && row.end_seq_num == frame.key.first_seq_num;
+fn extend_row(row: &Row, frame: &Row) -> Option<Row> {
+    let is_contiguous =
+        row.key.belongs_to(frame.key.group, frame.key.stream) && row.end_seq_num == frame.key.first_seq_num;
     let bytes = row.span_bytes + frame.frames_bytes;
     let have_records = row.records_count > 0 && frame.records_count > 0;
-    (goes_on && have_records && bytes <= ROW_BYTES).then(|| Row {
+    (is_contiguous && have_records && bytes <= ROW_BYTES).then(|| Row {
         end_seq_num: frame.end_seq_num,
         last_timestamp: frame.last_timestamp,
         span_bytes: bytes,
@@ -182,16 +183,17 @@ impl Chunk {
     /// # Errors
     ///
     /// Fails if `tail` is corrupt or belongs to another chunk.
-    pub fn open(self, tail: &[u8]) -> Result<OpenChunk, Unreadable> {
-        let pages = Pages::read(tail)?.ok_or(Unreadable::Damaged("chunk page directory is truncated"))?;
+    pub fn open(self, tail: &[u8]) -> Result<OpenChunk, TableDecodeError> {
+        let pages = PageDirectory::read(tail)?.ok_or(TableDecodeError::Corrupt("chunk page directory is truncated"))?;
         let table = Table::open(&tail[..tail.len() - pages.directory_len()])?;
         let bytes =
             HEADER_BYTES as u64 + pages.stored_bytes() + table.info().image_bytes() + pages.directory_len() as u64;
-        let is_its_own = table.info().id == TableId(self.id.number.into()) && pages.frames_bytes() == self.frames_bytes;
-        if bytes == self.bytes && is_its_own {
+        let matches_chunk =
+            table.info().id == TableId(self.id.number.into()) && pages.frames_bytes() == self.frames_bytes;
+        if bytes == self.bytes && matches_chunk {
             Ok(OpenChunk { chunk: self, table: Arc::new(table), pages })
         } else {
-            Err(Unreadable::Damaged("chunk table belongs to a different chunk"))
+            Err(TableDecodeError::Corrupt("chunk table belongs to a different chunk"))
         }
     }
 }
@@ -203,18 +205,23 @@ impl OpenChunk {
     /// # Errors
     ///
     /// Fails if the object is corrupt or not a chunk.
-    pub fn found(id: ChunkId, bytes: u64, end: &[u8]) -> Result<Option<Self>, Unreadable> {
+    pub fn from_suffix(id: ChunkId, bytes: u64, end: &[u8]) -> Result<Option<Self>, TableDecodeError> {
         let has_more = (end.len() as u64) < bytes;
-        let Some(pages) = Pages::read(end)? else {
-            return if has_more { Ok(None) } else { Err(Unreadable::Damaged("object is too short to be a chunk")) };
+        let Some(pages) = PageDirectory::read(end)? else {
+            return if has_more {
+                Ok(None)
+            } else {
+                Err(TableDecodeError::Corrupt("object is too short to be a chunk"))
+            };
         };
         let table = match Table::open(&end[..end.len() - pages.directory_len()]) {
             Ok(table) => table,
             Err(_) if has_more => return Ok(None),
-            Err(unreadable) => return Err(unreadable),
+            Err(error) => return Err(error),
         };
         let tail_bytes = table.info().image_bytes() - table.info().tail_offset() + pages.directory_len() as u64;
-        let tail_bytes = u32::try_from(tail_bytes).map_err(|_| Unreadable::Damaged("chunk table is too large"))?;
+        let tail_bytes =
+            u32::try_from(tail_bytes).map_err(|_| TableDecodeError::Corrupt("chunk table is too large"))?;
         let arrived_s = (table.summary().min_arrived_s, table.summary().max_arrived_s);
         Chunk { id, bytes, frames_bytes: pages.frames_bytes(), tail_bytes, arrived_s }.open(end).map(Some)
     }
@@ -236,8 +243,8 @@ impl OpenChunk {
     /// Returns the byte range of a page in the object, or `None` if there is no such page.
     #[must_use]
     pub fn page(&self, number: u64) -> Option<Range<u64>> {
-        let place = self.pages.place(number)?;
-        Some(HEADER_BYTES as u64 + place.start..HEADER_BYTES as u64 + place.end)
+        let range = self.pages.page_range(number)?;
+        Some(HEADER_BYTES as u64 + range.start..HEADER_BYTES as u64 + range.end)
     }
 
     /// Decodes the stored bytes of a page into frames.
@@ -245,8 +252,8 @@ impl OpenChunk {
     /// # Errors
     ///
     /// Fails if the page is corrupt.
-    pub fn unpack(&self, page: u64, stored: Bytes) -> Result<Bytes, Unreadable> {
-        self.pages.unpack(page, stored)
+    pub fn decode_page(&self, page: u64, stored: Bytes) -> Result<Bytes, TableDecodeError> {
+        self.pages.decode_page(page, stored)
     }
 }
 

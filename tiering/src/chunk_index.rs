@@ -53,8 +53,8 @@ impl ChunkIndex {
     /// Returns the chunk `id` and all later chunks, or nothing if `id` is unknown.
     #[cfg(any(test, feature = "bucket"))]
     pub(crate) fn starting_at(&self, id: ChunkId) -> impl Iterator<Item = &Chunk> {
-        let has_it = |page: &Page| page.ids.contains(&id) && page.chunks.iter().any(|chunk| chunk.id == id);
-        let pages = &self.pages[self.pages.iter().rposition(has_it).unwrap_or(self.pages.len())..];
+        let contains_id = |page: &Page| page.ids.contains(&id) && page.chunks.iter().any(|chunk| chunk.id == id);
+        let pages = &self.pages[self.pages.iter().rposition(contains_id).unwrap_or(self.pages.len())..];
         pages.iter().flat_map(|page| page.chunks.iter()).skip_while(move |chunk| chunk.id != id)
     }
 

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, fcntl_setfl};
 use tokio::task::spawn_blocking;
 
-use crate::create::Name;
+use crate::create::CreateOutcome;
 use crate::pages::PAGE_LEN;
 
 /// A bucket directory, accessed with direct I/O.
@@ -26,53 +26,58 @@ use crate::pages::PAGE_LEN;
 pub(crate) struct Directory {
     path: PathBuf,
     /// Pool of unused page buffers. Reuse avoids zeroing new memory.
-    spare: Mutex<Vec<Vec<u8>>>,
+    free_buffers: Mutex<Vec<Vec<u8>>>,
 }
 
 /// A callback that paces a large write. It receives the total length and a write function, and chooses the size and
 /// timing of each part. All parts but the last must be whole blocks.
 #[derive(Clone)]
-pub struct InParts(pub Arc<WriteAll>);
+pub struct WritePacer(pub Arc<WriteAll>);
 
 type WriteAll = dyn Fn(usize, &mut WritePart<'_>) -> io::Result<()> + Send + Sync;
 type WritePart<'a> = dyn FnMut(Range<usize>) -> io::Result<()> + 'a;
 
-impl Debug for InParts {
+impl Debug for WritePacer {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str("WritePacer")
     }
 }
 
 /// A pooled buffer that fits one page at any offset within a block.
-struct Buffer {
+struct PooledBuffer {
     bytes: Vec<u8>,
-    home: Arc<Directory>,
+    directory: Arc<Directory>,
 }
 
 impl Directory {
-    pub(crate) fn at(path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { path, spare: Mutex::default() })
+    pub(crate) fn new(path: PathBuf) -> Arc<Self> {
+        Arc::new(Self { path, free_buffers: Mutex::default() })
     }
 
     /// Reads [`PAGE_LEN`] bytes of an object, starting at `start`. Returns `None` on any failure.
-    pub(crate) async fn page(self: &Arc<Self>, name: &str, start: u64) -> Option<Bytes> {
-        let (path, home) = (self.path.join(name), Arc::clone(self));
+    pub(crate) async fn read_page(self: &Arc<Self>, name: &str, start: u64) -> Option<Bytes> {
+        let (path, directory) = (self.path.join(name), Arc::clone(self));
         let read = move || {
             let file = File::options().read(true).custom_flags(DIRECT).open(path).ok()?;
-            let bytes = home.spare().pop().unwrap_or_else(|| vec![0; PAGE_LEN + 2 * BLOCK_BYTES]);
-            let mut buffer = Buffer { bytes, home };
+            let bytes = directory.free_buffers().pop().unwrap_or_else(|| vec![0; PAGE_LEN + 2 * BLOCK_BYTES]);
+            let mut buffer = PooledBuffer { bytes, directory };
             let at = buffer.bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-            let before = usize::try_from(start % BLOCK_BYTES as u64).ok()?;
-            let blocks = &mut buffer.bytes[at..at + (before + PAGE_LEN).next_multiple_of(BLOCK_BYTES)];
-            let is_whole = file.read_at(blocks, start - before as u64).ok()? >= before + PAGE_LEN;
-            is_whole.then(|| Bytes::from_owner(buffer).slice(at + before..at + before + PAGE_LEN))
+            let offset_in_block = usize::try_from(start % BLOCK_BYTES as u64).ok()?;
+            let blocks = &mut buffer.bytes[at..at + (offset_in_block + PAGE_LEN).next_multiple_of(BLOCK_BYTES)];
+            let is_complete = file.read_at(blocks, start - offset_in_block as u64).ok()? >= offset_in_block + PAGE_LEN;
+            is_complete.then(|| Bytes::from_owner(buffer).slice(at + offset_in_block..at + offset_in_block + PAGE_LEN))
         };
         spawn_blocking(read).await.ok()?
     }
 
     /// Creates an object durably unless the name is taken. Returns `None` if nothing was created, in which case the
     /// caller falls back to `object_store`.
-    pub(crate) async fn create(&self, name: &str, object: &Bytes, parts: Option<InParts>) -> Option<io::Result<Name>> {
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        object: &Bytes,
+        pacer: Option<WritePacer>,
+    ) -> Option<io::Result<CreateOutcome>> {
         // Allocators normally page-align buffers of this size.
         if object.len() < PAGE_LEN || !object.as_ptr().addr().is_multiple_of(BLOCK_BYTES) {
             return None;
@@ -88,23 +93,23 @@ impl Directory {
                     return None;
                 }
             };
-            let linked = write_all(file, &object, parts).and_then(|()| fs::hard_link(&staged, &path));
+            let linked = write_all(file, &object, pacer).and_then(|()| fs::hard_link(&staged, &path));
             // A leftover staging file is harmless.
             let _ = fs::remove_file(&staged);
-            linked.ok().map(|()| sync_folder_of(&path).map(|()| Name::Free))
+            linked.ok().map(|()| sync_parent_directory(&path).map(|()| CreateOutcome::Created))
         };
         spawn_blocking(create).await.unwrap_or_else(|error| Some(Err(io::Error::other(error))))
     }
 
-    fn spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    fn free_buffers(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.free_buffers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn write_all(mut file: File, object: &[u8], parts: Option<InParts>) -> io::Result<()> {
+fn write_all(mut file: File, object: &[u8], pacer: Option<WritePacer>) -> io::Result<()> {
     let (blocks, rest) = object.split_at(object.len() - object.len() % BLOCK_BYTES);
-    match parts {
-        Some(InParts(in_parts)) => in_parts(blocks.len(), &mut |part| file.write_all(&blocks[part]))?,
+    match pacer {
+        Some(WritePacer(pace)) => pace(blocks.len(), &mut |part| file.write_all(&blocks[part]))?,
         None => blocks.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part))?,
     }
     fcntl_setfl(&file, OFlags::empty())?;
@@ -112,21 +117,21 @@ fn write_all(mut file: File, object: &[u8], parts: Option<InParts>) -> io::Resul
     file.sync_all()
 }
 
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+fn sync_parent_directory(path: &Path) -> io::Result<()> {
     File::open(path.parent().expect("an object path has a parent directory"))?.sync_all()
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Buffer {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let mut spare = self.home.spare();
-        if spare.len() < SPARE_MAX {
-            spare.push(std::mem::take(&mut self.bytes));
+        let mut free_buffers = self.directory.free_buffers();
+        if free_buffers.len() < FREE_BUFFERS_MAX {
+            free_buffers.push(std::mem::take(&mut self.bytes));
         }
     }
 }
@@ -137,7 +142,7 @@ const BLOCK_BYTES: usize = 4096;
 /// splits it into parallel requests.
 const WRITE_BYTES: usize = 4 << 20;
 /// Maximum number of pooled buffers. Further buffers are freed.
-const SPARE_MAX: usize = 16;
+const FREE_BUFFERS_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
@@ -157,20 +162,23 @@ mod tests {
         {
             return eprintln!("skipped: the file system does not support direct I/O");
         }
-        let (directory, first) = (Directory::at(folder.path().to_owned()), object(0));
-        let by_blocks = InParts(Arc::new(|bytes, write| {
+        let (directory, first) = (Directory::new(folder.path().to_owned()), object(0));
+        let by_blocks = WritePacer(Arc::new(|bytes, write| {
             (0..bytes).step_by(BLOCK_BYTES).try_for_each(|at| write(at..at + BLOCK_BYTES))
         }));
-        assert!(matches!(directory.create("a", &first, Some(by_blocks)).await, Some(Ok(Name::Free))));
+        assert!(matches!(directory.create("a", &first, Some(by_blocks)).await, Some(Ok(CreateOutcome::Created))));
         assert!(directory.create("a", &object(1), None).await.is_none(), "the name is taken");
         assert!(directory.create("no/folder", &first, None).await.is_none());
         assert!(directory.create("unaligned", &first.slice(1..), None).await.is_none());
         assert_eq!(fs::read_dir(folder.path()).expect("directory exists").count(), 2, "no staging files remain");
         assert!(fs::read(folder.path().join("a")).expect("the file exists") == first);
         for start in [0, 64, BLOCK_BYTES, PAGE_LEN + 77] {
-            assert!(directory.page("a", start as u64).await == Some(first.slice(start..start + PAGE_LEN)), "{start}");
+            assert!(
+                directory.read_page("a", start as u64).await == Some(first.slice(start..start + PAGE_LEN)),
+                "{start}"
+            );
         }
-        assert!(directory.page("a", PAGE_LEN as u64 + 78).await.is_none(), "the range extends past the object");
-        assert!(directory.page("b", 0).await.is_none());
+        assert!(directory.read_page("a", PAGE_LEN as u64 + 78).await.is_none(), "the range extends past the object");
+        assert!(directory.read_page("b", 0).await.is_none());
     }
 }

@@ -17,12 +17,12 @@ use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use crate::bucket::{REQUESTS, count};
+use crate::bucket::{REQUESTS, increment};
 use crate::chunk::ChunkId;
 use crate::pages::PAGE_BYTES;
 
 /// Identifies a cached range by group, chunk and start offset in the object.
-pub(crate) type Part = (GroupId, ChunkId, u64);
+pub(crate) type CacheKey = (GroupId, ChunkId, u64);
 
 /// The disk cache. A process has one, backed by a single file.
 pub struct DiskCache {
@@ -31,25 +31,25 @@ pub struct DiskCache {
     file: OnceLock<Option<Arc<File>>>,
     ring: Mutex<Ring>,
     /// Admission filter: the ranges that were recently fetched from the bucket.
-    seen: Cache<Part, ()>,
+    seen: Cache<CacheKey, ()>,
     /// Limits concurrent writes, to leave disk bandwidth for the log. A range that gets no permit is not cached.
-    turns: Semaphore,
+    write_permits: Semaphore,
 }
 
 #[derive(Debug)]
 struct Ring {
     bytes_max: u64,
     /// Maximum number of entries. Bounds memory use, which is the same for small and large entries.
-    parts_max: usize,
-    places: BTreeMap<Part, Place>,
-    order: VecDeque<(u64, Part)>,
+    entries_max: usize,
+    entries: BTreeMap<CacheKey, CacheEntry>,
+    order: VecDeque<(u64, CacheKey)>,
     /// The next write position. It never decreases, and the file offset is this value modulo `bytes_max`.
-    at: u64,
+    position: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
-    at: u64,
+struct CacheEntry {
+    position: u64,
     /// Offset in the file.
     offset: u64,
     len: usize,
@@ -59,23 +59,23 @@ struct Place {
 impl Ring {
     /// Allocates `len` bytes, evicting the oldest entries. Returns the ring position and the file offset, or `None` if
     /// `len` exceeds the capacity.
-    fn make_room(&mut self, len: usize) -> Option<(u64, u64)> {
-        let (len, left) = (len as u64, self.bytes_max - self.at % self.bytes_max);
+    fn allocate(&mut self, len: usize) -> Option<(u64, u64)> {
+        let (len, left) = (len as u64, self.bytes_max - self.position % self.bytes_max);
         if len > self.bytes_max {
             return None;
         }
         // An entry never wraps around the end of the file.
-        let at = if len <= left { self.at } else { self.at + left };
-        self.at = at + len;
-        while let Some((oldest, part)) = self.order.front().copied()
-            && (oldest + self.bytes_max < self.at || self.order.len() >= self.parts_max)
+        let position = if len <= left { self.position } else { self.position + left };
+        self.position = position + len;
+        while let Some((oldest, key)) = self.order.front().copied()
+            && (oldest + self.bytes_max < self.position || self.order.len() >= self.entries_max)
         {
             self.order.pop_front();
-            if self.places.get(&part).is_some_and(|place| place.at == oldest) {
-                self.places.remove(&part);
+            if self.entries.get(&key).is_some_and(|entry| entry.position == oldest) {
+                self.entries.remove(&key);
             }
         }
-        Some((at, at % self.bytes_max))
+        Some((position, position % self.bytes_max))
     }
 }
 
@@ -84,14 +84,14 @@ impl DiskCache {
     #[must_use]
     pub fn new(bytes_max: u64, open: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(PAGES_MIN);
-        let (parts_max, places) = (PARTS_PER_PAGE * pages, BTreeMap::new());
-        let ring = Ring { bytes_max: bytes_max.max(1), parts_max, places, order: VecDeque::new(), at: 0 };
+        let (entries_max, entries) = (ENTRIES_PER_PAGE * pages, BTreeMap::new());
+        let ring = Ring { bytes_max: bytes_max.max(1), entries_max, entries, order: VecDeque::new(), position: 0 };
         Self {
             open: Box::new(open),
             file: OnceLock::new(),
             ring: Mutex::new(ring),
             seen: Cache::new(SEEN_PER_PAGE * pages),
-            turns: Semaphore::new(TURNS),
+            write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
         }
     }
 
@@ -102,51 +102,51 @@ impl DiskCache {
     }
 
     /// Returns the cached range, if present.
-    pub(crate) async fn get(&self, part: Part) -> Option<Bytes> {
-        let place = self.ring().places.get(&part).copied()?;
+    pub(crate) async fn get(&self, key: CacheKey) -> Option<Bytes> {
+        let entry = self.ring().entries.get(&key).copied()?;
         let file = Arc::clone(self.file.get()?.as_ref()?);
         let read = spawn_blocking(move || {
-            let mut bytes = vec![0; place.len];
-            file.read_exact_at(&mut bytes, place.offset).map(|()| bytes)
+            let mut bytes = vec![0; entry.len];
+            file.read_exact_at(&mut bytes, entry.offset).map(|()| bytes)
         });
         // The entry may have been overwritten during the read.
-        let bytes = read.await.ok()?.ok().filter(|bytes| crc32c::crc32c(bytes) == place.crc)?;
-        count(&REQUESTS.spared);
+        let bytes = read.await.ok()?.ok().filter(|bytes| crc32c::crc32c(bytes) == entry.crc)?;
+        increment(&REQUESTS.cache_hits);
         Some(bytes.into())
     }
 
     /// Records that a range was fetched from the bucket, and caches it if it was fetched before.
-    pub(crate) fn came(self: &Arc<Self>, part: Part, bytes: &Bytes) {
-        if self.seen.get(&part).is_none() {
-            return self.seen.insert(part, ());
+    pub(crate) fn on_fetched(self: &Arc<Self>, key: CacheKey, bytes: &Bytes) {
+        if self.seen.get(&key).is_none() {
+            return self.seen.insert(key, ());
         }
         let (cache, bytes) = (Arc::clone(self), bytes.clone());
         tokio::spawn(async move {
-            let Ok(_turn) = cache.turns.try_acquire() else { return };
-            let writing = Arc::clone(&cache);
-            let _ = spawn_blocking(move || writing.put(part, &bytes)).await;
+            let Ok(_permit) = cache.write_permits.try_acquire() else { return };
+            let writer = Arc::clone(&cache);
+            let _ = spawn_blocking(move || writer.put(key, &bytes)).await;
         });
     }
 
     /// Removes a range whose contents turned out to be corrupt.
-    pub(crate) fn forget(&self, part: Part) {
-        self.ring().places.remove(&part);
-        self.seen.remove(&part);
+    pub(crate) fn invalidate(&self, key: CacheKey) {
+        self.ring().entries.remove(&key);
+        self.seen.remove(&key);
     }
 
-    fn put(&self, part: Part, bytes: &Bytes) {
-        if self.ring().places.contains_key(&part) {
+    fn put(&self, key: CacheKey, bytes: &Bytes) {
+        if self.ring().entries.contains_key(&key) {
             return;
         }
-        let made = self.file.get_or_init(|| {
-            let made = (self.open)().map(Arc::new);
-            made.inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
+        let opened = self.file.get_or_init(|| {
+            let opened = (self.open)().map(Arc::new);
+            opened.inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
         });
-        let (Some(file), Some((at, offset))) = (made, self.ring().make_room(bytes.len())) else { return };
+        let (Some(file), Some((position, offset))) = (opened, self.ring().allocate(bytes.len())) else { return };
         if file.write_all_at(bytes, offset).is_ok() {
             let mut ring = self.ring();
-            ring.places.insert(part, Place { at, offset, len: bytes.len(), crc: crc32c::crc32c(bytes) });
-            ring.order.push_back((at, part));
+            ring.entries.insert(key, CacheEntry { position, offset, len: bytes.len(), crc: crc32c::crc32c(bytes) });
+            ring.order.push_back((position, key));
         }
     }
 
@@ -162,11 +162,11 @@ impl fmt::Debug for DiskCache {
 }
 
 /// Maximum number of concurrent cache writes.
-const TURNS: usize = 8;
+const CONCURRENT_WRITES_MAX: usize = 8;
 /// Lower bound on the page count from which the entry limits are derived.
 const PAGES_MIN: usize = 16;
 /// Maximum entries per uncompressed page of capacity. Compressed pages are smaller, so several can fit.
-const PARTS_PER_PAGE: usize = 4;
+const ENTRIES_PER_PAGE: usize = 4;
 /// Admission filter entries per uncompressed page of capacity.
 const SEEN_PER_PAGE: usize = 4;
 /// Bytes of memory per page of capacity: 180 for each cache entry and 70 for each admission filter entry.
@@ -176,47 +176,47 @@ const MEMORY_PER_PAGE: u64 = 1000;
 mod tests {
     use super::*;
 
-    fn part(number: u64) -> Part {
+    fn key(number: u64) -> CacheKey {
         (GroupId(1), ChunkId { term: 1, number: 1 }, number)
     }
 
     #[tokio::test]
-    async fn it_has_what_came_twice_and_the_newest_of_that() {
+    async fn admits_on_second_fetch_and_evicts_the_oldest_entry() {
         let cache = Arc::new(DiskCache::new(1000, tempfile::tempfile));
         let bytes = |number: u64| Bytes::from(vec![number.to_le_bytes()[0]; 300]);
         for number in 0..40 {
-            for turn in 0..2 {
-                assert_eq!(cache.get(part(number)).await, None, "{turn}");
-                cache.came(part(number), &bytes(number));
+            for attempt in 0..2 {
+                assert_eq!(cache.get(key(number)).await, None, "{attempt}");
+                cache.on_fetched(key(number), &bytes(number));
             }
-            while cache.get(part(number)).await.is_none() {
+            while cache.get(key(number)).await.is_none() {
                 tokio::task::yield_now().await;
             }
             // The three newest entries fit, and a range that is read only once is not admitted.
-            cache.came(part(1000 + number), &bytes(number));
-            for there in number.saturating_sub(2)..=number {
-                assert_eq!(cache.get(part(there)).await, Some(bytes(there)), "{there} of {number}");
+            cache.on_fetched(key(1000 + number), &bytes(number));
+            for cached in number.saturating_sub(2)..=number {
+                assert_eq!(cache.get(key(cached)).await, Some(bytes(cached)), "{cached} of {number}");
             }
         }
-        assert_eq!(cache.get(part(36)).await, None);
-        assert!(cache.ring().places.len() <= 3 && cache.ring().order.len() <= 4);
+        assert_eq!(cache.get(key(36)).await, None);
+        assert!(cache.ring().entries.len() <= 3 && cache.ring().order.len() <= 4);
     }
 
     #[test]
-    fn small_parts_take_no_more_memory() {
+    fn entry_count_is_bounded_for_small_entries() {
         let cache = DiskCache::new(1 << 20, tempfile::tempfile);
-        (0..200).for_each(|number| cache.put(part(number), &Bytes::from_static(b"x")));
+        (0..200).for_each(|number| cache.put(key(number), &Bytes::from_static(b"x")));
         let ring = cache.ring();
-        assert!(ring.places.len() == PARTS_PER_PAGE * PAGES_MIN && ring.places.contains_key(&part(199)));
+        assert!(ring.entries.len() == ENTRIES_PER_PAGE * PAGES_MIN && ring.entries.contains_key(&key(199)));
     }
 
     #[tokio::test]
-    async fn without_a_disk_it_has_nothing() {
+    async fn caches_nothing_if_the_file_cannot_be_created() {
         let cache = Arc::new(DiskCache::new(1000, || Err(io::Error::other("disk full"))));
         for _ in 0..3 {
-            cache.came(part(1), &Bytes::from_static(b"x"));
+            cache.on_fetched(key(1), &Bytes::from_static(b"x"));
             tokio::task::yield_now().await;
         }
-        assert_eq!(cache.get(part(1)).await, None);
+        assert_eq!(cache.get(key(1)).await, None);
     }
 }

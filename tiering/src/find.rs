@@ -11,46 +11,52 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use model::{GroupId, StreamId};
-use table::{Block, BlockAt, Goal, Key, Lookup, Row, Seek, Step, Union};
+use table::{Block, BlockId, CursorStep, Key, Lookup, MergingCursor, Row, Seek, SeekGoal};
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::chunk_index::ChunkIndex;
 use crate::pages::PAGE_BYTES;
 
 /// Read access to chunk objects.
-pub trait Source {
+pub trait ChunkSource {
     /// Loads the table and page directory of a chunk.
-    fn open(&self, group: GroupId, chunk: &Chunk) -> impl Future<Output = Result<OpenChunk, Failure>> + Send;
+    fn open(&self, group: GroupId, chunk: &Chunk) -> impl Future<Output = Result<OpenChunk, TierError>> + Send;
     /// Reads a byte range of a chunk's object.
-    fn bytes(
+    fn read_range(
         &self,
         group: GroupId,
         chunk: &Chunk,
         range: Range<u64>,
-    ) -> impl Future<Output = Result<Bytes, Failure>> + Send;
+    ) -> impl Future<Output = Result<Bytes, TierError>> + Send;
     /// Reads and decodes one page of a chunk's frames.
-    fn page(&self, group: GroupId, open: &OpenChunk, number: u64) -> impl Future<Output = Result<Bytes, Failure>> + Send
+    fn read_page(
+        &self,
+        group: GroupId,
+        open: &OpenChunk,
+        number: u64,
+    ) -> impl Future<Output = Result<Bytes, TierError>> + Send
     where
         Self: Sync,
     {
-        unpacked(group, open, number, move |place| self.bytes(group, open.chunk(), place))
+        fetch_and_decode_page(group, open, number, move |range| self.read_range(group, open.chunk(), range))
     }
 }
 
 /// Fetches a page with `stored`, which reads a range of the object, and decodes the page.
-pub(crate) async fn unpacked<F: Future<Output = Result<Bytes, Failure>> + Send>(
+pub(crate) async fn fetch_and_decode_page<F: Future<Output = Result<Bytes, TierError>> + Send>(
     group: GroupId,
     open: &OpenChunk,
     number: u64,
     stored: impl FnOnce(Range<u64>) -> F + Send,
-) -> Result<Bytes, Failure> {
-    let place = open.page(number).ok_or_else(|| lacks_frames(group, open))?;
-    let stored = stored(place).await?;
-    open.unpack(number, stored).map_err(|what| Failure::Lost(format!("{}: {what}", name(group, open.chunk().id))))
+) -> Result<Bytes, TierError> {
+    let range = open.page(number).ok_or_else(|| missing_frames_error(group, open))?;
+    let stored = stored(range).await?;
+    open.decode_page(number, stored)
+        .map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, open.chunk().id))))
 }
 
-fn lacks_frames(group: GroupId, open: &OpenChunk) -> Failure {
-    Failure::Lost(format!("{}: chunk table points past the end of the frames", name(group, open.chunk().id)))
+fn missing_frames_error(group: GroupId, open: &OpenChunk) -> TierError {
+    TierError::Lost(format!("{}: chunk table points past the end of the frames", chunk_name(group, open.chunk().id)))
 }
 
 /// Reads a byte range of a chunk's uncompressed frames.
@@ -58,38 +64,42 @@ fn lacks_frames(group: GroupId, open: &OpenChunk) -> Failure {
 /// # Errors
 ///
 /// Fails if a page cannot be read or the range is out of bounds.
-pub async fn frames<S: Source + Sync>(
+pub async fn read_frames<S: ChunkSource + Sync>(
     source: &S,
     group: GroupId,
     open: &OpenChunk,
     range: Range<u64>,
-) -> Result<Bytes, Failure> {
-    let mut all = BytesMut::new();
-    for number in pages_of(&range) {
-        let page = source.page(group, open, number).await?;
-        let within = |at: u64| {
+) -> Result<Bytes, TierError> {
+    let mut buffer = BytesMut::new();
+    for number in page_range(&range) {
+        let page = source.read_page(group, open, number).await?;
+        let to_page_offset = |at: u64| {
             usize::try_from(at.saturating_sub(number * PAGE_BYTES)).map_or(page.len(), |at| at.min(page.len()))
         };
-        let part = within(range.start)..within(range.end);
+        let part = to_page_offset(range.start)..to_page_offset(range.end);
         if part.len() as u64 == range.end - range.start {
             return Ok(page.slice(part));
         }
         // The range comes from an untrusted table, so cap the allocation at the size of the chunk.
         let bytes = (range.end - range.start).min(open.chunk().frames_bytes.into());
-        all.reserve(usize::try_from(bytes).unwrap_or(0).saturating_sub(all.len()));
-        all.extend_from_slice(&page[part]);
+        buffer.reserve(usize::try_from(bytes).unwrap_or(0).saturating_sub(buffer.len()));
+        buffer.extend_from_slice(&page[part]);
     }
-    if all.len() as u64 == range.end - range.start { Ok(all.freeze()) } else { Err(lacks_frames(group, open)) }
+    if buffer.len() as u64 == range.end - range.start {
+        Ok(buffer.freeze())
+    } else {
+        Err(missing_frames_error(group, open))
+    }
 }
 
 /// Returns the numbers of the pages that cover a byte range of frames.
-pub(crate) const fn pages_of(frames: &Range<u64>) -> Range<u64> {
+pub(crate) const fn page_range(frames: &Range<u64>) -> Range<u64> {
     frames.start / PAGE_BYTES..frames.end.div_ceil(PAGE_BYTES)
 }
 
 /// A request to read records from the tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wanted {
+pub struct TierQuery {
     /// The stream's group.
     pub group: GroupId,
     /// The stream.
@@ -105,17 +115,17 @@ pub struct Wanted {
     pub records_max: u32,
 }
 
-impl Wanted {
+impl TierQuery {
     /// Creates the smallest possible request for one record whose arrival time is unknown.
     #[must_use]
-    pub const fn one(group: GroupId, stream: StreamId, seq_num: u64) -> Self {
+    pub const fn single_record(group: GroupId, stream: StreamId, seq_num: u64) -> Self {
         Self { group, stream, from_seq_num: seq_num, arrived_s: 0, bytes_max: 0, records_max: 1 }
     }
 }
 
 /// The result of a tier read: frames of one stream, the first of which contains the requested record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundFrames {
     /// The encoded frames.
     pub frames: Bytes,
     /// The sequence number after the last record.
@@ -124,7 +134,7 @@ pub struct Found {
 
 /// The range of a stream's records that one chunk contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slice {
+pub struct StreamRange {
     /// The stream.
     pub stream: StreamId,
     /// Sequence number of the first record.
@@ -137,7 +147,7 @@ pub struct Slice {
 
 /// The location of the frames that satisfy a [`TierQuery`].
 #[derive(Debug, Clone)]
-pub struct Located {
+pub struct FrameLocation {
     /// The chunk that contains the frames.
     pub open: OpenChunk,
     /// Byte range within the chunk's uncompressed frames.
@@ -148,68 +158,72 @@ pub struct Located {
 
 /// This process's view of the chunk list of each group.
 #[derive(Debug, Clone, Default)]
-pub struct Known(BTreeMap<GroupId, Arc<ChunkIndex>>);
+pub struct ChunkRegistry(BTreeMap<GroupId, Arc<ChunkIndex>>);
 
 /// An update to the chunk list of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum ChunkListUpdate {
     /// Replaces the whole list.
-    All(Vec<Chunk>),
+    Replace(Vec<Chunk>),
     /// Adds a chunk.
-    Put(Chunk),
+    Add(Chunk),
     /// Removes chunks.
-    Dropped(Vec<ChunkId>),
+    Remove(Vec<ChunkId>),
 }
 
-impl Known {
+impl ChunkRegistry {
     /// Applies an update to the chunk list of a group.
-    pub fn apply(&mut self, group: GroupId, change: Change) {
+    pub fn apply(&mut self, group: GroupId, change: ChunkListUpdate) {
         let chunks = Arc::make_mut(self.0.entry(group).or_default());
         match change {
-            Change::All(all) => {
+            ChunkListUpdate::Replace(chunks_list) => {
                 *chunks = ChunkIndex::default();
-                all.into_iter().for_each(|chunk| chunks.push(chunk));
+                chunks_list.into_iter().for_each(|chunk| chunks.push(chunk));
             }
-            Change::Put(chunk) => chunks.push(chunk),
-            Change::Dropped(dropped) => chunks.remove(&dropped.into_iter().collect()),
+            ChunkListUpdate::Add(chunk) => chunks.push(chunk),
+            ChunkListUpdate::Remove(dropped) => chunks.remove(&dropped.into_iter().collect()),
         }
     }
 
     /// Returns the chunk list of a group, which is empty if the group is unknown.
     #[must_use]
-    pub fn of(&self, group: GroupId) -> Arc<ChunkIndex> {
+    pub fn chunks(&self, group: GroupId) -> Arc<ChunkIndex> {
         self.0.get(&group).cloned().unwrap_or_default()
     }
 }
 
 /// The error of a tier operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Failure {
+pub enum TierError {
     /// A transient failure, such as an unreachable bucket. A retry may succeed.
-    NotNow(String),
+    Unavailable(String),
     /// A permanent failure: an object is missing or does not have the expected contents.
     Lost(String),
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for TierError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotNow(what) | Self::Lost(what) => f.write_str(what),
+            Self::Unavailable(reason) | Self::Lost(reason) => f.write_str(reason),
         }
     }
 }
 
-impl Error for Failure {}
+impl Error for TierError {}
 
 /// Reads records from the chunks of their group.
 ///
 /// # Errors
 ///
 /// Fails if a chunk cannot be read or no chunk contains the first record.
-pub async fn find<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Found, Failure> {
-    let Located { open, range, end_seq_num } = locate(source, chunks, wanted).await?;
-    let frames = frames(source, wanted.group, &open, range).await?;
-    Ok(Found { frames, end_seq_num })
+pub async fn find_frames<S: ChunkSource + Sync>(
+    source: &S,
+    chunks: &ChunkIndex,
+    query: TierQuery,
+) -> Result<FoundFrames, TierError> {
+    let FrameLocation { open, range, end_seq_num } = locate(source, chunks, query).await?;
+    let frames = read_frames(source, query.group, &open, range).await?;
+    Ok(FoundFrames { frames, end_seq_num })
 }
 
 /// Locates records in the chunks of their group.
@@ -220,29 +234,36 @@ pub async fn find<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wan
 /// # Errors
 ///
 /// Fails if a chunk cannot be read or no chunk contains the first record.
-pub async fn locate<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Located, Failure> {
-    let (mut damaged, mut distant_count) = (None, 0);
-    for (distance_s, chunk) in chunks.nearest(wanted.arrived_s) {
-        if distance_s > 0 && damaged.is_some() {
+pub async fn locate<S: ChunkSource + Sync>(
+    source: &S,
+    chunks: &ChunkIndex,
+    query: TierQuery,
+) -> Result<FrameLocation, TierError> {
+    let (mut first_corruption, mut distant_count) = (None, 0);
+    for (distance_s, chunk) in chunks.nearest(query.arrived_s) {
+        if distance_s > 0 && first_corruption.is_some() {
             break;
         }
         distant_count += usize::from(distance_s > 0);
         if distant_count > DISTANT_CHUNKS_MAX {
-            return Err(Failure::NotNow(format!("{} (searched only the {DISTANT_CHUNKS_MAX} chunks nearest in time)", lost(wanted))));
+            return Err(TierError::Unavailable(format!(
+                "{} (searched only the {DISTANT_CHUNKS_MAX} chunks nearest in time)",
+                record_not_found(query)
+            )));
         }
-        match locate_in(source, chunk, wanted).await {
+        match locate_in_chunk(source, chunk, query).await {
             Ok(Some(located)) => return Ok(located),
             Ok(None) => {}
             // Another chunk that covers the same time may contain the records.
-            Err(failure @ Failure::Lost(_)) => drop(damaged.get_or_insert(failure)),
-            Err(failure @ Failure::NotNow(_)) => return Err(failure),
+            Err(failure @ TierError::Lost(_)) => drop(first_corruption.get_or_insert(failure)),
+            Err(failure @ TierError::Unavailable(_)) => return Err(failure),
         }
     }
-    Err(damaged.unwrap_or_else(|| lost(wanted)))
+    Err(first_corruption.unwrap_or_else(|| record_not_found(query)))
 }
 
-fn lost(Wanted { group, stream, from_seq_num, .. }: Wanted) -> Failure {
-    Failure::Lost(format!("no chunk of group {} has record {from_seq_num} of stream {}", group.0, stream.0))
+fn record_not_found(TierQuery { group, stream, from_seq_num, .. }: TierQuery) -> TierError {
+    TierError::Lost(format!("no chunk of group {} has record {from_seq_num} of stream {}", group.0, stream.0))
 }
 
 /// Reads all rows of a chunk's table, in key order.
@@ -250,16 +271,19 @@ fn lost(Wanted { group, stream, from_seq_num, .. }: Wanted) -> Failure {
 /// # Errors
 ///
 /// Fails if the chunk cannot be read.
-pub async fn rows_of<S: Source + Sync>(source: &S, (group, chunk): (GroupId, &Chunk)) -> Result<Vec<Row>, Failure> {
+pub async fn read_rows<S: ChunkSource + Sync>(
+    source: &S,
+    (group, chunk): (GroupId, &Chunk),
+) -> Result<Vec<Row>, TierError> {
     let open = source.open(group, chunk).await?;
-    let mut all = Union::new([open.table.clone()]);
+    let mut cursor = MergingCursor::new([open.table.clone()]);
     let (mut fetched, mut rows) = (None, Vec::new());
     loop {
-        let has = |at| held(&fetched, at);
-        match all.step(has, |_| true, &mut u32::MAX.clone()) {
-            Step::Need(at) => fetched = Some((at, block_of(source, (group, chunk), &open, at).await?)),
-            Step::Found(row) => rows.push(row),
-            Step::Paused | Step::Nothing => return Ok(rows),
+        let get_block = |at| cached_block(&fetched, at);
+        match cursor.step(get_block, |_| true, &mut u32::MAX.clone()) {
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::Found(row) => rows.push(row),
+            CursorStep::Paused | CursorStep::Done => return Ok(rows),
         }
     }
 }
@@ -270,22 +294,22 @@ pub async fn rows_of<S: Source + Sync>(source: &S, (group, chunk): (GroupId, &Ch
 /// # Errors
 ///
 /// Fails if the chunk cannot be read.
-pub async fn streams_of<S: Source + Sync>(
+pub async fn list_streams<S: ChunkSource + Sync>(
     source: &S,
     (group, chunk): (GroupId, &Chunk),
     after: Option<StreamId>,
     streams_max: usize,
-) -> Result<(Vec<Slice>, bool), Failure> {
+) -> Result<(Vec<StreamRange>, bool), TierError> {
     let open = source.open(group, chunk).await?;
-    let begin =
+    let start_key =
         Key { group, stream: after.unwrap_or(StreamId(0)), first_seq_num: if after.is_some() { u64::MAX } else { 0 } };
-    let mut rows = Union::from([open.table.clone()], &begin);
-    let (mut fetched, mut streams) = (None, Vec::<Slice>::new());
+    let mut rows = MergingCursor::starting_at([open.table.clone()], &start_key);
+    let (mut fetched, mut streams) = (None, Vec::<StreamRange>::new());
     loop {
-        let has = |at| held(&fetched, at);
-        match rows.step(has, |row| after.is_none_or(|after| row.key.stream > after), &mut u32::MAX.clone()) {
-            Step::Need(at) => fetched = Some((at, block_of(source, (group, chunk), &open, at).await?)),
-            Step::Found(row) => {
+        let get_block = |at| cached_block(&fetched, at);
+        match rows.step(get_block, |row| after.is_none_or(|after| row.key.stream > after), &mut u32::MAX.clone()) {
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::Found(row) => {
                 let bytes = u64::from(row.span_bytes);
                 let Row { key, end_seq_num, .. } = row;
                 if let Some(last) = streams.last_mut().filter(|last| last.stream == key.stream) {
@@ -295,94 +319,96 @@ pub async fn streams_of<S: Source + Sync>(
                 if streams.len() == streams_max {
                     return Ok((streams, true));
                 }
-                streams.push(Slice { stream: key.stream, first_seq_num: key.first_seq_num, end_seq_num, bytes });
+                streams.push(StreamRange { stream: key.stream, first_seq_num: key.first_seq_num, end_seq_num, bytes });
             }
-            Step::Paused | Step::Nothing => return Ok((streams, false)),
+            CursorStep::Paused | CursorStep::Done => return Ok((streams, false)),
         }
     }
 }
 
 /// Returns the most recently fetched block if it is the block at `at`.
-fn held(fetched: &Option<(BlockAt, Block)>, at: BlockAt) -> Option<Block> {
-    fetched.as_ref().filter(|(here, _)| *here == at).map(|(_, block)| block.clone())
+fn cached_block(fetched: &Option<(BlockId, Block)>, at: BlockId) -> Option<Block> {
+    fetched.as_ref().filter(|(position, _)| *position == at).map(|(_, block)| block.clone())
 }
 
-async fn block_of<S: Source + Sync>(
+async fn read_block<S: ChunkSource + Sync>(
     source: &S,
     (group, chunk): (GroupId, &Chunk),
     open: &OpenChunk,
-    at: BlockAt,
-) -> Result<Block, Failure> {
-    let bytes = source.bytes(group, chunk, open.block(at.block)).await?;
-    open.table.block(at.block, &bytes).map_err(|what| Failure::Lost(format!("{}: {what}", name(group, chunk.id))))
+    at: BlockId,
+) -> Result<Block, TierError> {
+    let bytes = source.read_range(group, chunk, open.block(at.block)).await?;
+    open.table
+        .block(at.block, &bytes)
+        .map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
 }
 
 /// Locates records in one chunk. Returns `None` if the chunk does not contain the first record.
-pub(crate) async fn locate_in<S: Source + Sync>(
+pub(crate) async fn locate_in_chunk<S: ChunkSource + Sync>(
     source: &S,
     chunk: &Chunk,
-    wanted: Wanted,
-) -> Result<Option<Located>, Failure> {
-    let Wanted { group, stream, from_seq_num, .. } = wanted;
+    query: TierQuery,
+) -> Result<Option<FrameLocation>, TierError> {
+    let TierQuery { group, stream, from_seq_num, .. } = query;
     let open = source.open(group, chunk).await?;
-    let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: Goal::Any }, [open.table.clone()]);
-    let (mut fetched, mut run) = (None, None::<Run>);
+    let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
+    let (mut fetched, mut run) = (None, None::<RowRun>);
     loop {
-        let mut looks_left = u32::MAX;
-        let has = |at| held(&fetched, at);
-        match lookup.step(has, |_| true, &mut looks_left) {
-            Step::Need(at) => fetched = Some((at, block_of(source, (group, chunk), &open, at).await?)),
-            Step::Found(row) => {
+        let mut budget = u32::MAX;
+        let get_block = |at| cached_block(&fetched, at);
+        match lookup.step(get_block, |_| true, &mut budget) {
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, (group, chunk), &open, at).await?)),
+            CursorStep::Found(row) => {
                 let is_wanted = match &mut run {
                     None => row.covers(from_seq_num),
-                    Some(run) => run.takes(&row, wanted),
+                    Some(run) => run.try_extend(&row, query),
                 };
                 if !is_wanted {
                     break;
                 }
-                run.get_or_insert(Run::of(&row));
+                run.get_or_insert(RowRun::from_row(&row));
             }
-            Step::Paused | Step::Nothing => break,
+            CursorStep::Paused | CursorStep::Done => break,
         }
     }
-    Ok(run.map(|Run { range, end_seq_num }| Located { open, range, end_seq_num }))
+    Ok(run.map(|RowRun { range, end_seq_num }| FrameLocation { open, range, end_seq_num }))
 }
 
 /// A run of contiguous rows.
-struct Run {
+struct RowRun {
     range: Range<u64>,
     end_seq_num: u64,
 }
 
-impl Run {
-    const fn of(row: &Row) -> Self {
-        let start = row.place.offset;
+impl RowRun {
+    const fn from_row(row: &Row) -> Self {
+        let start = row.location.offset;
         Self { range: start..start + row.span_bytes as u64, end_seq_num: row.end_seq_num }
     }
 
-    fn takes(&mut self, row: &Row, wanted: Wanted) -> bool {
-        let end = row.place.offset + u64::from(row.span_bytes);
-        let goes_on = row.place.offset == self.range.end
+    fn try_extend(&mut self, row: &Row, query: TierQuery) -> bool {
+        let end = row.location.offset + u64::from(row.span_bytes);
+        let can_extend = row.location.offset == self.range.end
             && row.key.first_seq_num == self.end_seq_num
-            && end - self.range.start <= u64::from(wanted.bytes_max)
-            && self.end_seq_num - wanted.from_seq_num < u64::from(wanted.records_max);
-        if goes_on {
+            && end - self.range.start <= u64::from(query.bytes_max)
+            && self.end_seq_num - query.from_seq_num < u64::from(query.records_max);
+        if can_extend {
             (self.range.end, self.end_seq_num) = (end, row.end_seq_num);
         }
-        goes_on
+        can_extend
     }
 }
 
 /// Parses a chunk ID from the file name of an object.
 #[must_use]
-pub fn chunk_of(object: &str) -> Option<ChunkId> {
+pub fn parse_chunk_name(object: &str) -> Option<ChunkId> {
     let (term, number) = object.strip_suffix(".chunk")?.split_once('-')?;
     Some(ChunkId { term: u64::from_str_radix(term, 16).ok()?, number: u32::from_str_radix(number, 16).ok()? })
 }
 
 /// Returns the object name of a chunk, which messages also use.
 #[must_use]
-pub fn name(group: GroupId, ChunkId { term, number }: ChunkId) -> String {
+pub fn chunk_name(group: GroupId, ChunkId { term, number }: ChunkId) -> String {
     format!("{:08x}/{term:016x}-{number:08x}.chunk", group.0)
 }
 

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::find::Failure;
+use crate::find::TierError;
 
 /// Decides whether a bucket may be used. Requests wait while no decision exists. Clones share the decision.
 #[derive(Debug, Clone)]
-pub struct Gate(watch::Sender<Option<Result<(), String>>>);
+pub struct BucketGate(watch::Sender<Option<Result<(), String>>>);
 
-impl Default for Gate {
+impl Default for BucketGate {
     fn default() -> Self {
         Self(watch::Sender::new(None))
     }
 }
 
-impl Gate {
+impl BucketGate {
     /// Lets requests through.
     pub fn open(&self) {
         self.0.send_replace(Some(Ok(())));
@@ -28,14 +28,15 @@ impl Gate {
     }
 
     /// Waits for a decision, for at most [`WAIT_MAX`].
-    pub(crate) async fn pass(&self) -> Result<(), Failure> {
+    pub(crate) async fn pass(&self) -> Result<(), TierError> {
         let mut decision = self.0.subscribe();
         let decided = async { decision.wait_for(Option::is_some).await.ok().and_then(|decided| decided.clone()) };
         let decided = tokio::time::timeout(WAIT_MAX, decided).await.ok().flatten();
-        let undecided = || Err("the startup probe and the comparison with the other nodes' buckets have not finished".to_owned());
+        let undecided =
+            || Err("the startup probe and the comparison with the other nodes' buckets have not finished".to_owned());
         decided
             .unwrap_or_else(undecided)
-            .map_err(|reason| Failure::NotNow(format!("the bucket is not in use: {reason}")))
+            .map_err(|reason| TierError::Unavailable(format!("the bucket is not in use: {reason}")))
     }
 }
 

@@ -13,38 +13,41 @@ use tokio::time::timeout;
 
 /// An exponentially weighted moving average of a bucket's response time, in microseconds.
 #[derive(Debug, Default)]
-pub(crate) struct Usual(AtomicU64);
+pub(crate) struct LatencyEstimate(AtomicU64);
 
-impl Usual {
+impl LatencyEstimate {
     /// Sends a request, and sends a second one if the first takes far longer than average. Returns the first response.
-    pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(&self, ask: impl Fn() -> F) -> Result<T, E> {
-        let (begun, usual_us) = (Instant::now(), self.0.load(Ordering::Relaxed));
-        let mut first = pin!(ask());
-        let late = Duration::from_micros(usual_us * LATE).max(LATE_MIN);
-        let answer = match timeout(late, &mut first).await {
-            Ok(answer) => answer,
+    pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        send_request: impl Fn() -> F,
+    ) -> Result<T, E> {
+        let (started, average_us) = (Instant::now(), self.0.load(Ordering::Relaxed));
+        let mut first = pin!(send_request());
+        let hedge_delay = Duration::from_micros(average_us * HEDGE_FACTOR).max(HEDGE_DELAY_MIN);
+        let response = match timeout(hedge_delay, &mut first).await {
+            Ok(response) => response,
             Err(_) => {
-                let mut second = pin!(ask());
+                let mut second = pin!(send_request());
                 poll_fn(|cx| match first.as_mut().poll(cx) {
-                    Poll::Ready(answer) => Poll::Ready(answer),
+                    Poll::Ready(response) => Poll::Ready(response),
                     Poll::Pending => second.as_mut().poll(cx),
                 })
                 .await
             }
         };
-        if answer.is_ok() {
-            let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+        if response.is_ok() {
+            let elapsed_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
             // Concurrent updates may overwrite each other. The estimate need not be exact.
-            self.0.store((usual_us * (WEIGHT - 1) + took_us) / WEIGHT, Ordering::Relaxed);
+            self.0.store((average_us * (WEIGHT - 1) + elapsed_us) / WEIGHT, Ordering::Relaxed);
         }
-        answer
+        response
     }
 }
 
 /// A request is hedged after this multiple of the average latency.
-const LATE: u64 = 5;
+const HEDGE_FACTOR: u64 = 5;
 /// Minimum delay before a request is hedged.
-const LATE_MIN: Duration = Duration::from_millis(200);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(200);
 /// The newest sample has a weight of 1/`WEIGHT` in the average.
 const WEIGHT: u64 = 16;
 
@@ -55,16 +58,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_that_never_comes_is_asked_for_again() {
-        let (usual, asked) = (Usual::default(), AtomicU64::new(0));
-        let ask = || async {
-            match asked.fetch_add(1, Ordering::Relaxed) {
+    async fn stalled_request_is_hedged() {
+        let (estimate, requests_count) = (LatencyEstimate::default(), AtomicU64::new(0));
+        let send_request = || async {
+            match requests_count.fetch_add(1, Ordering::Relaxed) {
                 0 => pending().await,
                 number => Ok::<_, ()>(number),
             }
         };
-        assert_eq!(usual.hedged(ask).await, Ok(1));
-        assert_eq!(usual.hedged(ask).await, Ok(2), "a fast request is not hedged");
-        assert_eq!(asked.into_inner(), 3);
+        assert_eq!(estimate.hedged(send_request).await, Ok(1));
+        assert_eq!(estimate.hedged(send_request).await, Ok(2), "a fast request is not hedged");
+        assert_eq!(requests_count.into_inner(), 3);
     }
 }

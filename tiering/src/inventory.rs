@@ -16,30 +16,33 @@ use model::mutation::{Mutation, planted};
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkId};
-use crate::find::{CATALOGS, Failure, name};
+use crate::find::{CATALOGS, TierError, chunk_name};
 use crate::lineage::{awaits_confirmation, restores_between};
 
 /// Read access to a tier. Every method fails if the bucket is unavailable.
-pub trait Store {
+pub trait InventoryStore {
     /// Lists the groups that have a catalog folder.
-    fn list_groups(&self) -> impl Future<Output = Result<Vec<GroupId>, Failure>>;
+    fn list_groups(&self) -> impl Future<Output = Result<Vec<GroupId>, TierError>>;
     /// Lists the catalogs and the notes of a group, each newest first.
-    fn list_catalogs(&self, group: GroupId) -> impl Future<Output = Result<(Vec<Dated>, Vec<Dated>), Failure>>;
+    fn list_catalogs(
+        &self,
+        group: GroupId,
+    ) -> impl Future<Output = Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError>>;
     /// Lists the chunks of a group with their sizes in bytes.
-    fn list_chunks(&self, group: GroupId) -> impl Future<Output = Result<Vec<(ChunkId, u64)>, Failure>>;
+    fn list_chunks(&self, group: GroupId) -> impl Future<Output = Result<Vec<(ChunkId, u64)>, TierError>>;
     /// Reads objects by name. Objects that do not exist are omitted from the result.
-    fn read(&self, names: Vec<String>) -> impl Future<Output = Result<Vec<(String, Bytes)>, Failure>>;
+    fn read(&self, names: Vec<String>) -> impl Future<Output = Result<Vec<(String, Bytes)>, TierError>>;
     /// Reads the indexes of chunks. Chunks that are missing or corrupt are omitted from the result.
     fn read_indexes(
         &self,
         group: GroupId,
         chunks: Vec<(ChunkId, u64)>,
-    ) -> impl Future<Output = Result<Vec<(Chunk, Vec<Row>)>, Failure>>;
+    ) -> impl Future<Output = Result<Vec<(Chunk, Vec<Row>)>, TierError>>;
 }
 
 /// A catalog or a note, as a listing describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dated {
+pub struct CatalogObject {
     /// The name of the object.
     pub name: String,
     /// The applied index of the group when the write started.
@@ -92,7 +95,8 @@ impl TieredGroup {
         let has_no_catalog = planted!(self.catalog.is_none(), MissingCatalogIgnored => false);
         let catalog = has_no_catalog.then(|| missing_catalog(self.id));
         let corrupt = self.corrupt.iter().map(|name| format!("{name} is corrupt"));
-        let chunks = self.missing.iter().map(|chunk| format!("{} is missing or corrupt", name(self.id, chunk.id)));
+        let chunks =
+            self.missing.iter().map(|chunk| format!("{} is missing or corrupt", chunk_name(self.id, chunk.id)));
         catalog.into_iter().chain(corrupt).chain(chunks).collect()
     }
 
@@ -114,14 +118,14 @@ pub fn missing_catalog(group: GroupId) -> String {
 /// # Errors
 ///
 /// Fails if the bucket is unavailable or contains no catalog.
-pub async fn load(store: &impl Store, summarize: Summarize) -> Result<Vec<TieredGroup>, Failure> {
-    let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_of_class()).collect();
+pub async fn load(store: &impl InventoryStore, summarize: Summarize) -> Result<Vec<TieredGroup>, TierError> {
+    let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_class_group()).collect();
     let mut loaded = BTreeMap::new();
     for id in &listed | &BTreeSet::from([GroupId::METADATA]) {
         loaded.insert(id, load_group(store, id, summarize).await?);
     }
     let counts = loaded.values().filter_map(|group| Some(group.summary(summarize)?.groups_count));
-    let no_catalog = || Failure::Lost("there is no catalog in this tier: check the URL".to_owned());
+    let no_catalog = || TierError::Lost("there is no catalog in this tier: check the URL".to_owned());
     let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
     let mut groups = Vec::new();
     for id in (0..=groups_count).map(GroupId) {
@@ -154,24 +158,28 @@ fn most_frequent(counts: impl Iterator<Item = u32>) -> Option<u32> {
 /// # Errors
 ///
 /// Fails if the bucket is unavailable.
-pub async fn load_group(store: &impl Store, id: GroupId, summarize: Summarize) -> Result<TieredGroup, Failure> {
+pub async fn load_group(
+    store: &impl InventoryStore,
+    id: GroupId,
+    summarize: Summarize,
+) -> Result<TieredGroup, TierError> {
     let (catalogs, notes) = store.list_catalogs(id).await?;
     let objects = store.list_chunks(id).await?;
-    let terms = catalogs.iter().chain(&notes).map(|dated| dated.term).chain(objects.iter().map(|(id, _)| id.term));
+    let terms = catalogs.iter().chain(&notes).map(|object| object.term).chain(objects.iter().map(|(id, _)| id.term));
     let term_max = terms.max().unwrap_or(0);
 
     let (mut corrupt, mut newest, mut catalog, mut listed) = (Vec::new(), None, None, Vec::new());
-    for dated in catalogs {
-        let bytes = store.read(vec![dated.name.clone()]).await?.pop().map(|(_, bytes)| bytes);
+    for object in catalogs {
+        let bytes = store.read(vec![object.name.clone()]).await?.pop().map(|(_, bytes)| bytes);
         if let Some(summary) = bytes.as_deref().and_then(summarize) {
-            (newest, catalog, listed) = (Some(dated), bytes, summary.chunks);
+            (newest, catalog, listed) = (Some(object), bytes, summary.chunks);
             break;
         }
-        corrupt.push(dated.name);
+        corrupt.push(object.name);
     }
     // An earlier restore did not adopt the unlisted objects that predate it, and their sequence numbers may have been
     // reissued since.
-    let (term, index) = newest.as_ref().map_or((0, 0), |dated| (dated.term, dated.index));
+    let (term, index) = newest.as_ref().map_or((0, 0), |object| (object.term, object.index));
     let is_current = |object_term| planted!(restores_between(object_term, term) == 0, AbandonedChunksRestored => true);
 
     let note_indexes: BTreeMap<_, _> =
@@ -199,17 +207,17 @@ pub async fn load_group(store: &impl Store, id: GroupId, summarize: Summarize) -
     for (chunk, _) in &chunks {
         expected.remove(&chunk.id);
     }
-    let (catalog_age, missing) = (newest.map(|dated| dated.age), expected.into_values().collect());
+    let (catalog_age, missing) = (newest.map(|object| object.age), expected.into_values().collect());
     Ok(TieredGroup { id, catalog, catalog_age, notes, chunks, missing, corrupt, term_max })
 }
 
 /// Splits the files in the catalog folder of a group, given with their ages, into catalogs and notes, newest first.
 ///
 /// Files with other names, such as folder markers, are ignored.
-pub fn catalogs_and_notes<'a>(
+pub fn split_catalogs_and_notes<'a>(
     group: GroupId,
     files: impl Iterator<Item = (&'a str, Duration)>,
-) -> (Vec<Dated>, Vec<Dated>) {
+) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
     let (mut catalogs, mut notes) = (Vec::new(), Vec::new());
     for (file, age) in files {
         let numbers: Option<Vec<_>> = file.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
@@ -218,17 +226,21 @@ pub fn catalogs_and_notes<'a>(
             Some(&[index, term, _]) => (&mut notes, index, term),
             Some(_) | None => continue,
         };
-        list.push(Dated { name: format!("{CATALOGS}/{:08x}/{file}", group.0), index, term, age });
+        list.push(CatalogObject { name: format!("{CATALOGS}/{:08x}/{file}", group.0), index, term, age });
     }
     // The term comes first: a restored group may continue from a lower index than the original server reached.
     for list in [&mut catalogs, &mut notes] {
-        list.sort_by_key(|dated| Reverse((dated.term, dated.index)));
+        list.sort_by_key(|object| Reverse((object.term, object.index)));
     }
     (catalogs, notes)
 }
 
 /// Returns the catalogs that a leader in `term` may delete. `catalogs` is sorted newest first.
-pub fn superseded_catalogs(catalogs: Vec<Dated>, term: u64, confirmed_term: u64) -> impl Iterator<Item = Dated> {
+pub fn superseded_catalogs(
+    catalogs: Vec<CatalogObject>,
+    term: u64,
+    confirmed_term: u64,
+) -> impl Iterator<Item = CatalogObject> {
     catalogs.into_iter().skip(CATALOGS_KEPT).filter(move |old| !awaits_confirmation(old.term, term, confirmed_term))
 }
 
@@ -248,8 +260,9 @@ mod tests {
     #[test]
     fn a_catalog_written_after_a_restore_is_newest_and_earlier_ones_wait_for_confirmation() {
         let files = ["5-2", "00000001", "6-2", "7-2", "8-2-1", "9-2", "4-100002", "9-2_$folder$"];
-        let (catalogs, notes) = catalogs_and_notes(GroupId(1), files.into_iter().map(|file| (file, Duration::ZERO)));
-        assert_eq!(catalogs.iter().map(|dated| dated.index).collect::<Vec<_>>(), [4, 9, 7, 6, 5]);
+        let (catalogs, notes) =
+            split_catalogs_and_notes(GroupId(1), files.into_iter().map(|file| (file, Duration::ZERO)));
+        assert_eq!(catalogs.iter().map(|object| object.index).collect::<Vec<_>>(), [4, 9, 7, 6, 5]);
         assert_eq!(notes.len(), 1);
         assert_eq!(superseded_catalogs(catalogs.clone(), 0x10_0002, 0).count(), 0);
         assert_eq!(superseded_catalogs(catalogs, 0x10_0002, 0x10_0002).count(), 2);

@@ -26,17 +26,17 @@ use bytes::Bytes;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use self::contents::{Blob, Contents, Kept, Slot, Write};
-use self::fence::{Listed, Slots};
+use self::contents::{Blob, FileWrite, JournalObject, Slot, StoredFile};
+use self::fence::{SlotListing, Slots};
 use crate::bucket::Bucket;
 use crate::create::{Sink as _, create};
-use crate::find::Failure;
+use crate::find::TierError;
 use crate::progress;
 use crate::zones::Zones;
 
 /// The buckets and the folder that hold a journal.
 #[derive(Debug)]
-pub struct Place {
+pub struct JournalLocation {
     slots: Slots,
     /// The bucket for whole-file uploads. Appends never wait for these.
     home: Bucket,
@@ -46,9 +46,9 @@ pub struct Place {
 /// An open journal, held by its current owner.
 #[derive(Debug)]
 pub struct Journal {
-    place: Arc<Place>,
+    location: Arc<JournalLocation>,
     /// The contents of the next object.
-    contents: Contents,
+    contents: JournalObject,
     /// The slot of the next object.
     next: Slot,
     blobs_count: u64,
@@ -58,12 +58,12 @@ pub struct Journal {
 
 /// A file that has been uploaded but is not yet referenced by a journal object.
 #[derive(Debug)]
-pub struct Uploaded {
+pub struct UploadedFile {
     blob: Blob,
     bytes: u64,
 }
 
-impl Place {
+impl JournalLocation {
     /// Creates the location of the journal `name`, with journal objects in `zones` and whole files in `home`.
     #[must_use]
     pub fn new(name: &str, zones: Vec<Bucket>, home: Bucket) -> Self {
@@ -76,25 +76,25 @@ impl Place {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn is_begun(&self) -> Result<bool, Failure> {
-        match self.home.whole(&self.begun()).await {
+    pub async fn is_initialized(&self) -> Result<bool, TierError> {
+        match self.home.get_object(&self.marker_name()).await {
             Ok(_) => Ok(true),
-            Err(Failure::Lost(_)) => Ok(false),
-            Err(failure @ Failure::NotNow(_)) => Err(failure),
+            Err(TierError::Lost(_)) => Ok(false),
+            Err(failure @ TierError::Unavailable(_)) => Err(failure),
         }
     }
 
-    fn begun(&self) -> String {
+    fn marker_name(&self) -> String {
         format!("{}/begun", self.folder)
     }
 
-    fn blobs(&self) -> String {
+    fn blobs_folder(&self) -> String {
         format!("{}/files", self.folder)
     }
 
     /// Returns the object name and the file offset of each part of a blob.
-    fn parts(&self, Blob { epoch, number }: Blob, bytes: u64) -> impl Iterator<Item = (String, u64)> + use<> {
-        let folder = self.blobs();
+    fn blob_parts(&self, Blob { epoch, number }: Blob, bytes: u64) -> impl Iterator<Item = (String, u64)> + use<> {
+        let folder = self.blobs_folder();
         let name = move |part: u64| (format!("{folder}/{epoch:08x}-{number:016x}-{part:08x}"), part * PART_BYTES);
         (0..bytes.div_ceil(PART_BYTES)).map(name)
     }
@@ -102,19 +102,19 @@ impl Place {
     /// Deletes objects in the background: the slots that `slots` returns for each zone index, and the blob parts in
     /// `parts`. The next owner cleans up after any failure.
     fn delete(&self, slots: impl Fn(usize) -> Vec<Slot>, parts: Vec<String>) {
-        let names = |at| slots(at).into_iter().map(|slot| self.slots.name(slot)).collect::<Vec<_>>();
-        let zones = self.slots.buckets().iter().enumerate().map(|(at, bucket)| (bucket.clone(), names(at)));
+        let names = |zone| slots(zone).into_iter().map(|slot| self.slots.name(slot)).collect::<Vec<_>>();
+        let zones = self.slots.buckets().iter().enumerate().map(|(zone, bucket)| (bucket.clone(), names(zone)));
         for (bucket, mut names) in zones.chain([(self.home.clone(), parts)]).filter(|(_, names)| !names.is_empty()) {
             tokio::spawn(async move {
-                let mut under_way = JoinSet::new();
+                let mut in_flight = JoinSet::new();
                 loop {
-                    while under_way.len() < DELETES_MAX
+                    while in_flight.len() < DELETES_MAX
                         && let Some(name) = names.pop()
                     {
                         let bucket = bucket.clone();
-                        under_way.spawn(async move { bucket.delete(&name).await });
+                        in_flight.spawn(async move { bucket.delete(&name).await });
                     }
-                    if !matches!(under_way.join_next().await, Some(Ok(Ok(())))) {
+                    if !matches!(in_flight.join_next().await, Some(Ok(Ok(())))) {
                         return;
                     }
                 }
@@ -132,39 +132,39 @@ impl Journal {
     /// # Errors
     ///
     /// Fails if too few buckets respond, another node is taking over concurrently, or part of the journal is lost.
-    pub async fn open(place: Arc<Place>, dir: &Path, nonce: u64) -> Result<Self, Failure> {
-        let is_begun = place.is_begun().await?;
-        let listed = place.slots.list().await?;
+    pub async fn open(location: Arc<JournalLocation>, dir: &Path, nonce: u64) -> Result<Self, TierError> {
+        let is_initialized = location.is_initialized().await?;
+        let listed = location.slots.list().await?;
         // A majority of the journal's own buckets has an object of every epoch. With most buckets empty, the remaining
         // one may lack commits, and another node may be writing to a different majority.
-        if is_begun && 2 * listed.empty_count() > place.slots.buckets().len() {
-            return Err(not_there(&place));
+        if is_initialized && 2 * listed.empty_count() > location.slots.buckets().len() {
+            return Err(journal_missing_error(&location));
         }
-        let epoch = place.slots.claim(&listed, 0, nonce).await?;
-        let (last, listed) = place.slots.seal(&listed, epoch).await?;
-        if is_begun && last.is_none() {
-            return Err(not_there(&place));
+        let epoch = location.slots.claim_epoch(&listed, 0, nonce).await?;
+        let (last, listed) = location.slots.seal(&listed, epoch).await?;
+        if is_initialized && last.is_none() {
+            return Err(journal_missing_error(&location));
         }
-        let mut journal = Self::at(place, last.unwrap_or_default(), Slot::first(epoch));
-        journal.fetch(dir, &listed).await?;
+        let mut journal = Self::new(location, last.unwrap_or_default(), Slot::first(epoch));
+        journal.restore_files(dir, &listed).await?;
         // The last object may exist in only one bucket, where a later owner could miss it. Commit it again as the first
         // object of this epoch.
         journal.commit().await?;
-        if !is_begun {
-            create(&journal.place.home, &journal.place.begun(), Bytes::new()).await?;
+        if !is_initialized {
+            create(&journal.location.home, &journal.location.marker_name(), Bytes::new()).await?;
         }
-        journal.delete_strays(&listed).await;
+        journal.delete_orphans(&listed).await;
         Ok(journal)
     }
 
-    const fn at(place: Arc<Place>, contents: Contents, next: Slot) -> Self {
-        Self { place, contents, next, blobs_count: 0, replaced: Vec::new() }
+    const fn new(location: Arc<JournalLocation>, contents: JournalObject, next: Slot) -> Self {
+        Self { location, contents, next, blobs_count: 0, replaced: Vec::new() }
     }
 
     /// Adds a file of `bytes` bytes that starts with `head` and is otherwise zero.
-    pub fn make(&mut self, name: String, bytes: u64, head: &Bytes) {
+    pub fn create_file(&mut self, name: String, bytes: u64, head: &Bytes) {
         let head = head.slice(..head.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
-        self.keep(name, Kept::Written { bytes, head, since: None });
+        self.insert_file(name, StoredFile::Incremental { bytes, head, since: None });
     }
 
     /// Adds a write to the next commit. The range must never have been written before.
@@ -173,48 +173,51 @@ impl Journal {
     ///
     /// Panics if the file was not added with [`Journal::create_file`].
     pub fn write(&mut self, name: String, offset: u64, bytes: Bytes) {
-        let Some(Kept::Written { since, .. }) = self.contents.files.get_mut(&name) else { panic!("{name} was not created in the journal") };
+        let Some(StoredFile::Incremental { since, .. }) = self.contents.files.get_mut(&name) else {
+            panic!("{name} was not created in the journal")
+        };
         since.get_or_insert(self.contents.number);
-        self.contents.writes.push(Write { name, offset, bytes });
+        self.contents.writes.push(FileWrite { name, offset, bytes });
     }
 
     /// Uploads a whole file, concurrently with commits. The file must not change during the upload.
-    pub fn upload(&mut self, path: PathBuf) -> impl Future<Output = Result<Uploaded, Failure>> + use<> {
+    pub fn upload(&mut self, path: PathBuf) -> impl Future<Output = Result<UploadedFile, TierError>> + use<> {
         self.blobs_count += 1;
-        let (place, blob) = (Arc::clone(&self.place), Blob { epoch: self.next.epoch, number: self.blobs_count });
+        let (location, blob) = (Arc::clone(&self.location), Blob { epoch: self.next.epoch, number: self.blobs_count });
         async move {
-            let failed = |error: &dyn std::fmt::Display| Failure::NotNow(format!("{}: {error}", path.display()));
+            let failed = |error: &dyn std::fmt::Display| TierError::Unavailable(format!("{}: {error}", path.display()));
             let file = Arc::new(File::open(&path).map_err(|error| failed(&error))?);
             let bytes = file.metadata().map_err(|error| failed(&error))?.len();
-            for (name, offset) in place.parts(blob, bytes) {
+            for (name, offset) in location.blob_parts(blob, bytes) {
                 let file = Arc::clone(&file);
                 let read = move || {
-                    let mut part = vec![0; usize::try_from(PART_BYTES.min(bytes - offset)).expect("a part fits in memory")];
-                    file.read_exact_at(&mut part, offset).map(|()| contents::sealed(part))
+                    let mut part =
+                        vec![0; usize::try_from(PART_BYTES.min(bytes - offset)).expect("a part fits in memory")];
+                    file.read_exact_at(&mut part, offset).map(|()| contents::append_checksum(part))
                 };
                 let part = spawn_blocking(read).await.map_err(|error| failed(&error))?;
                 let part = part.map_err(|error| failed(&error))?;
-                patiently(|| create(&place.home, &name, part.clone())).await?;
+                retry_with_timeout(|| create(&location.home, &name, part.clone())).await?;
             }
-            Ok(Uploaded { blob, bytes })
+            Ok(UploadedFile { blob, bytes })
         }
     }
 
     /// Makes an uploaded file the contents of `name`.
-    pub fn put(&mut self, name: String, Uploaded { blob, bytes }: Uploaded) {
-        self.keep(name, Kept::Whole { bytes, blob });
+    pub fn put_file(&mut self, name: String, UploadedFile { blob, bytes }: UploadedFile) {
+        self.insert_file(name, StoredFile::Whole { bytes, blob });
     }
 
     /// Removes a file from the journal.
     pub fn remove(&mut self, name: &str) {
-        if let Some(Kept::Whole { bytes, blob }) = self.contents.files.remove(name) {
+        if let Some(StoredFile::Whole { bytes, blob }) = self.contents.files.remove(name) {
             self.replaced.push((blob, bytes));
         }
     }
 
-    fn keep(&mut self, name: String, kept: Kept) {
+    fn insert_file(&mut self, name: String, stored: StoredFile) {
         self.remove(&name);
-        self.contents.files.insert(name, kept);
+        self.contents.files.insert(name, stored);
     }
 
     /// Makes all changes since the last commit durable.
@@ -222,15 +225,15 @@ impl Journal {
     /// # Errors
     ///
     /// Fails if the changes are not known to be durable. The journal must then be opened again before further use.
-    pub async fn commit(&mut self) -> Result<(), Failure> {
+    pub async fn commit(&mut self) -> Result<(), TierError> {
         let unneeded = self.contents.trim();
         let object = self.contents.encode();
-        patiently(|| self.place.slots.fill(self.next, object.clone())).await?;
-        self.contents.stored_at(self.next);
-        self.next = self.next.behind(1);
-        let Self { place, replaced, .. } = self;
-        let parts = replaced.drain(..).flat_map(|(blob, bytes)| place.parts(blob, bytes)).map(|(name, _)| name);
-        place.delete(|_| unneeded.clone(), parts.collect());
+        retry_with_timeout(|| self.location.slots.fill(self.next, object.clone())).await?;
+        self.contents.mark_stored(self.next);
+        self.next = self.next.advance(1);
+        let Self { location, replaced, .. } = self;
+        let parts = replaced.drain(..).flat_map(|(blob, bytes)| location.blob_parts(blob, bytes)).map(|(name, _)| name);
+        location.delete(|_| unneeded.clone(), parts.collect());
         Ok(())
     }
 
@@ -240,75 +243,86 @@ impl Journal {
     /// # Errors
     ///
     /// Fails if the journal was taken over or ownership cannot be determined.
-    pub async fn confirm(&self) -> Result<(), Failure> {
-        patiently(|| self.place.slots.find_free(self.next)).await
+    pub async fn confirm_ownership(&self) -> Result<(), TierError> {
+        retry_with_timeout(|| self.location.slots.check_not_fenced(self.next)).await
     }
 
     /// Restores the journal's files into `dir`.
-    async fn fetch(&self, dir: &Path, listed: &Listed) -> Result<(), Failure> {
-        let failed = |error: std::io::Error| Failure::NotNow(format!("{}: {error}", dir.display()));
-        let write = |writes: &[Write]| {
+    async fn restore_files(&self, dir: &Path, listed: &SlotListing) -> Result<(), TierError> {
+        let failed = |error: std::io::Error| TierError::Unavailable(format!("{}: {error}", dir.display()));
+        let write = |writes: &[FileWrite]| {
             // An object may also contain writes to files that have since been removed.
-            let mut kept = writes.iter().filter(|write| self.contents.files.contains_key(&write.name));
-            let each = |Write { name, offset, bytes }: &Write| {
+            let mut live_writes = writes.iter().filter(|write| self.contents.files.contains_key(&write.name));
+            let apply_write = |FileWrite { name, offset, bytes }: &FileWrite| {
                 File::options().write(true).open(dir.join(name))?.write_all_at(bytes, *offset)
             };
-            kept.try_for_each(each).map_err(failed)
+            live_writes.try_for_each(apply_write).map_err(failed)
         };
-        let mut wanted = Vec::new();
-        for (name, kept) in &self.contents.files {
+        let mut downloads = Vec::new();
+        for (name, stored) in &self.contents.files {
             let file = File::create_new(dir.join(name)).map_err(failed)?;
-            match kept {
-                Kept::Written { bytes, head, .. } => {
+            match stored {
+                StoredFile::Incremental { bytes, head, .. } => {
                     file.set_len(*bytes).and_then(|()| file.write_all_at(head, 0)).map_err(failed)?;
                 }
-                Kept::Whole { bytes, blob } => {
-                    let parts = self.place.parts(*blob, *bytes);
-                    wanted.extend(parts.map(|(object, offset)| Wanted::Part { object, name: name.clone(), offset }));
+                StoredFile::Whole { bytes, blob } => {
+                    let parts = self.location.blob_parts(*blob, *bytes);
+                    downloads.extend(parts.map(|(object, offset)| JournalDownload::Part {
+                        object,
+                        name: name.clone(),
+                        offset,
+                    }));
                 }
             }
         }
-        wanted.extend(self.contents.earlier().map(Wanted::Object));
-        let (mut under_way, mut bytes) = (JoinSet::new(), 0);
+        downloads.extend(self.contents.referenced_slots().map(JournalDownload::Object));
+        let (mut in_flight, mut bytes) = (JoinSet::new(), 0);
         loop {
-            while under_way.len() < FETCHES_MAX
+            while in_flight.len() < FETCHES_MAX
                 && bytes < FETCH_BYTES_MAX
-                && let Some(next) = wanted.pop()
+                && let Some(next) = downloads.pop()
             {
-                let next_bytes = if let Wanted::Object(slot) = &next { listed.bytes(*slot) } else { PART_BYTES };
-                let fetched = next.fetch(Arc::clone(&self.place), listed);
+                let next_bytes =
+                    if let JournalDownload::Object(slot) = &next { listed.bytes(*slot) } else { PART_BYTES };
+                let fetched = next.fetch(Arc::clone(&self.location), listed);
                 bytes += next_bytes;
-                under_way.spawn(async move { (fetched.await, next_bytes) });
+                in_flight.spawn(async move { (fetched.await, next_bytes) });
             }
-            let Some(ended) = under_way.join_next().await else { return write(&self.contents.writes) };
-            let (writes, fetched_bytes) = ended.map_err(|error| Failure::NotNow(error.to_string()))?;
+            let Some(finished) = in_flight.join_next().await else { return write(&self.contents.writes) };
+            let (writes, fetched_bytes) = finished.map_err(|error| TierError::Unavailable(error.to_string()))?;
             write(&writes?)?;
             bytes -= fetched_bytes;
         }
     }
 
     /// Deletes the unreferenced objects that earlier owners left behind.
-    async fn delete_strays(&self, listed: &Listed) {
-        let Self { place, contents, next, .. } = self;
-        let needed: BTreeSet<_> = contents.earlier().collect();
+    async fn delete_orphans(&self, listed: &SlotListing) {
+        let Self { location, contents, next, .. } = self;
+        let needed: BTreeSet<_> = contents.referenced_slots().collect();
         // Delete a slot only in the zones where it was listed as filled: another zone may have a fence with the same
         // name.
-        let strays =
+        let orphans =
             |zone| listed.filled_in(zone).filter(|slot| slot.epoch < next.epoch && !needed.contains(slot)).collect();
-        let whole = contents.files.values().filter_map(|kept| match kept {
-            Kept::Whole { bytes, blob } => Some(place.parts(*blob, *bytes)),
-            Kept::Written { .. } => None,
+        let blobs = contents.files.values().filter_map(|stored| match stored {
+            StoredFile::Whole { bytes, blob } => Some(location.blob_parts(*blob, *bytes)),
+            StoredFile::Incremental { .. } => None,
         });
-        let named: BTreeSet<_> = whole.flatten().map(|(name, _)| name).collect();
-        let (folder, ours) = (place.blobs(), format!("{:08x}", next.epoch));
-        let parts = place.home.sizes(&folder).await.unwrap_or_default().into_iter().filter(|(name, _)| *name < ours);
-        let parts = parts.map(|(name, _)| format!("{folder}/{name}")).filter(|name| !named.contains(name));
-        place.delete(strays, parts.collect());
+        let referenced: BTreeSet<_> = blobs.flatten().map(|(name, _)| name).collect();
+        let (folder, epoch_prefix) = (location.blobs_folder(), format!("{:08x}", next.epoch));
+        let parts = location
+            .home
+            .list_sizes(&folder)
+            .await
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|(name, _)| *name < epoch_prefix);
+        let parts = parts.map(|(name, _)| format!("{folder}/{name}")).filter(|name| !referenced.contains(name));
+        location.delete(orphans, parts.collect());
     }
 }
 
 /// An object that a new owner must download.
-enum Wanted {
+enum JournalDownload {
     Object(Slot),
     /// A part of a blob, to be written to the file `name` at `offset`.
     Part {
@@ -318,16 +332,20 @@ enum Wanted {
     },
 }
 
-impl Wanted {
-    fn fetch(self, place: Arc<Place>, listed: &Listed) -> impl Future<Output = Result<Vec<Write>, Failure>> + use<> {
-        let lacking = if let Self::Object(slot) = &self { listed.lacking(*slot) } else { Vec::new() };
+impl JournalDownload {
+    fn fetch(
+        self,
+        location: Arc<JournalLocation>,
+        listed: &SlotListing,
+    ) -> impl Future<Output = Result<Vec<FileWrite>, TierError>> + use<> {
+        let missing_zones = if let Self::Object(slot) = &self { listed.zones_missing(*slot) } else { Vec::new() };
         async move {
             match self {
-                Self::Object(slot) => Ok(place.slots.read(slot, &lacking).await?.writes),
+                Self::Object(slot) => Ok(location.slots.read(slot, &missing_zones).await?.writes),
                 Self::Part { object, name, offset } => {
-                    let bytes = contents::unsealed(&place.home.whole(&object).await?);
-                    let bytes = bytes.ok_or_else(|| Failure::Lost(format!("{object} is corrupt")))?;
-                    Ok(vec![Write { name, offset, bytes }])
+                    let bytes = contents::strip_checksum(&location.home.get_object(&object).await?);
+                    let bytes = bytes.ok_or_else(|| TierError::Lost(format!("{object} is corrupt")))?;
+                    Ok(vec![FileWrite { name, offset, bytes }])
                 }
             }
         }
@@ -336,21 +354,27 @@ impl Wanted {
 
 /// Retries `attempt` until it succeeds, fails permanently, or [`RETRY_TIMEOUT`] has passed. An attempt that makes
 /// progress is not interrupted.
-async fn patiently<F: Future<Output = Result<(), Failure>>>(attempt: impl Fn() -> F) -> Result<(), Failure> {
-    let (deadline, mut last) = (Instant::now() + PATIENCE, "timed out waiting for a majority of the buckets".to_owned());
+async fn retry_with_timeout<F: Future<Output = Result<(), TierError>>>(
+    attempt: impl Fn() -> F,
+) -> Result<(), TierError> {
+    let (deadline, mut last_error) =
+        (Instant::now() + RETRY_TIMEOUT, "timed out waiting for a majority of the buckets".to_owned());
     while Instant::now() < deadline {
-        match progress::timeout(PATIENCE, attempt()).await {
-            Some(Err(Failure::NotNow(why))) => last = why,
-            Some(decided @ (Ok(()) | Err(Failure::Lost(_)))) => return decided,
+        match progress::timeout(RETRY_TIMEOUT, attempt()).await {
+            Some(Err(TierError::Unavailable(reason))) => last_error = reason,
+            Some(result @ (Ok(()) | Err(TierError::Lost(_)))) => return result,
             None => break,
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-    Err(Failure::NotNow(last))
+    Err(TierError::Unavailable(last_error))
 }
 
-fn not_there(place: &Place) -> Failure {
-    Failure::Lost(format!("{} was created in other buckets, or its objects are lost; check the bucket URLs of the storage class", place.folder))
+fn journal_missing_error(location: &JournalLocation) -> TierError {
+    TierError::Lost(format!(
+        "{} was created in other buckets, or its objects are lost; check the bucket URLs of the storage class",
+        location.folder
+    ))
 }
 
 /// The folder that contains all journals.
@@ -364,5 +388,5 @@ const DELETES_MAX: usize = 8;
 /// Size of the objects into which a whole file is split.
 const PART_BYTES: u64 = 8 << 20;
 /// Time for which an append waits for unavailable buckets.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

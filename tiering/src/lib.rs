@@ -49,14 +49,14 @@ mod weather_tests;
 #[cfg(feature = "bucket")]
 pub mod zones;
 
-pub use chunk::{Chunk, ChunkBuilder, ChunkId, OpenChunk, Packing, ROW_BYTES};
+pub use chunk::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, OpenChunk, ROW_BYTES};
 pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
-pub use create::{Name, Quorum, Sink, create};
+pub use create::{CreateOutcome, Sink, WriteQuorum, create};
 pub use find::{
-    Change, Failure, Found, Known, Located, Slice, Source, Wanted, chunk_of, find, frames, locate, name, note_name,
-    rows_of, streams_of,
+    ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError, TierQuery,
+    chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,
 };
-pub use memory::{Memory, at_once};
+pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;
-pub use pages::{Compression, PAGE_BYTES, Pages};
+pub use pages::{Compression, PAGE_BYTES, PageDirectory};

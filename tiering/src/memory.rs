@@ -12,17 +12,20 @@ use model::{GroupId, StreamId};
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
-use crate::find::{Failure, Found, Known, Slice, Source, Wanted, find, frames, name, rows_of, streams_of};
+use crate::find::{
+    ChunkRegistry, ChunkSource, FoundFrames, StreamRange, TierError, TierQuery, chunk_name, find_frames, list_streams,
+    read_frames, read_rows,
+};
 
 /// Chunk objects held in memory.
 #[derive(Debug, Clone, Default)]
-pub struct Memory(BTreeMap<(GroupId, ChunkId), Bytes>);
+pub struct MemoryChunkStore(BTreeMap<(GroupId, ChunkId), Bytes>);
 
-impl Memory {
+impl MemoryChunkStore {
     /// Stores an object.
     pub fn put(&mut self, group: GroupId, id: ChunkId, object: impl Into<Bytes>) {
-        let before = self.0.insert((group, id), object.into());
-        assert!(before.is_none(), "two chunks have the name {}", name(group, id));
+        let previous = self.0.insert((group, id), object.into());
+        assert!(previous.is_none(), "two chunks have the name {}", chunk_name(group, id));
     }
 
     /// Reads records from the registered chunks.
@@ -30,8 +33,8 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if no chunk contains the first record.
-    pub fn find(&self, known: &Known, wanted: Wanted) -> Result<Found, Failure> {
-        at_once(find(self, &known.of(wanted.group), wanted))
+    pub fn find(&self, registry: &ChunkRegistry, query: TierQuery) -> Result<FoundFrames, TierError> {
+        expect_ready(find_frames(self, &registry.chunks(query.group), query))
     }
 
     /// Lists the streams of a chunk. See [`list_streams`].
@@ -39,13 +42,13 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if the chunk is missing.
-    pub fn streams_of(
+    pub fn list_streams(
         &self,
         chunk: (GroupId, &Chunk),
         after: Option<StreamId>,
         streams_max: usize,
-    ) -> Result<(Vec<Slice>, bool), Failure> {
-        at_once(streams_of(self, chunk, after, streams_max))
+    ) -> Result<(Vec<StreamRange>, bool), TierError> {
+        expect_ready(list_streams(self, chunk, after, streams_max))
     }
 
     /// Reads the rows of a chunk. See [`read_rows`].
@@ -53,8 +56,8 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if the chunk is missing.
-    pub fn rows_of(&self, chunk: (GroupId, &Chunk)) -> Result<Vec<Row>, Failure> {
-        at_once(rows_of(self, chunk))
+    pub fn read_rows(&self, chunk: (GroupId, &Chunk)) -> Result<Vec<Row>, TierError> {
+        expect_ready(read_rows(self, chunk))
     }
 
     /// Reads all frames of a chunk.
@@ -62,16 +65,16 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if the chunk is missing or corrupt.
-    pub fn frames_of(&self, (group, chunk): (GroupId, &Chunk)) -> Result<Bytes, Failure> {
-        at_once(async {
+    pub fn read_frames(&self, (group, chunk): (GroupId, &Chunk)) -> Result<Bytes, TierError> {
+        expect_ready(async {
             let open = self.open(group, chunk).await?;
-            frames(self, group, &open, 0..chunk.frames_bytes.into()).await
+            read_frames(self, group, &open, 0..chunk.frames_bytes.into()).await
         })
     }
 
     /// Returns the IDs of all stored chunks of a group, including unreferenced ones.
-    pub fn names_of(&self, group: GroupId) -> impl Iterator<Item = ChunkId> {
-        self.objects().filter(move |(of, ..)| *of == group).map(|(_, id, _)| id)
+    pub fn chunk_ids(&self, group: GroupId) -> impl Iterator<Item = ChunkId> {
+        self.objects().filter(move |(owner, ..)| *owner == group).map(|(_, id, _)| id)
     }
 
     /// Returns all stored chunks of a group with their rows.
@@ -79,19 +82,21 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if a chunk is corrupt.
-    pub fn chunks_of(&self, group: GroupId) -> Result<Vec<(Chunk, Vec<Row>)>, Failure> {
-        let look = |id: ChunkId| {
+    pub fn load_chunks(&self, group: GroupId) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+        let load = |id: ChunkId| {
             let object = &self.0[&(group, id)];
-            let open = OpenChunk::found(id, object.len() as u64, object).ok().flatten();
-            let chunk = *open.ok_or_else(|| Failure::Lost(format!("{}: object is not a valid chunk", name(group, id))))?.chunk();
-            Ok((chunk, self.rows_of((group, &chunk))?))
+            let open = OpenChunk::from_suffix(id, object.len() as u64, object).ok().flatten();
+            let chunk = *open
+                .ok_or_else(|| TierError::Lost(format!("{}: object is not a valid chunk", chunk_name(group, id))))?
+                .chunk();
+            Ok((chunk, self.read_rows((group, &chunk))?))
         };
-        self.names_of(group).map(look).collect()
+        self.chunk_ids(group).map(load).collect()
     }
 
     /// Returns true if the chunk is stored.
     #[must_use]
-    pub fn has(&self, group: GroupId, id: ChunkId) -> bool {
+    pub fn contains(&self, group: GroupId, id: ChunkId) -> bool {
         self.0.contains_key(&(group, id))
     }
 
@@ -110,8 +115,8 @@ impl Memory {
     /// # Errors
     ///
     /// Fails if the object is missing or too short.
-    pub fn part(&self, group: GroupId, id: ChunkId, range: Range<u64>) -> Result<Bytes, Failure> {
-        let lost = || Failure::Lost(format!("{}: object is missing or shorter than expected", name(group, id)));
+    pub fn get_range(&self, group: GroupId, id: ChunkId, range: Range<u64>) -> Result<Bytes, TierError> {
+        let lost = || TierError::Lost(format!("{}: object is missing or shorter than expected", chunk_name(group, id)));
         let object = self.0.get(&(group, id)).ok_or_else(lost)?;
         let range = usize::try_from(range.start).ok().zip(usize::try_from(range.end).ok());
         let range = range.filter(|(start, end)| start <= end && *end <= object.len()).ok_or_else(lost)?;
@@ -124,20 +129,20 @@ impl Memory {
 /// # Panics
 ///
 /// Panics if the future is pending.
-pub fn at_once<T>(future: impl Future<Output = T>) -> T {
+pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
         Poll::Pending => unreachable!("in-memory operations never suspend"),
     }
 }
 
-impl Source for Memory {
-    async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, Failure> {
-        let tail = self.part(group, chunk.id, chunk.tail())?;
-        chunk.open(&tail).map_err(|what| Failure::Lost(format!("{}: {what}", name(group, chunk.id))))
+impl ChunkSource for MemoryChunkStore {
+    async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
+        let tail = self.get_range(group, chunk.id, chunk.tail())?;
+        chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
     }
 
-    async fn bytes(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, Failure> {
-        self.part(group, chunk.id, range)
+    async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
+        self.get_range(group, chunk.id, range)
     }
 }

@@ -7,8 +7,8 @@ use model::GroupId;
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkBuilder, ChunkId};
-use crate::find::{Failure, name};
-use crate::memory::Memory;
+use crate::find::{TierError, chunk_name};
+use crate::memory::MemoryChunkStore;
 use crate::pages::Compression;
 
 /// Merges chunks, given with their complete objects, into one chunk. Duplicate frames are written once.
@@ -23,36 +23,37 @@ pub fn merge(
     (group, id): (GroupId, ChunkId),
     compression: Compression,
     parts: impl IntoIterator<Item = (Chunk, Bytes)>,
-    wanted_part: impl Fn(Row, &[u8]) -> Option<Row>,
-    is_whole: impl Fn(&[u8]) -> bool,
-) -> Result<(Chunk, Vec<u8>), Failure> {
+    retain: impl Fn(Row, &[u8]) -> Option<Row>,
+    is_valid: impl Fn(&[u8]) -> bool,
+) -> Result<(Chunk, Vec<u8>), TierError> {
     let (mut frames, mut rows) = (Vec::<(ChunkId, Bytes)>::new(), Vec::<(Row, usize)>::new());
     for (chunk, object) in parts {
-        let mut memory = Memory::default();
+        let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, object);
-        let all = memory.frames_of((group, &chunk))?;
-        let wanted = memory.rows_of((group, &chunk))?.into_iter().filter_map(|row| wanted_part(row, &all));
-        rows.extend(wanted.map(|row| (row, frames.len())));
-        frames.push((chunk.id, all));
+        let chunk_frames = memory.read_frames((group, &chunk))?;
+        let retained = memory.read_rows((group, &chunk))?.into_iter().filter_map(|row| retain(row, &chunk_frames));
+        rows.extend(retained.map(|row| (row, frames.len())));
+        frames.push((chunk.id, chunk_frames));
     }
     // Among rows with the same key, sort the longest first: a table cannot hold a row that ends before its predecessor.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
     let (mut merged, mut last) = (ChunkBuilder::new(group, id, compression), None::<Row>);
     for (row, from) in rows {
-        let is_there = last
-            .is_some_and(|last| last.key.is_of(row.key.group, row.key.stream) && row.end_seq_num <= last.end_seq_num);
-        if is_there {
+        let is_duplicate = last.is_some_and(|last| {
+            last.key.belongs_to(row.key.group, row.key.stream) && row.end_seq_num <= last.end_seq_num
+        });
+        if is_duplicate {
             continue;
         }
         let (from, frames) = &frames[from];
-        let start = usize::try_from(row.place.offset).unwrap_or(usize::MAX);
-        let part = frames.get(start..start.saturating_add(row.span_bytes as usize)).filter(|part| is_whole(part));
+        let start = usize::try_from(row.location.offset).unwrap_or(usize::MAX);
+        let part = frames.get(start..start.saturating_add(row.span_bytes as usize)).filter(|part| is_valid(part));
         let Some(part) = part else {
-            return Err(Failure::Lost(format!("{}: frames at offset {start} are corrupt", name(group, *from))));
+            return Err(TierError::Lost(format!("{}: frames at offset {start} are corrupt", chunk_name(group, *from))));
         };
-        merged.push(&row, &[part]).map_err(|error| Failure::Lost(error.to_string()))?;
+        merged.push(&row, &[part]).map_err(|error| TierError::Lost(error.to_string()))?;
         last = Some(row);
     }
-    let made = merged.finish().map_err(|error| Failure::Lost(error.to_string()))?;
-    made.ok_or_else(|| Failure::Lost("the chunks to merge contain no live records".to_owned()))
+    let finished = merged.finish().map_err(|error| TierError::Lost(error.to_string()))?;
+    finished.ok_or_else(|| TierError::Lost("the chunks to merge contain no live records".to_owned()))
 }

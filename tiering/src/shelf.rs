@@ -22,72 +22,72 @@ use crate::chunk_index::{ChunkIndex, distance_s};
 use crate::disk_cache::DiskCache;
 use crate::failures::Operation;
 use crate::find::{
-    Change, Failure, Known, Located, Slice, Source, Wanted, frames, locate, locate_in, name, pages_of, streams_of,
-    unpacked,
+    ChunkListUpdate, ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, TierQuery, chunk_name,
+    fetch_and_decode_page, list_streams, locate, locate_in_chunk, page_range, read_frames,
 };
 use crate::pages::PAGE_BYTES;
 use crate::progress::{self, Progress};
-use crate::readers::{More, RUN_BYTES, Reader, Readers, Run};
+use crate::readers::{PrefetchRequest, PrefetchRun, RUN_BYTES, ReaderHandle, ReaderTracker};
 
 /// The tier's read cache, shared by all shards of a process.
 #[derive(Debug)]
-pub struct Shelf {
+pub struct ReadCache {
     bucket: Bucket,
-    known: RwLock<Known>,
+    registry: RwLock<ChunkRegistry>,
     /// The tables and page directories of recently used chunks.
-    open: Cache<(GroupId, ChunkId), OpenChunk, OpenBytes>,
+    open_chunks: Cache<(GroupId, ChunkId), OpenChunk, OpenChunkWeighter>,
     /// Pages and raw ranges of chunks. Concurrent misses for one key share a single request.
-    pages: Cache<Page, Bytes, PageBytes>,
+    pages: Cache<PageKey, Bytes, PageWeighter>,
     /// Optional disk cache for ranges that were fetched more than once.
     disk: Option<Arc<DiskCache>>,
-    readers: Mutex<Readers>,
+    readers: Mutex<ReaderTracker>,
     /// Limits the pages being prefetched concurrently, over all readers.
-    ahead: Arc<Semaphore>,
+    prefetch_permits: Arc<Semaphore>,
     progress: Progress,
 }
 
 /// Identifies an entry of the page cache.
-type Page = (GroupId, ChunkId, Piece);
+type PageKey = (GroupId, ChunkId, PageKind);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Piece {
+enum PageKind {
     /// A decoded page of frames, by page number.
     Frames(u64),
     /// A raw range of [`RAW_RANGE_BYTES`], numbered from the end of the object.
-    Part(u64),
+    Raw(u64),
 }
 
 #[derive(Debug, Clone)]
-struct PageBytes;
+struct PageWeighter;
 
-impl Weighter<Page, Bytes> for PageBytes {
-    fn weight(&self, _: &Page, bytes: &Bytes) -> u64 {
+impl Weighter<PageKey, Bytes> for PageWeighter {
+    fn weight(&self, _: &PageKey, bytes: &Bytes) -> u64 {
         bytes.len() as u64 + 128
     }
 }
 
 #[derive(Debug, Clone)]
-struct OpenBytes;
+struct OpenChunkWeighter;
 
-impl Weighter<(GroupId, ChunkId), OpenChunk> for OpenBytes {
+impl Weighter<(GroupId, ChunkId), OpenChunk> for OpenChunkWeighter {
     fn weight(&self, _: &(GroupId, ChunkId), open: &OpenChunk) -> u64 {
         open.table.memory_bytes() as u64 + 128
     }
 }
 
-impl Shelf {
+impl ReadCache {
     /// Creates a cache for `bucket` that uses up to `bytes_max` bytes of memory and, optionally, a disk cache.
     #[must_use]
     pub fn new(bucket: Bucket, bytes_max: u64, disk: Option<DiskCache>) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(16);
         Self {
             bucket,
-            known: RwLock::default(),
-            open: cache_of(1024, bytes_max / TABLES_PART, OpenBytes),
-            pages: cache_of(pages, bytes_max - bytes_max / TABLES_PART, PageBytes),
+            registry: RwLock::default(),
+            open_chunks: new_cache(1024, bytes_max / TABLES_SHARE_DIVISOR, OpenChunkWeighter),
+            pages: new_cache(pages, bytes_max - bytes_max / TABLES_SHARE_DIVISOR, PageWeighter),
             disk: disk.map(Arc::new),
-            readers: Mutex::new(Readers::new(Instant::now())),
-            ahead: Arc::new(Semaphore::new(AHEAD_PAGES_MAX)),
+            readers: Mutex::new(ReaderTracker::new(Instant::now())),
+            prefetch_permits: Arc::new(Semaphore::new(PREFETCH_PAGES_MAX)),
             progress: Progress::default(),
         }
     }
@@ -105,8 +105,8 @@ impl Shelf {
     }
 
     /// Applies an update to the chunk list of a group.
-    pub fn apply(&self, group: GroupId, change: Change) {
-        self.known.write().unwrap_or_else(PoisonError::into_inner).apply(group, change);
+    pub fn apply(&self, group: GroupId, change: ChunkListUpdate) {
+        self.registry.write().unwrap_or_else(PoisonError::into_inner).apply(group, change);
     }
 
     /// Lists the streams of a chunk. See [`list_streams`].
@@ -114,13 +114,13 @@ impl Shelf {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable or the chunk is missing.
-    pub async fn streams_of(
+    pub async fn list_streams(
         &self,
         chunk: (GroupId, &Chunk),
         after: Option<StreamId>,
         streams_max: usize,
-    ) -> Result<(Vec<Slice>, bool), Failure> {
-        streams_of(self, chunk, after, streams_max).await.inspect_err(|_| self.forget_tables(chunk.0))
+    ) -> Result<(Vec<StreamRange>, bool), TierError> {
+        list_streams(self, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(chunk.0))
     }
 
     /// Reads frames of a stream and returns the output of `verify`, which returns `None` for corrupt frames. A
@@ -129,101 +129,116 @@ impl Shelf {
     /// # Errors
     ///
     /// Fails if the bucket is unavailable, or if the records are missing or corrupt.
-    pub async fn read<T>(self: &Arc<Self>, wanted: Wanted, prove: impl Fn(&Bytes) -> Option<T>) -> Result<T, Failure> {
-        match self.read_once(wanted, &prove).await {
-            Err(Failure::Lost(_)) => {
-                self.forget_tables(wanted.group);
-                self.read_once(wanted, &prove).await
+    pub async fn read<T>(
+        self: &Arc<Self>,
+        query: TierQuery,
+        verify: impl Fn(&Bytes) -> Option<T>,
+    ) -> Result<T, TierError> {
+        match self.read_once(query, &verify).await {
+            Err(TierError::Lost(_)) => {
+                self.evict_tables(query.group);
+                self.read_once(query, &verify).await
             }
-            read @ (Ok(_) | Err(Failure::NotNow(_))) => read,
+            read @ (Ok(_) | Err(TierError::Unavailable(_))) => read,
         }
     }
 
-    async fn read_once<T>(self: &Arc<Self>, wanted: Wanted, prove: impl Fn(&Bytes) -> Option<T>) -> Result<T, Failure> {
-        let known = self.readers().of(wanted);
-        let last = known.as_ref().and_then(|reader| reader.ahead().chunk);
-        let located = self.locate(last, wanted).await?;
-        let Located { open, range, .. } = &located;
-        self.fetch(wanted.group, open, pages_of(range).skip(1));
-        self.note(wanted, &located, known);
-        let damaged = || Failure::Lost(format!("{}: frames are corrupt", name(wanted.group, open.chunk().id)));
-        let read = frames(self.as_ref(), wanted.group, open, range.clone()).await;
-        let read = read.and_then(|frames| prove(&frames).ok_or_else(damaged));
-        if let Err(Failure::Lost(_)) = read {
-            self.forget_pages(wanted.group, open, pages_of(range));
+    async fn read_once<T>(
+        self: &Arc<Self>,
+        query: TierQuery,
+        verify: impl Fn(&Bytes) -> Option<T>,
+    ) -> Result<T, TierError> {
+        let known_reader = self.readers().find_reader(query);
+        let last = known_reader.as_ref().and_then(|reader| reader.state().chunk);
+        let located = self.locate(last, query).await?;
+        let FrameLocation { open, range, .. } = &located;
+        self.prefetch_pages(query.group, open, page_range(range).skip(1));
+        self.track_reader(query, &located, known_reader);
+        let corrupt = || TierError::Lost(format!("{}: frames are corrupt", chunk_name(query.group, open.chunk().id)));
+        let read = read_frames(self.as_ref(), query.group, open, range.clone()).await;
+        let read = read.and_then(|frames| verify(&frames).ok_or_else(corrupt));
+        if let Err(TierError::Lost(_)) = read {
+            self.evict_pages(query.group, open, page_range(range));
         }
         read
     }
 
     /// Records a read, and starts read-ahead if it continues the last read of a known reader.
-    fn note(self: &Arc<Self>, wanted: Wanted, located: &Located, known: Option<Reader>) {
-        let (goes_on, reader, got) = (known.is_some(), known.unwrap_or_default(), run_of(located));
-        let count = self.readers().has_read(Instant::now(), wanted, wanted.from_seq_num..got.end_seq_num, &reader);
-        let bytes_max = AHEAD_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
-        let mut ahead = reader.ahead();
-        ahead.chunk = Some(got.chunk);
-        ahead.consumed_bytes += got.bytes;
-        if goes_on && let Some(more) = ahead.has_read(got, bytes_max) {
-            tokio::spawn(Arc::clone(self).read_ahead(wanted, more, reader.clone()));
+    fn track_reader(self: &Arc<Self>, query: TierQuery, located: &FrameLocation, known_reader: Option<ReaderHandle>) {
+        let (is_sequential, reader, returned) =
+            (known_reader.is_some(), known_reader.unwrap_or_default(), prefetch_run(located));
+        let count =
+            self.readers().record_read(Instant::now(), query, query.from_seq_num..returned.end_seq_num, &reader);
+        let bytes_max = WINDOW_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
+        let mut state = reader.state();
+        state.chunk = Some(returned.chunk);
+        state.consumed_bytes += returned.bytes;
+        if is_sequential && let Some(prefetch) = state.record_read(returned, bytes_max) {
+            tokio::spawn(Arc::clone(self).read_ahead(query, prefetch, reader.clone()));
         }
     }
 
-    fn readers(&self) -> MutexGuard<'_, Readers> {
+    fn readers(&self) -> MutexGuard<'_, ReaderTracker> {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Evicts all raw ranges of a group. The error does not identify the corrupt chunk, and there are few such ranges.
-    fn forget_tables(&self, group: GroupId) {
-        self.pages.retain(|(of, _, piece), _| *of != group || matches!(piece, Piece::Frames(_)));
+    fn evict_tables(&self, group: GroupId) {
+        self.pages.retain(|(entry_group, _, kind), _| *entry_group != group || matches!(kind, PageKind::Frames(_)));
     }
 
-    fn forget_pages(&self, group: GroupId, open: &OpenChunk, numbers: Range<u64>) {
+    fn evict_pages(&self, group: GroupId, open: &OpenChunk, numbers: Range<u64>) {
         let id = open.chunk().id;
-        for (number, place) in numbers.map_while(|number| Some((number, open.page(number)?))) {
-            self.pages.remove(&(group, id, Piece::Frames(number)));
-            self.disk.iter().for_each(|disk| disk.forget((group, id, place.start)));
+        for (number, range) in numbers.map_while(|number| Some((number, open.page(number)?))) {
+            self.pages.remove(&(group, id, PageKind::Frames(number)));
+            self.disk.iter().for_each(|disk| disk.invalidate((group, id, range.start)));
         }
     }
 
     /// Locates records for a reader whose previous read came from the chunk `last`.
-    async fn locate(&self, last: Option<ChunkId>, wanted: Wanted) -> Result<Located, Failure> {
-        let chunks = self.chunks(wanted.group);
+    async fn locate(&self, last: Option<ChunkId>, query: TierQuery) -> Result<FrameLocation, TierError> {
+        let chunks = self.chunks(query.group);
         let next = last.and_then(|last| chunks.starting_at(last).nth(1));
-        let includes_next = next.is_some_and(|next| distance_s(next.arrived_s, wanted.arrived_s) == 0);
+        let includes_next = next.is_some_and(|next| distance_s(next.arrived_s, query.arrived_s) == 0);
         if let Some(last) = last
-            && let Some(located) = self.locate_from(last, 1 + usize::from(includes_next), wanted).await?
+            && let Some(located) = self.locate_from(last, 1 + usize::from(includes_next), query).await?
         {
             return Ok(located);
         }
-        locate(self, &chunks, wanted).await
+        locate(self, &chunks, query).await
     }
 
     /// Searches `count` consecutive chunks, starting at `first`.
-    async fn locate_from(&self, first: ChunkId, count: usize, wanted: Wanted) -> Result<Option<Located>, Failure> {
-        let candidates: Vec<Chunk> = self.chunks(wanted.group).starting_at(first).take(count).copied().collect();
+    async fn locate_from(
+        &self,
+        first: ChunkId,
+        count: usize,
+        query: TierQuery,
+    ) -> Result<Option<FrameLocation>, TierError> {
+        let candidates: Vec<Chunk> = self.chunks(query.group).starting_at(first).take(count).copied().collect();
         for chunk in &candidates {
-            match locate_in(self, chunk, wanted).await {
+            match locate_in_chunk(self, chunk, query).await {
                 // A corrupt chunk is not necessarily the one that has the records.
-                Ok(None) | Err(Failure::Lost(_)) => {}
-                found @ (Ok(Some(_)) | Err(Failure::NotNow(_))) => return found,
+                Ok(None) | Err(TierError::Lost(_)) => {}
+                found @ (Ok(Some(_)) | Err(TierError::Unavailable(_))) => return found,
             }
         }
         Ok(None)
     }
 
     fn chunks(&self, group: GroupId) -> Arc<ChunkIndex> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).of(group)
+        self.registry.read().unwrap_or_else(PoisonError::into_inner).chunks(group)
     }
 
     /// Runs a request to the bucket, and fails it when it stalls.
-    fn unless_stalled<T>(
+    fn with_stall_timeout<T>(
         &self,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> impl Future<Output = Result<T, Failure>> {
+        request: impl Future<Output = Result<T, TierError>>,
+    ) -> impl Future<Output = Result<T, TierError>> {
         let request = self.progress.observe(progress::timeout(STALL_LIMIT, request));
         async move {
             request.await.unwrap_or_else(|| {
-                let stalled = Failure::NotNow(format!("the read made no progress for {STALL_LIMIT:?}"));
+                let stalled = TierError::Unavailable(format!("the read made no progress for {STALL_LIMIT:?}"));
                 self.bucket.monitor().failed(Operation::Get, &stalled);
                 Err(stalled)
             })
@@ -231,81 +246,84 @@ impl Shelf {
     }
 
     /// Prefetches a range of a stream, continuing into later chunks if necessary.
-    async fn read_ahead(self: Arc<Self>, wanted: Wanted, mut more: More, reader: Reader) {
+    async fn read_ahead(self: Arc<Self>, query: TierQuery, mut prefetch: PrefetchRequest, reader: ReaderHandle) {
         // Read-ahead is speculative: the stream may have no more records in the tier. Opening a chunk downloads
         // `RAW_RANGE_BYTES`, so a search may cost as much as this reader has consumed so far.
-        let affordable = usize::try_from(reader.ahead().consumed_bytes / PART_BYTES).unwrap_or(usize::MAX);
-        let chunks_max = 1 + affordable.min(AHEAD_CHUNKS_MAX);
-        while more.bytes > 0 {
-            let bytes_max = u32::try_from(more.bytes.min(RUN_BYTES)).expect("a run is short");
-            let wanted = Wanted { from_seq_num: more.from_seq_num, bytes_max, records_max: u32::MAX, ..wanted };
+        let affordable = usize::try_from(reader.state().consumed_bytes / RAW_RANGE_BYTES).unwrap_or(usize::MAX);
+        let chunks_max = 1 + affordable.min(PREFETCH_CHUNKS_MAX);
+        while prefetch.bytes > 0 {
+            let bytes_max = u32::try_from(prefetch.bytes.min(RUN_BYTES)).expect("a run is short");
+            let query = TierQuery { from_seq_num: prefetch.from_seq_num, bytes_max, records_max: u32::MAX, ..query };
             // Stop at the end of the stream's tiered records.
-            let Ok(Some(located)) = self.locate_from(more.after, chunks_max, wanted).await else { break };
-            if !self.fetch(wanted.group, &located.open, pages_of(&located.range)) {
+            let Ok(Some(located)) = self.locate_from(prefetch.after, chunks_max, query).await else { break };
+            if !self.prefetch_pages(query.group, &located.open, page_range(&located.range)) {
                 break;
             }
-            let run = run_of(&located);
-            reader.ahead().push(run);
-            more =
-                More { from_seq_num: run.end_seq_num, after: run.chunk, bytes: more.bytes.saturating_sub(run.bytes) };
+            let run = prefetch_run(&located);
+            reader.state().push(run);
+            prefetch = PrefetchRequest {
+                from_seq_num: run.end_seq_num,
+                after: run.chunk,
+                bytes: prefetch.bytes.saturating_sub(run.bytes),
+            };
         }
-        reader.ahead().end();
+        reader.state().finish();
     }
 
     /// Starts fetching pages in the background.
     ///
     /// Returns false if the concurrency limit is reached, in which case the remaining pages are read on demand. Without
     /// the limit, a client that seeks often could start an unbounded number of downloads.
-    fn fetch(self: &Arc<Self>, group: GroupId, open: &OpenChunk, numbers: impl Iterator<Item = u64>) -> bool {
+    fn prefetch_pages(self: &Arc<Self>, group: GroupId, open: &OpenChunk, numbers: impl Iterator<Item = u64>) -> bool {
         let id = open.chunk().id;
-        for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, Piece::Frames(*number)))) {
-            let Ok(turn) = Arc::clone(&self.ahead).try_acquire_owned() else { return false };
-            let (shelf, open) = (Arc::clone(self), open.clone());
+        for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, PageKind::Frames(*number)))) {
+            let Ok(permit) = Arc::clone(&self.prefetch_permits).try_acquire_owned() else { return false };
+            let (cache, open) = (Arc::clone(self), open.clone());
             tokio::spawn(async move {
-                let _ = shelf.page(group, &open, number).await;
-                drop(turn);
+                let _ = cache.read_page(group, &open, number).await;
+                drop(permit);
             });
         }
         true
     }
 
     /// Reads the stored, possibly compressed, bytes of a page.
-    async fn stored(&self, group: GroupId, chunk: &Chunk, place: Range<u64>) -> Result<Bytes, Failure> {
-        if place.start < chunk.bytes.saturating_sub(PART_BYTES) {
-            let part = (group, chunk.id, place.start);
+    async fn read_stored_page(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
+        if range.start < chunk.bytes.saturating_sub(RAW_RANGE_BYTES) {
+            let key = (group, chunk.id, range.start);
             if let Some(disk) = &self.disk
-                && let Some(kept) = disk.get(part).await
+                && let Some(cached) = disk.get(key).await
             {
-                return Ok(kept);
+                return Ok(cached);
             }
-            let came = self.bucket.part(&name(group, chunk.id), place).await?;
-            self.disk.iter().for_each(|disk| disk.came(part, &came));
-            return Ok(came);
+            let fetched = self.bucket.get_range(&chunk_name(group, chunk.id), range).await?;
+            self.disk.iter().for_each(|disk| disk.on_fetched(key, &fetched));
+            return Ok(fetched);
         }
         // The page lies in the raw range that was fetched to open the chunk. Copy it, because the page stays cached
         // longer than that range.
-        Ok(Bytes::copy_from_slice(&self.bytes(group, chunk, place).await?))
+        Ok(Bytes::copy_from_slice(&self.read_range(group, chunk, range).await?))
     }
 
     /// Reads a raw range, numbered from the end of the object. The chunk's metadata is at the end, so one or two ranges
     /// usually cover it.
-    async fn part(&self, group: GroupId, chunk: &Chunk, number: u64) -> Result<Bytes, Failure> {
-        let place = |parts: u64| chunk.bytes.saturating_sub(parts * PART_BYTES);
-        let name = name(group, chunk.id);
-        let fetch = self.bucket.part(&name, place(number + 1)..place(number));
-        self.pages.get_or_insert_async(&(group, chunk.id, Piece::Part(number)), self.unless_stalled(fetch)).await
+    async fn read_raw_range(&self, group: GroupId, chunk: &Chunk, number: u64) -> Result<Bytes, TierError> {
+        let offset_from_end = |parts: u64| chunk.bytes.saturating_sub(parts * RAW_RANGE_BYTES);
+        let name = chunk_name(group, chunk.id);
+        let fetch = self.bucket.get_range(&name, offset_from_end(number + 1)..offset_from_end(number));
+        self.pages.get_or_insert_async(&(group, chunk.id, PageKind::Raw(number)), self.with_stall_timeout(fetch)).await
     }
 }
 
-const fn run_of(Located { open, range, end_seq_num }: &Located) -> Run {
-    Run { chunk: open.chunk().id, end_seq_num: *end_seq_num, bytes: range.end - range.start }
+const fn prefetch_run(FrameLocation { open, range, end_seq_num }: &FrameLocation) -> PrefetchRun {
+    PrefetchRun { chunk: open.chunk().id, end_seq_num: *end_seq_num, bytes: range.end - range.start }
 }
 
 /// Creates a cache that reserves half of its capacity for new entries.
 ///
 /// Prefetched pages are new and are used only once or twice. The library's default of 3% would evict them before they
 /// are read.
-fn cache_of<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
+fn new_cache<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
     count: usize,
     bytes_max: u64,
     weight: W,
@@ -316,49 +334,49 @@ fn cache_of<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
     Cache::with_options(options, weight, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }
 
-impl Source for Shelf {
-    async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, Failure> {
+impl ChunkSource for ReadCache {
+    async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
         let open = async {
-            let tail = self.bytes(group, chunk, chunk.tail()).await?;
-            chunk.open(&tail).map_err(|what| Failure::Lost(format!("{}: {what}", name(group, chunk.id))))
+            let tail = self.read_range(group, chunk, chunk.tail()).await?;
+            chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
         };
-        self.open.get_or_insert_async(&(group, chunk.id), open).await
+        self.open_chunks.get_or_insert_async(&(group, chunk.id), open).await
     }
 
-    async fn bytes(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, Failure> {
+    async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
         let from_end = |at: u64| chunk.bytes.saturating_sub(at);
-        let (first, last) = (from_end(range.start).div_ceil(PART_BYTES), from_end(range.end) / PART_BYTES);
+        let (first, last) = (from_end(range.start).div_ceil(RAW_RANGE_BYTES), from_end(range.end) / RAW_RANGE_BYTES);
         let mut bytes = BytesMut::new();
         for number in (last..first).rev() {
-            let part = self.part(group, chunk, number).await?;
-            let start = chunk.bytes.saturating_sub((number + 1) * PART_BYTES);
-            let within =
+            let part = self.read_raw_range(group, chunk, number).await?;
+            let start = chunk.bytes.saturating_sub((number + 1) * RAW_RANGE_BYTES);
+            let to_part_offset =
                 |at: u64| usize::try_from(at.saturating_sub(start)).map_or(part.len(), |at| at.min(part.len()));
-            let wanted = within(range.start)..within(range.end);
+            let slice = to_part_offset(range.start)..to_part_offset(range.end);
             if last + 1 == first {
-                return Ok(part.slice(wanted));
+                return Ok(part.slice(slice));
             }
-            bytes.extend_from_slice(&part[wanted]);
+            bytes.extend_from_slice(&part[slice]);
         }
         Ok(bytes.freeze())
     }
 
-    async fn page(&self, group: GroupId, open: &OpenChunk, number: u64) -> Result<Bytes, Failure> {
+    async fn read_page(&self, group: GroupId, open: &OpenChunk, number: u64) -> Result<Bytes, TierError> {
         let (id, chunk) = (open.chunk().id, open.chunk());
-        let fetch = unpacked(group, open, number, |place| self.stored(group, chunk, place));
-        self.pages.get_or_insert_async(&(group, id, Piece::Frames(number)), self.unless_stalled(fetch)).await
+        let fetch = fetch_and_decode_page(group, open, number, |range| self.read_stored_page(group, chunk, range));
+        self.pages.get_or_insert_async(&(group, id, PageKind::Frames(number)), self.with_stall_timeout(fetch)).await
     }
 }
 
 /// Size of one read of chunk metadata.
-const PART_BYTES: u64 = 256 << 10;
+const RAW_RANGE_BYTES: u64 = 256 << 10;
 /// Open chunks get 1/`TABLES_SHARE_DIVISOR` of the memory.
-const TABLES_PART: u64 = 8;
+const TABLES_SHARE_DIVISOR: u64 = 8;
 /// Maximum pages being prefetched concurrently, over all readers.
-const AHEAD_PAGES_MAX: usize = 64;
+const PREFETCH_PAGES_MAX: usize = 64;
 /// The most later chunks that read-ahead searches for the continuation of a stream.
-const AHEAD_CHUNKS_MAX: usize = 32;
+const PREFETCH_CHUNKS_MAX: usize = 32;
 /// A download that makes no progress for this long fails.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
 /// Maximum read-ahead window of one reader.
-const AHEAD_BYTES_MAX: u64 = 32 << 20;
+const WINDOW_BYTES_MAX: u64 = 32 << 20;

@@ -175,10 +175,10 @@ struct RotatingResolver(AtomicUsize);
 
 impl Resolve for RotatingResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let turn = self.0.fetch_add(1, Ordering::Relaxed);
+        let rotation = self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(async move {
             let mut addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-            let first = turn % addresses.len().max(1);
+            let first = rotation % addresses.len().max(1);
             addresses.rotate_left(first);
             Ok(Box::new(addresses.into_iter()) as Addrs)
         })
@@ -193,13 +193,13 @@ fn stalled(limit: Duration) -> HttpError {
 /// Assigns the kind that decides whether `object_store` retries the request.
 fn classify(error: reqwest::Error) -> HttpError {
     let causes = || successors(error.source(), |&cause| cause.source());
-    let is_unanswered =
+    let is_closed_before_response =
         |error: &hyper::Error| error.is_closed() || error.is_incomplete_message() || error.is_body_write_aborted();
     let kind = if error.is_connect() {
         HttpErrorKind::Connect
     } else if error.is_timeout() {
         HttpErrorKind::Timeout
-    } else if causes().filter_map(|cause| cause.downcast_ref::<hyper::Error>()).any(is_unanswered) {
+    } else if causes().filter_map(|cause| cause.downcast_ref::<hyper::Error>()).any(is_closed_before_response) {
         HttpErrorKind::Request
     } else if causes().any(|cause| cause.is::<io::Error>()) {
         HttpErrorKind::Interrupted

@@ -27,17 +27,17 @@ pub(crate) enum Fault {
     /// The credentials have expired.
     Forbidden,
     /// The bucket does not exist.
-    Gone,
+    NoSuchBucket,
     /// The request never completes.
     Hangs,
     /// The request takes effect, but the response is lost.
-    Unheard,
+    ResponseLost,
     /// Status 409: another PUT of the same name appears to be in progress.
     Conflict,
     /// The condition of a conditional PUT is ignored.
-    Overwrites,
+    IgnoresCondition,
     /// The condition is checked, but not atomically with the write.
-    Races,
+    NonAtomicCondition,
     /// The body ends early.
     Truncated,
     /// Every byte of the body is inverted.
@@ -48,45 +48,45 @@ pub(crate) enum Fault {
 
 /// The fault-injecting store.
 #[derive(Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct FaultyStore {
     objects: InMemory,
     /// Faults for the next requests, and the fault for all later requests.
     faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
     reads_count: AtomicUsize,
     /// The random generator's state, if random delays and faults are enabled.
-    storm: Mutex<Option<u64>>,
+    rng_state: Mutex<Option<u64>>,
 }
 
-impl Weather {
+impl FaultyStore {
     pub(crate) fn bucket() -> (Arc<Self>, Bucket) {
-        let weather = Arc::new(Self::default());
-        (Arc::clone(&weather), Bucket::over(weather))
+        let store = Arc::new(Self::default());
+        (Arc::clone(&store), Bucket::from_store(store))
     }
 
-    pub(crate) fn next(&self, faults: &[Fault]) {
+    pub(crate) fn inject_next(&self, faults: &[Fault]) {
         self.faults.lock().unwrap().0 = faults.iter().copied().collect();
     }
 
-    pub(crate) fn always(&self, fault: Fault) {
+    pub(crate) fn inject_always(&self, fault: Fault) {
         self.faults.lock().unwrap().1 = Some(fault);
     }
 
-    pub(crate) fn storm(&self, seed: Option<u64>) {
-        *self.storm.lock().unwrap() = seed;
+    pub(crate) fn set_random_faults(&self, seed: Option<u64>) {
+        *self.rng_state.lock().unwrap() = seed;
     }
 
     /// Applies a random delay, which is occasionally long, and returns a random fault. Does nothing unless random
     /// faults are enabled.
-    async fn gust(&self) -> Option<Fault> {
+    async fn random_fault(&self) -> Option<Fault> {
         let roll = {
-            let mut storm = self.storm.lock().unwrap();
-            let state = storm.as_mut()?;
+            let mut rng_state = self.rng_state.lock().unwrap();
+            let state = rng_state.as_mut()?;
             *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             *state >> 32
         };
         let ms = if roll.is_multiple_of(61) { roll % 4000 } else { roll % 20 };
         tokio::time::sleep(Duration::from_millis(ms)).await;
-        [Fault::Refused, Fault::Unheard, Fault::Conflict].get(usize::try_from(roll >> 16).unwrap() % 40).copied()
+        [Fault::Refused, Fault::ResponseLost, Fault::Conflict].get(usize::try_from(roll >> 16).unwrap() % 40).copied()
     }
 
     pub(crate) fn reads_count(&self) -> usize {
@@ -94,23 +94,23 @@ impl Weather {
     }
 
     /// Selects the fault for a request. Returns an error, or hangs, if the fault prevents the request from executing.
-    async fn fault(&self, path: &Path) -> Result<Fault> {
-        let gust = self.gust().await;
+    async fn select_fault(&self, path: &Path) -> Result<Fault> {
+        let random_fault = self.random_fault().await;
         let fault = {
             let (next, always) = &mut *self.faults.lock().unwrap();
-            next.pop_front().or(*always).or(gust).unwrap_or(Fault::None)
+            next.pop_front().or(*always).or(random_fault).unwrap_or(Fault::None)
         };
         let (path, source) = (path.to_string(), format!("{fault:?}").into());
         match fault {
             Fault::Refused => Err(Error::Generic { store: "faulty store", source }),
             Fault::Forbidden => Err(Error::PermissionDenied { path, source }),
-            Fault::Gone => Err(Error::NotFound { path, source }),
+            Fault::NoSuchBucket => Err(Error::NotFound { path, source }),
             Fault::Conflict => Err(Error::AlreadyExists { path, source }),
             Fault::Hangs => pending().await,
             Fault::None
-            | Fault::Unheard
-            | Fault::Overwrites
-            | Fault::Races
+            | Fault::ResponseLost
+            | Fault::IgnoresCondition
+            | Fault::NonAtomicCondition
             | Fault::Truncated
             | Fault::Garbled
             | Fault::Stale => Ok(fault),
@@ -119,36 +119,42 @@ impl Weather {
 }
 
 #[async_trait]
-impl ObjectStore for Weather {
+impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
-        let fault = self.fault(path).await?;
-        if fault == Fault::Overwrites || (fault == Fault::Races && self.objects.head(path).await.is_err()) {
+        let fault = self.select_fault(path).await?;
+        if fault == Fault::IgnoresCondition
+            || (fault == Fault::NonAtomicCondition && self.objects.head(path).await.is_err())
+        {
             tokio::task::yield_now().await;
             options.mode = PutMode::Overwrite;
         }
         let put = self.objects.put_opts(path, payload, options).await;
-        if fault == Fault::Unheard { Err(Error::Generic { store: "faulty store", source: "timed out".into() }) } else { put }
+        if fault == Fault::ResponseLost {
+            Err(Error::Generic { store: "faulty store", source: "timed out".into() })
+        } else {
+            put
+        }
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         self.reads_count.fetch_add(1, Ordering::Relaxed);
-        let fault = self.fault(path).await?;
-        let got = self.objects.get_opts(path, options).await?;
+        let fault = self.select_fault(path).await?;
+        let result = self.objects.get_opts(path, options).await?;
         if !matches!(fault, Fault::Truncated | Fault::Garbled) {
-            return Ok(got);
+            return Ok(result);
         }
-        let bytes = got.bytes().await?;
-        let spoilt = match fault == Fault::Truncated {
+        let bytes = result.bytes().await?;
+        let corrupted = match fault == Fault::Truncated {
             true => bytes[..bytes.len() / 2].to_vec(),
             false => bytes.iter().map(|byte| !byte).collect(),
         };
-        let elsewhere = InMemory::new();
-        elsewhere.put(path, spoilt.into()).await?;
-        elsewhere.get(path).await
+        let scratch = InMemory::new();
+        scratch.put(path, corrupted.into()).await?;
+        scratch.get(path).await
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        match self.fault(&Path::default()).await? == Fault::Stale {
+        match self.select_fault(&Path::default()).await? == Fault::Stale {
             true => InMemory::new().list_with_delimiter(prefix).await,
             false => self.objects.list_with_delimiter(prefix).await,
         }
@@ -171,7 +177,7 @@ impl ObjectStore for Weather {
     }
 }
 
-impl fmt::Display for Weather {
+impl fmt::Display for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("faulty store")
     }

@@ -8,8 +8,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
-use crate::create::{Quorum, create};
-use crate::find::Failure;
+use crate::create::{WriteQuorum, create};
+use crate::find::TierError;
 use crate::progress;
 
 /// A set of buckets that replicate the same objects.
@@ -17,14 +17,14 @@ use crate::progress;
 pub struct Zones {
     buckets: Vec<Bucket>,
     /// Budget in MiB for uploads that continue after the quorum has been reached.
-    late: Arc<Semaphore>,
+    straggler_budget: Arc<Semaphore>,
 }
 
 impl Zones {
     /// Creates a set from `buckets`.
     #[must_use]
     pub fn new(buckets: Vec<Bucket>) -> Self {
-        Self { buckets, late: Arc::new(Semaphore::new(LATE_MIB_MAX)) }
+        Self { buckets, straggler_budget: Arc::new(Semaphore::new(STRAGGLER_MIB_MAX)) }
     }
 
     /// Returns all buckets.
@@ -39,29 +39,31 @@ impl Zones {
     /// # Errors
     ///
     /// Returns the last failure if no majority is reached.
-    pub async fn create(&self, objects: &[(String, Bytes)]) -> Result<(), Failure> {
+    pub async fn create(&self, objects: &[(String, Bytes)]) -> Result<(), TierError> {
         let mut creates = JoinSet::new();
-        for (at, bucket) in self.buckets.iter().enumerate() {
+        for (zone, bucket) in self.buckets.iter().enumerate() {
             for (name, object) in objects.iter().cloned() {
                 let bucket = bucket.clone();
-                creates.spawn(progress::inherit(async move { create(&bucket, &name, object).await.map(|()| at) }));
+                creates.spawn(progress::inherit(async move { create(&bucket, &name, object).await.map(|()| zone) }));
             }
         }
-        let mut quorum = Quorum::new(self.buckets.len(), objects);
-        let mut failed = Failure::NotNow("no bucket responded".to_owned());
+        let mut quorum = WriteQuorum::new(self.buckets.len(), objects);
+        let mut last_error = TierError::Unavailable("no bucket responded".to_owned());
         while !quorum.is_reached() {
             match creates.join_next().await {
-                Some(Ok(Ok(at))) => quorum.created(at),
-                Some(Ok(Err(failure))) => failed = failure,
+                Some(Ok(Ok(zone))) => quorum.record_created(zone),
+                Some(Ok(Err(failure))) => last_error = failure,
                 Some(Err(_)) => {}
-                None => return Err(failed),
+                None => return Err(last_error),
             }
         }
         let mib = 1 + (objects.iter().map(|(_, object)| object.len()).sum::<usize>() >> 20);
-        if let Ok(turn) = Arc::clone(&self.late).try_acquire_many_owned(u32::try_from(mib).unwrap_or(u32::MAX)) {
+        if let Ok(permit) =
+            Arc::clone(&self.straggler_budget).try_acquire_many_owned(u32::try_from(mib).unwrap_or(u32::MAX))
+        {
             tokio::spawn(async move {
                 while creates.join_next().await.is_some() {}
-                drop(turn);
+                drop(permit);
             });
         }
         Ok(())
@@ -70,4 +72,4 @@ impl Zones {
 
 /// Maximum MiB of uploads that continue after their quorum has been reached. Further uploads to the slow zone are
 /// cancelled.
-pub const LATE_MIB_MAX: usize = 64;
+pub const STRAGGLER_MIB_MAX: usize = 64;

@@ -11,7 +11,7 @@ use model::varint::{Fields, Malformed, Value};
 use model::{Batch, BatchBuilder, FencingToken};
 use prost::Message as _;
 
-use super::frame::Outgoing;
+use super::frame::OutgoingMessage;
 use super::{invalid, v1alpha};
 use crate::proto::{self, AppendRecord};
 use crate::status::{ApiError, Code};
@@ -34,16 +34,16 @@ pub struct AppendInput {
 ///
 /// 400 `bad_proto` if the message is malformed, or 422 `invalid` if it exceeds a limit.
 pub fn append_request(message: Bytes) -> Result<AppendInput, ApiError> {
-    let Some(located) = Located::find(&message)? else { return regular(message) };
-    let Located { stream, records, match_seq_num, fencing_token, header_tags } = located;
+    let Some(layout) = AppendLayout::scan(&message)? else { return decode_slow_path(message) };
+    let AppendLayout { stream, records, match_seq_num, fencing_token, header_tags } = layout;
     let stream = utf8(stream.of(&message))?.to_owned();
     let fencing_token = match fencing_token {
         None => None,
-        Some(token) => Some(token_of(utf8(token.of(&message))?)?),
+        Some(token) => Some(parse_fencing_token(utf8(token.of(&message))?)?),
     };
-    let bytes = if header_tags.is_empty() { message } else { retagged(message, &header_tags) };
+    let bytes = if header_tags.is_empty() { message } else { rewrite_header_tags(message, &header_tags) };
     let mut builder = BatchBuilder::new(bytes);
-    for RecordAt { timestamp, headers, body } in records {
+    for RecordLayout { timestamp, headers, body } in records {
         builder.push(timestamp, headers, body)?;
     }
     let conditions = AppendConditions { match_seq_num, fencing_token };
@@ -52,8 +52,8 @@ pub fn append_request(message: Bytes) -> Result<AppendInput, ApiError> {
 
 /// Encodes an `AppendResponse` or `AppendSessionResponse`.
 #[must_use]
-pub fn append_response(ack: &AppendAck) -> Outgoing {
-    Outgoing::of(&v1alpha::AppendResponse {
+pub fn append_response(ack: &AppendAck) -> OutgoingMessage {
+    OutgoingMessage::encode(&v1alpha::AppendResponse {
         output: Some(v1alpha::AppendOutput {
             start_seq_num: ack.start.seq_num,
             end_seq_num: ack.end.seq_num,
@@ -67,9 +67,9 @@ pub fn append_response(ack: &AppendAck) -> Outgoing {
 
 /// The positions of the fields within an append message.
 #[derive(Default)]
-struct Located {
+struct AppendLayout {
     stream: Span,
-    records: Vec<RecordAt>,
+    records: Vec<RecordLayout>,
     match_seq_num: Option<u64>,
     fencing_token: Option<Span>,
     /// Byte offsets of the header tags.
@@ -77,55 +77,55 @@ struct Located {
 }
 
 #[derive(Default)]
-struct RecordAt {
+struct RecordLayout {
     timestamp: Option<u64>,
     headers: Span,
     body: Span,
 }
 
-impl Located {
+impl AppendLayout {
     /// Scans a message. Returns `None` for a valid but unusual encoding: several `input` fields, or non-adjacent
     /// headers.
-    fn find(message: &[u8]) -> Result<Option<Self>, ApiError> {
-        let mut located = None;
+    fn scan(message: &[u8]) -> Result<Option<Self>, ApiError> {
+        let mut layout = None;
         for field in Fields::new(message) {
             match field? {
-                (1, Value::Bytes(..)) if located.is_some() => return Ok(None),
-                (1, Value::Bytes(input, base)) => match Self::find_input(input, base)? {
-                    Some(found) => located = Some(found),
+                (1, Value::Bytes(..)) if layout.is_some() => return Ok(None),
+                (1, Value::Bytes(input, base)) => match Self::scan_input(input, base)? {
+                    Some(found) => layout = Some(found),
                     None => return Ok(None),
                 },
                 (1, _) => return Err(Malformed.into()),
                 _ => {}
             }
         }
-        located.map(Some).ok_or_else(|| invalid("input is missing"))
+        layout.map(Some).ok_or_else(|| invalid("input is missing"))
     }
 
-    fn find_input(input: &[u8], base: usize) -> Result<Option<Self>, ApiError> {
-        let mut located = Self::default();
+    fn scan_input(input: &[u8], base: usize) -> Result<Option<Self>, ApiError> {
+        let mut layout = Self::default();
         for field in Fields::new(input) {
             match field? {
-                (1, Value::Bytes(stream, start)) => located.stream = span(base + start, stream.len())?,
+                (1, Value::Bytes(stream, start)) => layout.stream = span(base + start, stream.len())?,
                 // Stop at the limit without scanning the rest.
-                (2, Value::Bytes(..)) if located.records.len() == BATCH_RECORDS_MAX => {
+                (2, Value::Bytes(..)) if layout.records.len() == BATCH_RECORDS_MAX => {
                     return Err(invalid(TOO_MANY_RECORDS));
                 }
                 (2, Value::Bytes(record, start)) => {
-                    let Some(record) = located.find_record(record, base + start)? else { return Ok(None) };
-                    located.records.push(record);
+                    let Some(record) = layout.scan_record(record, base + start)? else { return Ok(None) };
+                    layout.records.push(record);
                 }
-                (3, Value::Varint(seq_num)) => located.match_seq_num = Some(seq_num),
-                (4, Value::Bytes(token, start)) => located.fencing_token = Some(span(base + start, token.len())?),
+                (3, Value::Varint(seq_num)) => layout.match_seq_num = Some(seq_num),
+                (4, Value::Bytes(token, start)) => layout.fencing_token = Some(span(base + start, token.len())?),
                 (1..=4, _) => return Err(Malformed.into()),
                 _ => {}
             }
         }
-        Ok(Some(located))
+        Ok(Some(layout))
     }
 
-    fn find_record(&mut self, record: &[u8], base: usize) -> Result<Option<RecordAt>, ApiError> {
-        let mut at = RecordAt::default();
+    fn scan_record(&mut self, record: &[u8], base: usize) -> Result<Option<RecordLayout>, ApiError> {
+        let mut at = RecordLayout::default();
         let mut headers: Option<(usize, usize)> = None;
         let mut fields = Fields::new(record);
         loop {
@@ -157,7 +157,7 @@ impl Located {
     }
 }
 
-fn retagged(message: Bytes, header_tags: &[usize]) -> Bytes {
+fn rewrite_header_tags(message: Bytes, header_tags: &[usize]) -> Bytes {
     let mut message = message.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
     for at in header_tags {
         message[*at] = V1_HEADER;
@@ -166,12 +166,12 @@ fn retagged(message: Bytes, header_tags: &[usize]) -> Bytes {
 }
 
 /// The slow path, which accepts any field order: decodes with prost and re-encodes as `s2.v1`.
-fn regular(message: Bytes) -> Result<AppendInput, ApiError> {
+fn decode_slow_path(message: Bytes) -> Result<AppendInput, ApiError> {
     check_counts(&message)?;
     let request = v1alpha::AppendRequest::decode(message);
     let request = request.map_err(|error| ApiError::new(Code::BadProto, error.to_string()))?;
     let input = request.input.ok_or_else(|| invalid("input is missing"))?;
-    let fencing_token = input.fencing_token.as_deref().map(token_of).transpose()?;
+    let fencing_token = input.fencing_token.as_deref().map(parse_fencing_token).transpose()?;
     let conditions = AppendConditions { match_seq_num: input.match_seq_num, fencing_token };
     let headers: Vec<Vec<(&[u8], &[u8])>> =
         input.records.iter().map(|r| r.headers.iter().map(|h| (&*h.name, &*h.value)).collect()).collect();
@@ -207,7 +207,7 @@ fn check_counts(message: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn token_of(token: &str) -> Result<FencingToken, ApiError> {
+fn parse_fencing_token(token: &str) -> Result<FencingToken, ApiError> {
     FencingToken::try_from(token).map_err(|error| invalid(error.to_string()))
 }
 

@@ -42,7 +42,7 @@ pub fn basin_config(config: Option<&v1alpha::BasinConfig>) -> Result<BasinConfig
     let Some(config) = config else { return Ok(BasinConfig::default()) };
     let default = stream_config(config.default_stream_config.as_ref())?;
     Ok(BasinConfig {
-        default_stream_config: default.if_any(),
+        default_stream_config: default.non_empty(),
         stream_cipher: None,
         create_stream_on_append: config.create_stream_on_append,
         create_stream_on_read: config.create_stream_on_read,
@@ -62,10 +62,10 @@ pub fn stream_change(
     mask: Option<&[String]>,
 ) -> Result<StreamReconfiguration, ApiError> {
     let config = stream_config(config)?;
-    let Some(paths) = mask.filter(|paths| !paths.is_empty()) else { return Ok(present(config)) };
+    let Some(paths) = mask.filter(|paths| !paths.is_empty()) else { return Ok(patch_set_fields(config)) };
     let mut change = StreamReconfiguration::default();
     for path in paths {
-        mask_stream(&mut change, &config, path, path)?;
+        apply_mask_field(&mut change, &config, path, path)?;
     }
     Ok(change)
 }
@@ -83,7 +83,8 @@ pub fn basin_change(
         basin_config(config)?;
     let Some(paths) = mask.filter(|paths| !paths.is_empty()) else {
         return Ok(BasinReconfiguration {
-            default_stream_config: default_stream_config.map_or(Patch::Keep, |default| Patch::Set(present(default))),
+            default_stream_config: default_stream_config
+                .map_or(Patch::Keep, |default| Patch::Set(patch_set_fields(default))),
             create_stream_on_append: create_stream_on_append.then_some(true),
             create_stream_on_read: create_stream_on_read.then_some(true),
             stream_cipher: Patch::Keep,
@@ -99,7 +100,7 @@ pub fn basin_change(
             ("default_stream_config", _) => {
                 let mut whole = StreamReconfiguration::default();
                 for field in ["storage_class", "retention_policy", "timestamping", "delete_on_empty"] {
-                    mask_stream(&mut whole, &default, field, path)?;
+                    apply_mask_field(&mut whole, &default, field, path)?;
                 }
                 change.default_stream_config = Patch::Set(whole);
             }
@@ -110,7 +111,7 @@ pub fn basin_change(
                     Patch::Set(inner) => inner,
                     Patch::Keep | Patch::Clear => StreamReconfiguration::default(),
                 };
-                mask_stream(&mut inner, &default, field, path)?;
+                apply_mask_field(&mut inner, &default, field, path)?;
                 change.default_stream_config = Patch::Set(inner);
             }
             (_, None) => return Err(no_such_path(path)),
@@ -124,7 +125,7 @@ pub fn basin_change(
 /// The storage class and retention policy are always present, with defaults if unset. S2's service for this package did
 /// the same, and its released Python client fails without them.
 #[must_use]
-pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
+pub fn stream_config_message(config: &StreamConfig) -> v1alpha::StreamConfig {
     let StreamConfig {
         storage_class,
         retention,
@@ -145,7 +146,7 @@ pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
         }),
         // Always present, because S2's Go client dereferences it without a nil check.
         timestamping: Some(Timestamping {
-            mode: shown_mode(*timestamping_mode).into(),
+            mode: mode_message(*timestamping_mode).into(),
             uncapped: *timestamping_uncapped,
         }),
         delete_on_empty: delete_on_empty_min_age_secs.map(|min_age_secs| DeleteOnEmpty { min_age_secs }),
@@ -154,9 +155,9 @@ pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
 
 /// Converts a basin configuration for a response. The default stream configuration is always present.
 #[must_use]
-pub fn shown_basin_config(config: &BasinConfig) -> v1alpha::BasinConfig {
+pub fn basin_config_message(config: &BasinConfig) -> v1alpha::BasinConfig {
     v1alpha::BasinConfig {
-        default_stream_config: Some(shown_stream_config(
+        default_stream_config: Some(stream_config_message(
             config.default_stream_config.as_ref().unwrap_or(&StreamConfig::default()),
         )),
         create_stream_on_append: config.create_stream_on_append,
@@ -165,7 +166,7 @@ pub fn shown_basin_config(config: &BasinConfig) -> v1alpha::BasinConfig {
 }
 
 /// Copies `field` from `config` into `change`. `path` is the client's full mask path, for error messages.
-fn mask_stream(
+fn apply_mask_field(
     change: &mut StreamReconfiguration,
     config: &StreamConfig,
     field: &str,
@@ -190,16 +191,16 @@ fn mask_stream(
     Ok(())
 }
 
-fn present(config: StreamConfig) -> StreamReconfiguration {
-    fn of<T>(value: Option<T>) -> Patch<T> {
+fn patch_set_fields(config: StreamConfig) -> StreamReconfiguration {
+    fn set_or_keep<T>(value: Option<T>) -> Patch<T> {
         value.map_or(Patch::Keep, Patch::Set)
     }
     StreamReconfiguration {
-        storage_class: of(config.storage_class),
-        retention: of(config.retention),
-        timestamping_mode: of(config.timestamping_mode),
-        timestamping_uncapped: of(config.timestamping_uncapped),
-        delete_on_empty_min_age_secs: of(config.delete_on_empty_min_age_secs),
+        storage_class: set_or_keep(config.storage_class),
+        retention: set_or_keep(config.retention),
+        timestamping_mode: set_or_keep(config.timestamping_mode),
+        timestamping_uncapped: set_or_keep(config.timestamping_uncapped),
+        delete_on_empty_min_age_secs: set_or_keep(config.delete_on_empty_min_age_secs),
     }
 }
 
@@ -209,8 +210,8 @@ fn set_or_clear<T>(value: Option<T>) -> Patch<T> {
 
 fn no_such_path(path: &str) -> ApiError {
     // The path is client input, so truncate it.
-    let shown: String = path.chars().take(100).collect();
-    invalid(format!("mask: `{shown}` is not a reconfigurable field"))
+    let truncated: String = path.chars().take(100).collect();
+    invalid(format!("mask: `{truncated}` is not a reconfigurable field"))
 }
 
 fn storage_class(number: i32) -> Result<Option<Arc<str>>, ApiError> {
@@ -232,7 +233,7 @@ fn mode(number: i32) -> Result<Option<TimestampingMode>, ApiError> {
     }
 }
 
-const fn shown_mode(mode: Option<TimestampingMode>) -> v1alpha::TimestampingMode {
+const fn mode_message(mode: Option<TimestampingMode>) -> v1alpha::TimestampingMode {
     match mode {
         None => v1alpha::TimestampingMode::Unspecified,
         Some(TimestampingMode::ClientPrefer) => v1alpha::TimestampingMode::ClientPrefer,

@@ -25,33 +25,36 @@ fn configs() -> impl Strategy<Value = StreamConfig> {
 
 proptest! {
     #[test]
-    fn a_configuration_goes_both_ways(config in configs(), default in configs().prop_map(Some), bits in any::<(bool, bool)>()) {
-        prop_assert_eq!(stream_config(Some(&shown_stream_config(&config))), Ok(config));
+    fn configuration_round_trips(config in configs(), default in configs().prop_map(Some), bits in any::<(bool, bool)>()) {
+        prop_assert_eq!(stream_config(Some(&stream_config_message(&config))), Ok(config));
         let basin = BasinConfig {
             default_stream_config: default,
             stream_cipher: None,
             create_stream_on_append: bits.0,
             create_stream_on_read: bits.1,
         };
-        prop_assert_eq!(basin_config(Some(&shown_basin_config(&basin))), Ok(basin));
+        prop_assert_eq!(basin_config(Some(&basin_config_message(&basin))), Ok(basin));
     }
 
     #[test]
-    fn all_paths_together_replace_all(before in configs(), after in configs()) {
+    fn mask_with_all_paths_replaces_the_configuration(before in configs(), after in configs()) {
         let paths = ["storage_class", "retention_policy", "timestamping", "delete_on_empty"].map(String::from);
         let mut changed = before;
-        stream_change(Some(&shown_stream_config(&after)), Some(&paths)).expect("valid").apply(&mut changed);
+        stream_change(Some(&stream_config_message(&after)), Some(&paths)).expect("valid").apply(&mut changed);
         prop_assert_eq!(changed, after);
     }
 }
 
 #[test]
-fn what_is_not_set_is_shown_as_what_counts() {
-    let shown = shown_stream_config(&StreamConfig { storage_class: Some("native".into()), ..StreamConfig::default() });
-    assert_eq!(shown.storage_class(), v1alpha::StorageClass::Express);
-    assert_eq!(shown.retention_policy, Some(Retention::Age(604_800)));
-    let basin = shown_basin_config(&BasinConfig::default()).default_stream_config.expect("the default stream config is always present");
-    assert_eq!(basin, shown);
+fn unset_fields_are_reported_with_their_defaults() {
+    let message =
+        stream_config_message(&StreamConfig { storage_class: Some("native".into()), ..StreamConfig::default() });
+    assert_eq!(message.storage_class(), v1alpha::StorageClass::Express);
+    assert_eq!(message.retention_policy, Some(Retention::Age(604_800)));
+    let basin = basin_config_message(&BasinConfig::default())
+        .default_stream_config
+        .expect("the default stream config is always present");
+    assert_eq!(basin, message);
 }
 
 fn full() -> StreamConfig {
@@ -65,7 +68,7 @@ fn full() -> StreamConfig {
 }
 
 #[test]
-fn each_path_changes_what_it_names() {
+fn each_mask_path_changes_only_its_field() {
     let nothing = StreamConfig::default;
     let rows: [(&str, StreamConfig); 9] = [
         ("storage_class", StreamConfig { storage_class: full().storage_class, ..nothing() }),
@@ -87,23 +90,23 @@ fn each_path_changes_what_it_names() {
     ];
     for (path, only) in rows {
         let mut set = nothing();
-        stream_change(Some(&shown_stream_config(&full())), Some(&[path.into()])).expect(path).apply(&mut set);
+        stream_change(Some(&stream_config_message(&full())), Some(&[path.into()])).expect(path).apply(&mut set);
         assert_eq!(set, only, "{path} sets");
         let mut cleared = only;
         stream_change(None, Some(&[path.into()])).expect(path).apply(&mut cleared);
         assert_eq!(cleared, nothing(), "{path} clears");
         let mut basin = BasinConfig::default();
-        let wanted =
-            v1alpha::BasinConfig { default_stream_config: Some(shown_stream_config(&full())), ..Default::default() };
+        let requested =
+            v1alpha::BasinConfig { default_stream_config: Some(stream_config_message(&full())), ..Default::default() };
         let path = format!("default_stream_config.{path}");
-        basin_change(Some(&wanted), Some(&[path])).expect("a path").apply(&mut basin);
+        basin_change(Some(&requested), Some(&[path])).expect("a path").apply(&mut basin);
         assert_eq!(basin.default_stream_config, Some(set));
     }
 }
 
 #[test]
-fn basin_paths_and_what_comes_without_a_mask() {
-    let wanted = v1alpha::BasinConfig {
+fn basin_is_reconfigured_with_and_without_a_mask() {
+    let requested = v1alpha::BasinConfig {
         default_stream_config: Some(v1alpha::StreamConfig {
             retention_policy: Some(Retention::Infinite(InfiniteRetention {})),
             ..Default::default()
@@ -117,23 +120,23 @@ fn basin_paths_and_what_comes_without_a_mask() {
         create_stream_on_read: true,
         stream_cipher: None,
     };
-    let after = |mask: &[&str], wanted: &v1alpha::BasinConfig| {
+    let after = |mask: &[&str], requested: &v1alpha::BasinConfig| {
         let mask: Vec<String> = mask.iter().map(ToString::to_string).collect();
         let mut basin = before.clone();
-        basin_change(Some(wanted), Some(&mask)).expect("valid").apply(&mut basin);
+        basin_change(Some(requested), Some(&mask)).expect("valid").apply(&mut basin);
         basin
     };
-    let whole = after(&["default_stream_config"], &wanted).default_stream_config.expect("set");
+    let whole = after(&["default_stream_config"], &requested).default_stream_config.expect("set");
     assert_eq!(whole, StreamConfig { retention: full().retention, ..Default::default() }, "the rest is reset");
     assert_eq!(after(&["default_stream_config"], &v1alpha::BasinConfig::default()).default_stream_config, None);
-    assert!(!after(&["create_stream_on_read"], &wanted).create_stream_on_read);
-    assert!(after(&["create_stream_on_append"], &wanted).create_stream_on_append);
-    let merged = after(&[], &wanted);
+    assert!(!after(&["create_stream_on_read"], &requested).create_stream_on_read);
+    assert!(after(&["create_stream_on_append"], &requested).create_stream_on_append);
+    let merged = after(&[], &requested);
     assert_eq!(merged, BasinConfig { create_stream_on_append: true, ..before.clone() });
 }
 
 #[test]
-fn what_is_wrong_is_told() {
+fn invalid_configurations_have_descriptive_errors() {
     let age_0 = v1alpha::StreamConfig { retention_policy: Some(Retention::Age(0)), ..Default::default() };
     let class = v1alpha::StreamConfig { storage_class: 9, ..Default::default() };
     let mode =

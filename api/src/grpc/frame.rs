@@ -9,7 +9,7 @@
 use bytes::Bytes;
 
 use crate::compression::{Compression, Compressor, Decompressor};
-use crate::cut::Cutter;
+use crate::cut::FrameSplitter;
 use crate::status::{ApiError, Code};
 
 /// Maximum size in bytes of a client's message, both on the wire and decompressed.
@@ -25,7 +25,7 @@ pub const HEAD_BYTES: usize = 5;
 /// next chunk.
 #[derive(Default)]
 pub struct MessageDecoder {
-    cutter: Cutter,
+    splitter: FrameSplitter,
     encoding: Compression,
     decompressor: Decompressor,
 }
@@ -39,7 +39,7 @@ impl MessageDecoder {
 
     /// Adds the next chunk of the body.
     pub fn push(&mut self, chunk: Bytes) {
-        self.cutter.push(chunk);
+        self.splitter.push(chunk);
     }
 
     /// Returns the next message, decompressed, or `None` if more bytes are needed.
@@ -48,7 +48,7 @@ impl MessageDecoder {
     ///
     /// 400 `bad_frame`. The rest of the body cannot be decoded.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let Some(mut frame) = self.cutter.cut(HEAD_BYTES, frame_bytes)? else { return Ok(None) };
+        let Some(mut frame) = self.splitter.next_frame(HEAD_BYTES, frame_bytes)? else { return Ok(None) };
         let is_compressed = frame[0] == COMPRESSED;
         let message = frame.split_off(HEAD_BYTES);
         match (is_compressed, self.encoding) {
@@ -66,7 +66,7 @@ impl MessageDecoder {
     /// Returns the number of buffered bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.cutter.held_bytes()
+        self.splitter.held_bytes()
     }
 
     /// Checks for leftover bytes at the end of the body.
@@ -75,7 +75,7 @@ impl MessageDecoder {
     ///
     /// 400 `bad_frame` if the body ends inside a message.
     pub fn finish(&self) -> Result<(), ApiError> {
-        if self.cutter.is_between_frames() { Ok(()) } else { Err(bad_frame("the body ends inside a message")) }
+        if self.splitter.is_between_frames() { Ok(()) } else { Err(bad_frame("the body ends inside a message")) }
     }
 }
 
@@ -84,7 +84,7 @@ impl MessageDecoder {
 /// # Errors
 ///
 /// 400 `bad_frame` if the body has no complete message or more than one.
-pub fn only_message(body: Bytes, encoding: Compression) -> Result<Bytes, ApiError> {
+pub fn decode_single_message(body: Bytes, encoding: Compression) -> Result<Bytes, ApiError> {
     let mut decoder = MessageDecoder::new(encoding);
     decoder.push(body);
     let message = decoder.next_message()?.ok_or_else(|| bad_frame("the body has no complete message"))?;
@@ -96,9 +96,9 @@ pub fn only_message(body: Bytes, encoding: Compression) -> Result<Bytes, ApiErro
 
 /// A buffer for an outgoing message, with space reserved for the prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outgoing(Vec<u8>);
+pub struct OutgoingMessage(Vec<u8>);
 
-impl Outgoing {
+impl OutgoingMessage {
     /// Creates an empty message with capacity for `message_bytes`.
     #[must_use]
     pub fn with_capacity(message_bytes: usize) -> Self {
@@ -109,14 +109,14 @@ impl Outgoing {
 
     /// Encodes a prost message.
     #[must_use]
-    pub fn of(message: &impl prost::Message) -> Self {
+    pub fn encode(message: &impl prost::Message) -> Self {
         let mut outgoing = Self::with_capacity(message.encoded_len());
-        message.encode(outgoing.message()).expect("a Vec has unlimited capacity");
+        message.encode(outgoing.buffer_mut()).expect("a Vec has unlimited capacity");
         outgoing
     }
 
     /// Returns the buffer to which the message is appended.
-    pub const fn message(&mut self) -> &mut Vec<u8> {
+    pub const fn buffer_mut(&mut self) -> &mut Vec<u8> {
         &mut self.0
     }
 
@@ -126,12 +126,12 @@ impl Outgoing {
     ///
     /// Panics if the message is 4 GiB or larger. Page and batch limits prevent this.
     #[must_use]
-    pub fn framed(mut self, compressor: &mut Compressor) -> Vec<u8> {
+    pub fn into_frame(mut self, compressor: &mut Compressor) -> Vec<u8> {
         let mut flag = PLAIN;
-        if let Some(small) = compressor.compress(&[&self.0[HEAD_BYTES..]]) {
+        if let Some(compressed) = compressor.compress(&[&self.0[HEAD_BYTES..]]) {
             flag = COMPRESSED;
             self.0.truncate(HEAD_BYTES);
-            self.0.extend_from_slice(&small);
+            self.0.extend_from_slice(&compressed);
         }
         let message_bytes = u32::try_from(self.0.len() - HEAD_BYTES).expect("outgoing messages are smaller than 4 GiB");
         self.0[0] = flag;
@@ -153,8 +153,8 @@ fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
     Ok(Some(HEAD_BYTES + length))
 }
 
-fn bad_frame(why: &str) -> ApiError {
-    ApiError::new(Code::BadFrame, why)
+fn bad_frame(message: &str) -> ApiError {
+    ApiError::new(Code::BadFrame, message)
 }
 
 const PLAIN: u8 = 0;
@@ -180,7 +180,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_come_out_as_they_went_in(
+        fn messages_round_trip(
             sent in prop::collection::vec((any::<u8>(), 0..4000usize), 0..6), chunk_bytes in 1..5000usize,
         ) {
             for encoding in [Compression::None, Compression::Gzip, Compression::Zstd] {
@@ -188,9 +188,9 @@ mod tests {
                 let mut wire = Vec::new();
                 let messages: Vec<Vec<u8>> = sent.iter().map(|(byte, len)| vec![*byte; *len]).collect();
                 for message in &messages {
-                    let mut outgoing = Outgoing::with_capacity(message.len());
-                    outgoing.message().extend_from_slice(message);
-                    wire.extend(outgoing.framed(&mut compressor));
+                    let mut outgoing = OutgoingMessage::with_capacity(message.len());
+                    outgoing.buffer_mut().extend_from_slice(message);
+                    wire.extend(outgoing.into_frame(&mut compressor));
                 }
                 prop_assert_eq!(&decode_all(&wire, encoding, chunk_bytes).expect("well formed"), &messages);
                 if !wire.is_empty() {
@@ -203,13 +203,13 @@ mod tests {
         fn garbage_never_panics(wire in prop::collection::vec(any::<u8>(), 0..100), chunk_bytes in 1..100usize) {
             for encoding in [Compression::None, Compression::Gzip, Compression::Zstd] {
                 let _ = decode_all(&wire, encoding, chunk_bytes);
-                let _ = only_message(Bytes::copy_from_slice(&wire), encoding);
+                let _ = decode_single_message(Bytes::copy_from_slice(&wire), encoding);
             }
         }
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn malformed_bodies_have_descriptive_errors() {
         for (wire, text) in [
             (&b""[..], "no complete message"),
             (b"\x00\x00\x00\x00\x02x", "no complete message"),
@@ -218,7 +218,7 @@ mod tests {
             (b"\x02\x00\x00\x00\x01x", "must be 0 or 1"),
             (b"\x00\xff\x00\x00\x00", "exceeds"),
         ] {
-            let error = only_message(Bytes::from_static(wire), Compression::None).expect_err("malformed");
+            let error = decode_single_message(Bytes::from_static(wire), Compression::None).expect_err("malformed");
             assert!(error.body_json().contains(text), "{} should contain {text}", error.body_json());
         }
     }

@@ -26,7 +26,7 @@ pub fn encoding(header: Option<&str>) -> Result<Compression, ApiError> {
 
 /// Selects the compression of response messages from `grpc-accept-encoding`, preferring zstd to gzip.
 #[must_use]
-pub fn accepted(header: Option<&str>) -> Compression {
+pub fn response_encoding(header: Option<&str>) -> Compression {
     let accepts = |coding: &str| header.is_some_and(|header| header.split(',').any(|given| given.trim() == coding));
     if accepts("zstd") {
         Compression::Zstd
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings_are_found() {
+    fn encoding_headers_are_parsed() {
         assert_eq!(encoding(None), Ok(Compression::None));
         assert_eq!(encoding(Some("gzip")), Ok(Compression::Gzip));
         assert_eq!(encoding(Some("deflate")).map_err(|e| e.status()), Err(501));
@@ -80,12 +80,12 @@ mod tests {
             (Some("identity, deflate, gzip"), Compression::Gzip),
             (Some("gzip,zstd"), Compression::Zstd),
         ] {
-            assert_eq!(accepted(header), coding, "{header:?}");
+            assert_eq!(response_encoding(header), coding, "{header:?}");
         }
     }
 
     #[test]
-    fn timeouts_have_their_units() {
+    fn timeouts_are_parsed_in_every_unit() {
         for (header, time) in [
             ("1H", Duration::from_secs(3600)),
             ("2M", Duration::from_secs(120)),
@@ -105,7 +105,7 @@ mod tests {
     proptest! {
         #[test]
         fn garbage_never_panics(header in ".{0,12}") {
-            let _ = (timeout(Some(&header)), encoding(Some(&header)), accepted(Some(&header)));
+            let _ = (timeout(Some(&header)), encoding(Some(&header)), response_encoding(Some(&header)));
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use model::varint::{self, Fields, Malformed, Value};
 use model::{Position, StreamName, stored};
 
-use super::frame::Outgoing;
+use super::frame::OutgoingMessage;
 use super::{stream_name, v1alpha};
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::ApiError;
@@ -27,7 +27,7 @@ pub fn read_request(request: &v1alpha::ReadRequest) -> Result<(StreamName, ReadQ
     };
     let v1alpha::ReadLimit { count, bytes } = request.limit.unwrap_or_default();
     let query = ReadQuery { start, clamp: request.clamp, count, bytes, until: request.until, wait_secs: None };
-    Ok((stream_name(&request.stream)?, query.checked()?))
+    Ok((stream_name(&request.stream)?, query.validate()?))
 }
 
 /// Converts a `ReadSessionRequest` into a stream name and a query. The `heartbeats` field is left to the caller.
@@ -53,11 +53,11 @@ pub fn read_session_request(request: &v1alpha::ReadSessionRequest) -> Result<(St
 /// # Errors
 ///
 /// Fails if a run is corrupt.
-pub fn batch_response(runs: &[Bytes]) -> Result<Outgoing, Malformed> {
+pub fn batch_response(runs: &[Bytes]) -> Result<OutgoingMessage, Malformed> {
     let batch_bytes: usize = runs.iter().map(Bytes::len).sum();
     let output_bytes = 1 + varint::len(batch_bytes as u64) + batch_bytes;
-    let mut outgoing = Outgoing::with_capacity(1 + varint::len(output_bytes as u64) + output_bytes);
-    let out = outgoing.message();
+    let mut outgoing = OutgoingMessage::with_capacity(1 + varint::len(output_bytes as u64) + output_bytes);
+    let out = outgoing.buffer_mut();
     for (tag, len) in [(OUTPUT, output_bytes), (BATCH, batch_bytes)] {
         out.push(tag);
         varint::push(out, len as u64);
@@ -72,9 +72,9 @@ pub fn batch_response(runs: &[Bytes]) -> Result<Outgoing, Malformed> {
 
 /// Encodes a `ReadResponse` or `ReadSessionResponse` that reports the tail.
 #[must_use]
-pub fn tail_response(tail: Position) -> Outgoing {
-    let mut outgoing = Outgoing::with_capacity(16);
-    let out = outgoing.message();
+pub fn tail_response(tail: Position) -> OutgoingMessage {
+    let mut outgoing = OutgoingMessage::with_capacity(16);
+    let out = outgoing.buffer_mut();
     out.push(OUTPUT);
     varint::push(out, 1 + varint::len(tail.seq_num) as u64);
     out.push(NEXT_SEQ_NUM);
@@ -84,8 +84,8 @@ pub fn tail_response(tail: Position) -> Outgoing {
 
 /// Encodes a heartbeat, which is an empty `ReadSessionResponse`.
 #[must_use]
-pub fn heartbeat_response() -> Outgoing {
-    Outgoing::with_capacity(0)
+pub fn heartbeat_response() -> OutgoingMessage {
+    OutgoingMessage::with_capacity(0)
 }
 
 /// Rewrites the field tags of each stored record in `run`.
@@ -150,8 +150,8 @@ mod tests {
     use crate::{AppendConditions, Compression};
     use v1alpha::read_output::Output;
 
-    fn decoded(outgoing: Outgoing) -> v1alpha::ReadSessionResponse {
-        let framed = outgoing.framed(&mut Compressor::new(Compression::None));
+    fn decoded(outgoing: OutgoingMessage) -> v1alpha::ReadSessionResponse {
+        let framed = outgoing.into_frame(&mut Compressor::new(Compression::None));
         v1alpha::ReadSessionResponse::decode(&framed[HEAD_BYTES..]).expect("well formed")
     }
 
@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_is_what_was_stored(
+        fn response_contains_the_stored_records(
             bodies in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..300), any::<u64>(), 0..3usize), 1..30),
         ) {
             let headers: [(&[u8], &[u8]); 2] = [(b"name", b""), (b"n", b"value")];
@@ -181,15 +181,15 @@ mod tests {
             let response = decoded(batch_response(&[stored_run(&records), stored_run(&records)]).expect("sound"));
             let Some(Output::Batch(batch)) = response.output.and_then(|o| o.output) else { panic!("a batch") };
             prop_assert_eq!(batch.records.len(), 2 * records.len());
-            for (read, (sent, at)) in batch.records.iter().zip(records.iter().zip(127..)) {
-                prop_assert_eq!((read.seq_num, Some(read.timestamp), &read.body[..]), (at, sent.timestamp, sent.body));
+            for (read, (appended, at)) in batch.records.iter().zip(records.iter().zip(127..)) {
+                prop_assert_eq!((read.seq_num, Some(read.timestamp), &read.body[..]), (at, appended.timestamp, appended.body));
                 let headers: Vec<(&[u8], &[u8])> = read.headers.iter().map(|h| (&h.name[..], &h.value[..])).collect();
-                prop_assert_eq!(&headers[..], sent.headers);
+                prop_assert_eq!(&headers[..], appended.headers);
             }
         }
 
         #[test]
-        fn damage_never_panics(body in prop::collection::vec(any::<u8>(), 1..50), at in any::<prop::sample::Index>(), bits in any::<u8>()) {
+        fn corrupt_runs_never_panic(body in prop::collection::vec(any::<u8>(), 1..50), at in any::<prop::sample::Index>(), bits in any::<u8>()) {
             let mut run = stored_run(&[AppendRecord { body: &body, ..AppendRecord::default() }]).to_vec();
             let at = at.index(run.len());
             run[at] ^= bits;
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_a_heartbeat_and_an_empty_batch() {
+    fn tail_heartbeat_and_empty_batch_are_encoded() {
         let tail = decoded(tail_response(Position { seq_num: 300, timestamp: 9 }));
         assert_eq!(tail.output.and_then(|o| o.output), Some(Output::NextSeqNum(300)));
         assert_eq!(decoded(heartbeat_response()).output, None);

@@ -57,7 +57,7 @@ impl Status {
 
     /// Adds a cause to the detail.
     #[must_use]
-    pub fn because(mut self, cause: Cause) -> Self {
+    pub fn with_cause(mut self, cause: Cause) -> Self {
         self.detail.get_or_insert_default().cause = Some(cause);
         self
     }
@@ -65,7 +65,7 @@ impl Status {
     /// Returns the value of `grpc-message`, which percent-encodes everything except printable ASCII.
     #[must_use]
     pub fn message_header(&self) -> String {
-        utf8_percent_encode(&self.message, NOT_IN_MESSAGES).to_string()
+        utf8_percent_encode(&self.message, ESCAPED_IN_MESSAGES).to_string()
     }
 
     /// Returns the value of `grpc-status-details-bin`: a base64-encoded `google.rpc.Status`.
@@ -83,14 +83,14 @@ impl From<&ApiError> for Status {
         let mut status = match &error.body {
             ErrorBody::Coded(code, message) => Self::new(status_code(*code), code.as_str(), message),
             ErrorBody::FencingTokenMismatch(token) => {
-                let message =
-                    format!("fencing token mismatch: the current token is `{token}`", token = token.as_str());
+                let message = format!("fencing token mismatch: the current token is `{token}`", token = token.as_str());
                 Self::new(StatusCode::FailedPrecondition, error.label(), message)
-                    .because(Cause::FencingTokenMismatch(token.as_str().to_owned()))
+                    .with_cause(Cause::FencingTokenMismatch(token.as_str().to_owned()))
             }
             ErrorBody::SeqNumMismatch(next) => {
                 let message = format!("sequence number mismatch: the next sequence number is {next}");
-                Self::new(StatusCode::FailedPrecondition, error.label(), message).because(Cause::SeqNumMismatch(*next))
+                Self::new(StatusCode::FailedPrecondition, error.label(), message)
+                    .with_cause(Cause::SeqNumMismatch(*next))
             }
             ErrorBody::Unwritten(tail) => {
                 let message = format!("the requested position has not been written yet: the tail is {}", tail.seq_num);
@@ -145,7 +145,7 @@ struct RpcStatus {
 }
 
 const DETAIL_URL: &str = "type.googleapis.com/s2.v1alpha.ErrorDetail";
-const NOT_IN_MESSAGES: &AsciiSet = &CONTROLS.add(b'%');
+const ESCAPED_IN_MESSAGES: &AsciiSet = &CONTROLS.add(b'%');
 
 #[cfg(test)]
 mod tests {
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_have_their_status() {
+    fn errors_map_to_status_codes() {
         let token = FencingToken::try_from("me").expect("valid");
         let coded = |code| ApiError::new(code, "why");
         let rows = [
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detail_is_found_in_its_header() {
+    fn details_header_contains_the_error_detail() {
         let status = Status::from(&ApiError::from(ErrorBody::SeqNumMismatch(3)));
         let raw = STANDARD_NO_PAD.decode(status.details_header().expect("it has a detail")).expect("base64");
         let rpc = RpcStatus::decode(&raw[..]).expect("a status");

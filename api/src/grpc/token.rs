@@ -32,9 +32,12 @@ pub fn issue_access_token(info: v1alpha::AccessTokenInfo) -> Result<IssueAccessT
         expires_sub_ns: 0,
         auto_prefix_streams: info.auto_prefix_streams,
         scope: Scope {
-            basins: set(basins).map(ResourceSet::of_basins).transpose().map_err(bad_name)?,
-            streams: set(streams).map(ResourceSet::of_streams).transpose().map_err(bad_name)?,
-            access_tokens: set(access_tokens).map(ResourceSet::of_tokens).transpose().map_err(bad_name)?,
+            basins: resource_set(basins).map(ResourceSet::validate_basins).transpose().map_err(bad_name)?,
+            streams: resource_set(streams).map(ResourceSet::validate_streams).transpose().map_err(bad_name)?,
+            access_tokens: resource_set(access_tokens)
+                .map(ResourceSet::validate_tokens)
+                .transpose()
+                .map_err(bad_name)?,
             op_groups: OpGroups { account: group(account), basin: group(basin), stream: group(stream) },
             ops: operations,
         },
@@ -54,9 +57,9 @@ pub fn access_token_info(token: &AccessToken) -> v1alpha::AccessTokenInfo {
         expires_at: Some(token.expires_at_ms.map_or(u32::MAX, seconds)),
         auto_prefix_streams: token.auto_prefix_streams,
         scope: Some(v1alpha::AccessTokenScope {
-            basins: shown_set(basins.as_ref()),
-            streams: shown_set(streams.as_ref()),
-            access_tokens: shown_set(access_tokens.as_ref()),
+            basins: resource_set_message(basins.as_ref()),
+            streams: resource_set_message(streams.as_ref()),
+            access_tokens: resource_set_message(access_tokens.as_ref()),
             op_groups: Some(v1alpha::PermittedOperationGroups {
                 account: group(op_groups.account),
                 basin: group(op_groups.basin),
@@ -80,14 +83,14 @@ fn operation(number: i32) -> Result<Operation, ApiError> {
     found.filter(|_| known).ok_or_else(|| invalid(format!("unknown operation {number} in scope.ops")))
 }
 
-fn set(set: Option<v1alpha::ResourceSet>) -> Option<ResourceSet> {
-    match set?.matching? {
+fn resource_set(resource_set: Option<v1alpha::ResourceSet>) -> Option<ResourceSet> {
+    match resource_set?.matching? {
         Matching::Exact(name) => Some(ResourceSet::Exact(Arc::from(name))),
         Matching::Prefix(prefix) => Some(ResourceSet::Prefix(Arc::from(prefix))),
     }
 }
 
-fn shown_set(set: Option<&ResourceSet>) -> Option<v1alpha::ResourceSet> {
+fn resource_set_message(set: Option<&ResourceSet>) -> Option<v1alpha::ResourceSet> {
     let matching = match set? {
         ResourceSet::Exact(name) => Matching::Exact(name.to_string()),
         ResourceSet::Prefix(prefix) => Matching::Prefix(prefix.to_string()),
@@ -116,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_is_shown_as_it_was_asked_for(
+        fn token_info_round_trips(
             expires_at in any::<Option<u32>>(), auto_prefix_streams in any::<bool>(), read in any::<bool>(),
             mut ops in prop::collection::vec(1..=21i32, 0..5),
         ) {
@@ -136,13 +139,13 @@ mod tests {
                     ops,
                 }),
             };
-            let shown = access_token_info(&issued(issue_access_token(info.clone()).expect("valid")));
-            prop_assert_eq!(shown, v1alpha::AccessTokenInfo { expires_at: Some(expires_at.unwrap_or(u32::MAX)), ..info });
+            let returned = access_token_info(&issued(issue_access_token(info.clone()).expect("valid")));
+            prop_assert_eq!(returned, v1alpha::AccessTokenInfo { expires_at: Some(expires_at.unwrap_or(u32::MAX)), ..info });
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused_and_what_cannot_be_said_is_left_out() {
+    fn invalid_tokens_are_rejected_and_undefined_operations_are_omitted() {
         let with = |ops| v1alpha::AccessTokenInfo {
             id: "app".into(),
             scope: Some(v1alpha::AccessTokenScope { ops, ..Default::default() }),
@@ -158,11 +161,11 @@ mod tests {
     }
 
     #[test]
-    fn the_package_knows_operations_by_the_numbers_of_the_model() {
+    fn operation_numbers_match_the_model() {
         for number in 1..=21 {
-            let here = v1alpha::Operation::try_from(number).expect("known").as_str_name();
-            let there = operation(number).expect("known").as_str().replace('-', "_").to_uppercase();
-            assert_eq!(here, format!("OPERATION_{there}"));
+            let grpc_name = v1alpha::Operation::try_from(number).expect("known").as_str_name();
+            let model_name = operation(number).expect("known").as_str().replace('-', "_").to_uppercase();
+            assert_eq!(grpc_name, format!("OPERATION_{model_name}"));
         }
     }
 }

@@ -14,13 +14,13 @@ use crate::compression::{Compression, Decompressor};
 ///
 /// The same as [`Decompressor::decompress`].
 pub fn decompress_input(compression: Compression, bytes: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
-    let mut ahead = Ahead::default();
-    Decompressor::default().decompress_until(compression, bytes, bytes_max, |piece| ahead.has_too_many(piece))
+    let mut counter = RecordCounter::default();
+    Decompressor::default().decompress_until(compression, bytes, bytes_max, |piece| counter.has_too_many(piece))
 }
 
 /// The state of the scanner.
 #[derive(Debug, Default)]
-struct Ahead {
+struct RecordCounter {
     /// Number of open objects and arrays.
     depth: usize,
     in_string: bool,
@@ -33,12 +33,12 @@ struct Ahead {
     records_count: usize,
 }
 
-impl Ahead {
+impl RecordCounter {
     /// Scans the next piece. Returns true once the number of complete records exceeds the batch limit.
     fn has_too_many(&mut self, piece: &[u8]) -> bool {
         for &byte in piece {
             if self.in_string {
-                self.string(byte);
+                self.scan_string_byte(byte);
                 continue;
             }
             match byte {
@@ -67,7 +67,7 @@ impl Ahead {
         false
     }
 
-    fn string(&mut self, byte: u8) {
+    fn scan_string_byte(&mut self, byte: u8) {
         match byte {
             _ if self.is_escaped => self.is_escaped = false,
             b'"' => {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_decoder_may_take_is_decompressed_whole() {
+    fn documents_within_the_record_limit_are_fully_decompressed() {
         let spaces = " ".repeat(1_000_000);
         let records = |count: usize| vec![r#"{"body":"],[,{\\\",","headers":[["a","b"],["c","d"]]}"#; count].join(",");
         for text in [

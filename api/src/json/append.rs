@@ -26,22 +26,26 @@ use crate::text::Format;
 ///
 /// 400 `bad_json` if the body is malformed, or 422 `invalid` if it exceeds a limit or contains invalid base64.
 pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions), ApiError> {
-    input(body, format, Form::Append)
+    decode_input(body, format, AppendSyntax::Standard)
 }
 
 /// The endpoint whose request syntax to accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum AppendSyntax {
     /// The standard append endpoint.
-    Append,
+    Standard,
     /// The legacy endpoint from S2's first public announcement. It also accepts header objects and `latest_seq_num`.
-    First,
+    Legacy,
 }
 
-pub(super) fn input(body: &[u8], format: Format, form: Form) -> Result<(Batch, AppendConditions), ApiError> {
-    let mut sink = Sink {
+pub(super) fn decode_input(
+    body: &[u8],
+    format: Format,
+    syntax: AppendSyntax,
+) -> Result<(Batch, AppendConditions), ApiError> {
+    let mut sink = BatchSink {
         format,
-        form,
+        syntax,
         out: Vec::with_capacity(body.len().min(OUT_BYTES_MAX)),
         records: Vec::new(),
         header: Vec::new(),
@@ -70,7 +74,10 @@ pub(super) fn input(body: &[u8], format: Format, form: Form) -> Result<(Batch, A
 pub(super) fn input_schema() -> Value {
     let pair = json!({ "type": "array", "minItems": 2, "maxItems": 2, "items": { "type": "string" } });
     let record = with_optional(
-        object("A record. Header names, header values and the body are text, or base64 if `s2-format` is `base64`.", []),
+        object(
+            "A record. Header names, header values and the body are text, or base64 if `s2-format` is `base64`.",
+            [],
+        ),
         [
             (
                 "timestamp",
@@ -89,22 +96,33 @@ pub(super) fn input_schema() -> Value {
             ("body", text("The record body. Default: empty.")),
         ],
     );
-    let mut records = list_of("The records, which are appended atomically. Their total metered size is at most 1 MiB.", record);
+    let mut records =
+        list_of("The records, which are appended atomically. Their total metered size is at most 1 MiB.", record);
     records["minItems"] = 1.into();
     records["maxItems"] = BATCH_RECORDS_MAX.into();
     with_optional(
         object("A batch of records to append, with optional preconditions.", [("records", records)]),
         [
-            ("match_seq_num", nullable(schema::u64("The sequence number that the first record must receive. A mismatch fails with 412."))),
-            ("fencing_token", nullable(fencing_token("The expected fencing token of the stream, at most 36 bytes. A mismatch fails with 412."))),
+            (
+                "match_seq_num",
+                nullable(schema::u64(
+                    "The sequence number that the first record must receive. A mismatch fails with 412.",
+                )),
+            ),
+            (
+                "fencing_token",
+                nullable(fencing_token(
+                    "The expected fencing token of the stream, at most 36 bytes. A mismatch fails with 412.",
+                )),
+            ),
         ],
     )
 }
 
 /// Accumulates the records during parsing.
-struct Sink {
+struct BatchSink {
     format: Format,
-    form: Form,
+    syntax: AppendSyntax,
     /// The headers (as protobuf fields) and the body of each record, in input order.
     out: Vec<u8>,
     /// The timestamp, headers and body of each record. Bounded by the batch limit.
@@ -119,11 +137,11 @@ struct Sink {
     invalid: Option<&'static str>,
 }
 
-impl Sink {
+impl BatchSink {
     /// Aborts parsing with a validation error.
-    fn refuse<T, E: de::Error>(&mut self, why: &'static str) -> Result<T, E> {
-        self.invalid = Some(why);
-        Err(E::custom(why))
+    fn reject<T, E: de::Error>(&mut self, message: &'static str) -> Result<T, E> {
+        self.invalid = Some(message);
+        Err(E::custom(message))
     }
 
     /// Adds `bytes` to the metered sizes of the record and the batch, and enforces their limits.
@@ -131,10 +149,10 @@ impl Sink {
         *record_bytes += bytes as u64;
         self.metered_bytes += bytes as u64;
         if *record_bytes > RECORD_METERED_BYTES_MAX {
-            return self.refuse("record must have metered size less than 1 MiB");
+            return self.reject("record must have metered size less than 1 MiB");
         }
         if self.metered_bytes > BATCH_METERED_BYTES_MAX {
-            return self.refuse("record batch must not exceed a metered size of 1 MiB");
+            return self.reject("record batch must not exceed a metered size of 1 MiB");
         }
         Ok(())
     }
@@ -159,7 +177,7 @@ enum InputKey {
     Other,
 }
 
-struct InputVisitor<'a>(&'a mut Sink);
+struct InputVisitor<'a>(&'a mut BatchSink);
 
 impl<'de> Visitor<'de> for InputVisitor<'_> {
     type Value = AppendConditions;
@@ -173,17 +191,19 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
         let mut match_seq_num = None;
         let mut fencing_token = None;
         let mut latest_seq_num = None;
-        let form = self.0.form;
+        let syntax = self.0.syntax;
         while let Some(key) = map.next_key()? {
             match key {
                 InputKey::Records if has_records => return Err(de::Error::duplicate_field("records")),
                 InputKey::Records => {
-                    map.next_value_seed(Records(self.0))?;
+                    map.next_value_seed(RecordsSeed(self.0))?;
                     has_records = true;
                 }
-                InputKey::MatchSeqNum => once(&mut match_seq_num, "match_seq_num", &mut map)?,
-                InputKey::FencingToken => once(&mut fencing_token, "fencing_token", &mut map)?,
-                InputKey::LatestSeqNum if form == Form::First => once(&mut latest_seq_num, "latest_seq_num", &mut map)?,
+                InputKey::MatchSeqNum => next_value_once(&mut match_seq_num, "match_seq_num", &mut map)?,
+                InputKey::FencingToken => next_value_once(&mut fencing_token, "fencing_token", &mut map)?,
+                InputKey::LatestSeqNum if syntax == AppendSyntax::Legacy => {
+                    next_value_once(&mut latest_seq_num, "latest_seq_num", &mut map)?
+                }
                 InputKey::LatestSeqNum | InputKey::Other => {
                     map.next_value::<IgnoredAny>()?;
                 }
@@ -194,18 +214,18 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
         }
         let match_seq_num = match (match_seq_num.flatten(), latest_seq_num.flatten()) {
             (expected, None) => expected,
-            (None, Some(Latest(latest))) => Some(latest + 1),
+            (None, Some(LatestSeqNum(latest))) => Some(latest + 1),
             (Some(_), Some(_)) => {
-                return self.0.refuse("only one of latest_seq_num and match_seq_num can be provided");
+                return self.0.reject("only one of latest_seq_num and match_seq_num can be provided");
             }
         };
-        let token: Option<Token> = fencing_token.flatten();
+        let token: Option<TokenJson> = fencing_token.flatten();
         Ok(AppendConditions { match_seq_num, fencing_token: token.map(|t| t.0) })
     }
 }
 
 /// Decodes the value of a key, and rejects a duplicate key.
-fn once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
+fn next_value_once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     slot: &mut Option<T>,
     key: &'static str,
     map: &mut A,
@@ -217,9 +237,9 @@ fn once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     Ok(())
 }
 
-struct Token(FencingToken);
+struct TokenJson(FencingToken);
 
-impl<'de> Deserialize<'de> for Token {
+impl<'de> Deserialize<'de> for TokenJson {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         let token = String::deserialize(json)?;
         FencingToken::try_from(token.as_str()).map(Self).map_err(de::Error::custom)
@@ -227,9 +247,9 @@ impl<'de> Deserialize<'de> for Token {
 }
 
 /// The last assigned sequence number. It is less than `u64::MAX`, so it has a successor.
-struct Latest(u64);
+struct LatestSeqNum(u64);
 
-impl<'de> Deserialize<'de> for Latest {
+impl<'de> Deserialize<'de> for LatestSeqNum {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         match u64::deserialize(json)? {
             u64::MAX => Err(de::Error::custom("latest_seq_num must be a number from 0 to 2^64-2")),
@@ -239,9 +259,9 @@ impl<'de> Deserialize<'de> for Latest {
 }
 
 /// Deserializes the array of records.
-struct Records<'a>(&'a mut Sink);
+struct RecordsSeed<'a>(&'a mut BatchSink);
 
-impl<'de> DeserializeSeed<'de> for Records<'_> {
+impl<'de> DeserializeSeed<'de> for RecordsSeed<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -249,7 +269,7 @@ impl<'de> DeserializeSeed<'de> for Records<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Records<'_> {
+impl<'de> Visitor<'de> for RecordsSeed<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -257,9 +277,9 @@ impl<'de> Visitor<'de> for Records<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<(), A::Error> {
-        while let Some(record) = seq.next_element_seed(Record(self.0))? {
+        while let Some(record) = seq.next_element_seed(RecordSeed(self.0))? {
             if self.0.records.len() == BATCH_RECORDS_MAX {
-                return self.0.refuse(TOO_MANY_RECORDS);
+                return self.0.reject(TOO_MANY_RECORDS);
             }
             self.0.records.push(record);
         }
@@ -277,9 +297,9 @@ enum RecordKey {
     Other,
 }
 
-struct Record<'a>(&'a mut Sink);
+struct RecordSeed<'a>(&'a mut BatchSink);
 
-impl<'de> DeserializeSeed<'de> for Record<'_> {
+impl<'de> DeserializeSeed<'de> for RecordSeed<'_> {
     type Value = (Option<u64>, Span, Span);
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
@@ -287,7 +307,7 @@ impl<'de> DeserializeSeed<'de> for Record<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Record<'_> {
+impl<'de> Visitor<'de> for RecordSeed<'_> {
     type Value = (Option<u64>, Span, Span);
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -301,16 +321,16 @@ impl<'de> Visitor<'de> for Record<'_> {
         while let Some(key) = map.next_key()? {
             let start = self.0.out.len();
             match key {
-                RecordKey::Timestamp => once(&mut timestamp, "timestamp", &mut map)?,
+                RecordKey::Timestamp => next_value_once(&mut timestamp, "timestamp", &mut map)?,
                 RecordKey::Headers if headers.is_some() => return Err(de::Error::duplicate_field("headers")),
                 RecordKey::Headers => {
-                    map.next_value_seed(Headers(self.0, &mut record_bytes))?;
+                    map.next_value_seed(HeadersSeed(self.0, &mut record_bytes))?;
                     headers = Some(span_from(&self.0.out, start)?);
                 }
                 RecordKey::Body if body.is_some() => return Err(de::Error::duplicate_field("body")),
                 RecordKey::Body => {
-                    let Sink { format, out, is_bad_base64, .. } = &mut *self.0;
-                    map.next_value_seed(Text { format: *format, out, is_bad_base64 })?;
+                    let BatchSink { format, out, is_bad_base64, .. } = &mut *self.0;
+                    map.next_value_seed(TextSeed { format: *format, out, is_bad_base64 })?;
                     let body_bytes = self.0.out.len() - start;
                     self.0.meter(&mut record_bytes, body_bytes)?;
                     body = Some(span_from(&self.0.out, start)?);
@@ -325,9 +345,9 @@ impl<'de> Visitor<'de> for Record<'_> {
 }
 
 /// Deserializes the headers of a record. The second field is the record's metered size so far.
-struct Headers<'a>(&'a mut Sink, &'a mut u64);
+struct HeadersSeed<'a>(&'a mut BatchSink, &'a mut u64);
 
-impl<'de> DeserializeSeed<'de> for Headers<'_> {
+impl<'de> DeserializeSeed<'de> for HeadersSeed<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -335,7 +355,7 @@ impl<'de> DeserializeSeed<'de> for Headers<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Headers<'_> {
+impl<'de> Visitor<'de> for HeadersSeed<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -343,35 +363,35 @@ impl<'de> Visitor<'de> for Headers<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<(), A::Error> {
-        let (mut has_one, mut has_unnamed) = (false, false);
-        while let Some(HeaderSeen { metered_bytes, is_unnamed }) = seq.next_element_seed(Header(self.0))? {
+        let (mut has_previous, mut has_unnamed) = (false, false);
+        while let Some(HeaderSummary { metered_bytes, is_unnamed }) = seq.next_element_seed(HeaderSeed(self.0))? {
             has_unnamed |= is_unnamed;
-            if has_one && has_unnamed {
+            if has_previous && has_unnamed {
                 // A command record must have exactly one header.
-                return self.0.refuse(UNNAMED_HEADER);
+                return self.0.reject(UNNAMED_HEADER);
             }
-            has_one = true;
+            has_previous = true;
             self.0.meter(self.1, metered_bytes)?;
         }
         Ok(())
     }
 }
 
-struct Header<'a>(&'a mut Sink);
+struct HeaderSeed<'a>(&'a mut BatchSink);
 
 /// The properties of a decoded header that validation needs.
-struct HeaderSeen {
+struct HeaderSummary {
     metered_bytes: usize,
     is_unnamed: bool,
 }
 
-impl<'de> DeserializeSeed<'de> for Header<'_> {
-    type Value = HeaderSeen;
+impl<'de> DeserializeSeed<'de> for HeaderSeed<'_> {
+    type Value = HeaderSummary;
 
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<HeaderSeen, D::Error> {
-        match self.0.form {
-            Form::Append => json.deserialize_tuple(2, self),
-            Form::First => json.deserialize_any(self),
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<HeaderSummary, D::Error> {
+        match self.0.syntax {
+            AppendSyntax::Standard => json.deserialize_tuple(2, self),
+            AppendSyntax::Legacy => json.deserialize_any(self),
         }
     }
 }
@@ -385,29 +405,29 @@ enum HeaderKey {
     Other,
 }
 
-impl<'de> Visitor<'de> for Header<'_> {
-    type Value = HeaderSeen;
+impl<'de> Visitor<'de> for HeaderSeed<'_> {
+    type Value = HeaderSummary;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a name and a value")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<HeaderSeen, A::Error> {
-        let Sink { format, out, header, is_bad_base64, .. } = self.0;
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<HeaderSummary, A::Error> {
+        let BatchSink { format, out, header, is_bad_base64, .. } = self.0;
         header.clear();
-        let name = Text { format: *format, out: header, is_bad_base64 };
+        let name = TextSeed { format: *format, out: header, is_bad_base64 };
         seq.next_element_seed(name)?.ok_or_else(|| de::Error::invalid_length(0, &"a name and a value"))?;
         let name_bytes = header.len();
-        let value = Text { format: *format, out: header, is_bad_base64 };
+        let value = TextSeed { format: *format, out: header, is_bad_base64 };
         seq.next_element_seed(value)?.ok_or_else(|| de::Error::invalid_length(1, &"a name and a value"))?;
         let (name, value) = header.split_at(name_bytes);
         proto::push_header(out, name, value);
-        Ok(HeaderSeen { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
+        Ok(HeaderSummary { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
     }
 
     /// Decodes a header object. Only the legacy syntax reaches this method.
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<HeaderSeen, A::Error> {
-        let Sink { format, out, header, is_bad_base64, .. } = self.0;
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<HeaderSummary, A::Error> {
+        let BatchSink { format, out, header, is_bad_base64, .. } = self.0;
         header.clear();
         let (mut name, mut value) = (None, None);
         while let Some(key) = map.next_key()? {
@@ -423,23 +443,23 @@ impl<'de> Visitor<'de> for Header<'_> {
                 return Err(de::Error::duplicate_field(key));
             }
             let start = header.len();
-            map.next_value_seed(Text { format: *format, out: header, is_bad_base64 })?;
+            map.next_value_seed(TextSeed { format: *format, out: header, is_bad_base64 })?;
             *part = Some(start..header.len());
         }
         let (name, value) = (&header[name.unwrap_or_default()], &header[value.unwrap_or_default()]);
         proto::push_header(out, name, value);
-        Ok(HeaderSeen { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
+        Ok(HeaderSummary { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
     }
 }
 
 /// Deserializes a string by appending its bytes to `out`.
-struct Text<'a> {
+struct TextSeed<'a> {
     format: Format,
     out: &'a mut Vec<u8>,
     is_bad_base64: &'a mut bool,
 }
 
-impl<'de> DeserializeSeed<'de> for Text<'_> {
+impl<'de> DeserializeSeed<'de> for TextSeed<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -447,7 +467,7 @@ impl<'de> DeserializeSeed<'de> for Text<'_> {
     }
 }
 
-impl Visitor<'_> for Text<'_> {
+impl Visitor<'_> for TextSeed<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

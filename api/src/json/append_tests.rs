@@ -22,7 +22,7 @@ fn decode(body: &str, format: Format) -> Result<(Batch, AppendConditions), ApiEr
 }
 
 #[test]
-fn inputs_are_what_they_say() {
+fn valid_inputs_are_decoded() {
     let rows = [
         (Format::Raw, r#"{"records":[{"body":"hi"}]}"#, "- [] hi"),
         (
@@ -53,7 +53,7 @@ fn inputs_are_what_they_say() {
 }
 
 #[test]
-fn what_is_wrong_gets_its_code_and_text() {
+fn invalid_inputs_have_the_expected_code_and_message() {
     let (raw, base64) = (Format::Raw, Format::Base64);
     let (bad_json, invalid) = (Code::BadJson, Code::Invalid);
     let many = format!(r#"{{"records":[{}]}}"#, vec!["{}"; 1002].join(","));
@@ -109,7 +109,7 @@ fn what_is_wrong_gets_its_code_and_text() {
 
 proptest! {
     #[test]
-    fn inputs_read_back_in_both_formats(
+    fn inputs_round_trip_in_both_formats(
         records in prop::collection::vec(
             (any::<Option<u64>>(), prop::collection::vec(("\\PC{1,5}", any::<String>()), 0..3), any::<String>()),
             1..6,

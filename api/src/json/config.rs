@@ -15,7 +15,7 @@ use super::resource::cipher_name;
 use super::strict::NoUnknownFields;
 use crate::schema::{self, boolean, nullable, object, one_of, text};
 use crate::status::{ApiError, Code};
-use crate::text::Json;
+use crate::text::JsonWriter;
 
 /// Decodes the `s2-stream-config` header.
 ///
@@ -23,17 +23,18 @@ use crate::text::Json;
 ///
 /// 400 `bad_header` for both malformed JSON and out-of-range values.
 pub fn stream_config_header(header: &str) -> Result<StreamConfig, ApiError> {
-    let bad_header =
-        |why: &dyn fmt::Display| ApiError::new(Code::BadHeader, format!("Invalid header `s2-stream-config`: {why}"));
+    let bad_header = |reason: &dyn fmt::Display| {
+        ApiError::new(Code::BadHeader, format!("Invalid header `s2-stream-config`: {reason}"))
+    };
     let Object(config): Object<StreamConfigJson> =
         serde_json::from_str(header).map_err(|error| bad_header(&format_args!("invalid JSON: {error}")))?;
-    config.checked().map_err(|out_of_range| bad_header(&out_of_range.0))
+    config.validate().map_err(|out_of_range| bad_header(&out_of_range.0))
 }
 
 /// Encodes a `StreamConfig`. Unset fields are null.
 #[must_use]
 pub fn stream_config(config: &StreamConfig) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     put_stream_config(&mut json, config);
     json.into_string()
 }
@@ -47,7 +48,7 @@ pub fn resolved_stream_config(config: &ResolvedStreamConfig) -> String {
 /// Encodes a `BasinConfig`.
 #[must_use]
 pub fn basin_config(config: &BasinConfig) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     json.raw(r#"{"default_stream_config":"#);
     match &config.default_stream_config {
         Some(config) => put_stream_config(&mut json, config),
@@ -88,14 +89,16 @@ pub(super) struct StreamConfigJson {
 }
 
 impl StreamConfigJson {
-    pub(super) fn checked(self) -> Result<StreamConfig, OutOfRange> {
+    pub(super) fn validate(self) -> Result<StreamConfig, OutOfRange> {
         let Object(timestamping) = self.timestamping.unwrap_or_default();
         Ok(StreamConfig {
-            storage_class: self.storage_class.map(checked_storage_class).transpose()?,
-            retention: self.retention_policy.map(RetentionJson::checked).transpose()?,
+            storage_class: self.storage_class.map(validate_storage_class).transpose()?,
+            retention: self.retention_policy.map(RetentionJson::validate).transpose()?,
             timestamping_mode: timestamping.mode.map(TimestampingMode::from),
             timestamping_uncapped: timestamping.uncapped,
-            delete_on_empty_min_age_secs: self.delete_on_empty.map(|Object(wanted)| wanted.min_age_secs),
+            delete_on_empty_min_age_secs: self
+                .delete_on_empty
+                .map(|Object(delete_on_empty)| delete_on_empty.min_age_secs),
         })
     }
 }
@@ -118,10 +121,10 @@ pub(super) struct BasinConfigJson {
 }
 
 impl BasinConfigJson {
-    pub(super) fn checked(self) -> Result<BasinConfig, OutOfRange> {
-        let default = self.default_stream_config.map(|Object(config)| config.checked()).transpose()?;
+    pub(super) fn validate(self) -> Result<BasinConfig, OutOfRange> {
+        let default = self.default_stream_config.map(|Object(config)| config.validate()).transpose()?;
         Ok(BasinConfig {
-            default_stream_config: default.and_then(StreamConfig::if_any),
+            default_stream_config: default.and_then(StreamConfig::non_empty),
             stream_cipher: self.stream_cipher.map(Cipher::from),
             create_stream_on_append: self.create_stream_on_append,
             create_stream_on_read: self.create_stream_on_read,
@@ -146,7 +149,7 @@ pub(super) enum RetentionJson {
 pub(super) struct InfiniteJson {}
 
 impl RetentionJson {
-    pub(super) const fn checked(self) -> Result<RetentionPolicy, OutOfRange> {
+    pub(super) const fn validate(self) -> Result<RetentionPolicy, OutOfRange> {
         match self {
             Self::Age(0) => Err(OutOfRange("age must be greater than 0 seconds")),
             Self::Age(secs) => Ok(RetentionPolicy::AgeSecs(secs)),
@@ -216,14 +219,14 @@ impl From<CipherJson> for Cipher {
     }
 }
 
-pub(super) fn checked_storage_class(class: String) -> Result<Arc<str>, OutOfRange> {
+pub(super) fn validate_storage_class(class: String) -> Result<Arc<str>, OutOfRange> {
     if class.len() > STORAGE_CLASS_BYTES_MAX {
         return Err(OutOfRange("storage class must not exceed 64 bytes in length"));
     }
     Ok(class.into())
 }
 
-fn put_stream_config(json: &mut Json, config: &StreamConfig) {
+fn put_stream_config(json: &mut JsonWriter, config: &StreamConfig) {
     json.raw(r#"{"storage_class":"#).optional(config.storage_class.as_deref());
     json.raw(r#","retention_policy":"#);
     match config.retention {
@@ -249,7 +252,7 @@ fn put_stream_config(json: &mut Json, config: &StreamConfig) {
 }
 
 /// Returns the response schemas. Responses include every key, even if it is unset.
-pub(super) fn answer_schemas() -> [(&'static str, Value); 2] {
+pub(super) fn response_schemas() -> [(&'static str, Value); 2] {
     let retention = schema::reference("RetentionPolicy");
     let timestamping = object(
         "Controls how records get their timestamps. Null if no field is set.",
@@ -258,7 +261,9 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 2] {
             ("uncapped", nullable(boolean("If true, a client's timestamp may be in the future."))),
         ],
     );
-    let min_age = schema::u64("Delete an empty stream this many seconds after its last append or its creation. 0 disables deletion.");
+    let min_age = schema::u64(
+        "Delete an empty stream this many seconds after its last append or its creation. 0 disables deletion.",
+    );
     let stream = object(
         "The resolved configuration of a stream. Each field comes from the stream, else from the basin's \
          default, else from the server's default.",
@@ -272,14 +277,19 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 2] {
             ),
         ],
     );
-    let cipher =
-        one_of("The cipher of new streams, or null if they are not encrypted.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
+    let cipher = one_of(
+        "The cipher of new streams, or null if they are not encrypted.",
+        [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name),
+    );
     let basin = object(
         "The configuration of a basin.",
         [
             ("default_stream_config", nullable(schema::reference("StreamConfig"))),
             ("stream_cipher", nullable(cipher)),
-            ("create_stream_on_append", boolean("If true, an append to a stream that does not exist creates the stream.")),
+            (
+                "create_stream_on_append",
+                boolean("If true, an append to a stream that does not exist creates the stream."),
+            ),
             ("create_stream_on_read", boolean("If true, a read of a stream that does not exist creates the stream.")),
         ],
     );

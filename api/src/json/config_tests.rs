@@ -11,7 +11,7 @@ fn stream(body: &str) -> Result<StreamConfig, ApiError> {
 }
 
 #[test]
-fn configurations_are_what_clients_expect() {
+fn configurations_are_encoded_as_clients_expect() {
     let unset = r#"{"storage_class":null,"retention_policy":null,"timestamping":null,"delete_on_empty":null}"#;
     assert_eq!(stream_config(&StreamConfig::default()), unset);
     assert_eq!(
@@ -58,14 +58,14 @@ fn any_stream_config() -> impl Strategy<Value = StreamConfig> {
 
 proptest! {
     #[test]
-    fn stream_configurations_read_back(config in any_stream_config()) {
+    fn stream_configurations_round_trip(config in any_stream_config()) {
         let json = stream_config(&config);
         prop_assert_eq!(stream_config_header(&json), Ok(config.clone()));
         prop_assert_eq!(stream(&json), Ok(config));
     }
 
     #[test]
-    fn a_patch_with_every_field_makes_any_configuration(from in any_stream_config(), to in any_stream_config()) {
+    fn patch_with_every_field_replaces_the_configuration(from in any_stream_config(), to in any_stream_config()) {
         let mut config = from;
         parse_stream_reconfiguration(stream_config(&to).as_bytes()).expect("valid").apply(&mut config);
         prop_assert_eq!(config, to);
@@ -82,7 +82,7 @@ proptest! {
 }
 
 #[test]
-fn a_patch_tells_silence_null_and_a_value_apart() {
+fn patch_distinguishes_absent_null_and_present_fields() {
     let full = r#"{"storage_class":"native","retention_policy":{"age":5},"timestamping":{"mode":"arrival","uncapped":true},"delete_on_empty":{"min_age_secs":7}}"#;
     let full = stream(full).expect("valid");
     let changed = |change: &str| {
@@ -112,7 +112,7 @@ fn a_patch_tells_silence_null_and_a_value_apart() {
 }
 
 #[test]
-fn a_basins_patch_reaches_into_its_default() {
+fn basin_patch_can_change_the_default_stream_config() {
     let change = |body: &str| parse_basin_reconfiguration(body.as_bytes()).expect(body);
     assert_eq!(change(r#"{"create_stream_on_append":null}"#), BasinReconfiguration::default());
     assert_eq!(change(r#"{"create_stream_on_read":false}"#).create_stream_on_read, Some(false));
@@ -124,7 +124,7 @@ fn a_basins_patch_reaches_into_its_default() {
 }
 
 #[test]
-fn an_age_of_zero_is_refused_in_its_own_way_everywhere() {
+fn zero_retention_age_is_rejected_in_bodies_and_headers() {
     let zero = r#"{"retention_policy":{"age":0}}"#;
     let text = "age must be greater than 0 seconds";
     assert_eq!(stream(zero), Err(ApiError::new(Code::Invalid, text)));
@@ -135,7 +135,7 @@ fn an_age_of_zero_is_refused_in_its_own_way_everywhere() {
 }
 
 #[test]
-fn what_is_wrong_gets_its_code() {
+fn invalid_configurations_have_the_expected_code() {
     let long = format!(r#"{{"storage_class":"{}"}}"#, "x".repeat(65));
     for (body, code) in [
         ("x", Code::BadJson),

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use model::Batch;
 use serde_json::{Value, json};
 
-use super::append::{Form, input};
+use super::append::{AppendSyntax, decode_input};
 use crate::schema::{self, base64, list_of, nullable, object, with_optional};
 use crate::status::ApiError;
 use crate::text::Format;
@@ -23,16 +23,17 @@ use crate::{AppendAck, AppendConditions};
 ///
 /// 400 `bad_json` if the body is malformed. 422 `invalid` if it exceeds a limit, contains invalid base64, or has both
 /// `latest_seq_num` and `match_seq_num`.
-pub fn first_form_input(body: &[u8]) -> Result<(Batch, AppendConditions), ApiError> {
-    input(body, Format::Base64, Form::First)
+pub fn legacy_append_input(body: &[u8]) -> Result<(Batch, AppendConditions), ApiError> {
+    decode_input(body, Format::Base64, AppendSyntax::Legacy)
 }
 
 /// Returns the request schema: `AppendInput` with the two legacy extensions.
 pub(super) fn input_schema() -> Value {
     let mut input = super::append::input_schema();
-    let latest =
-        schema::u64("The expected sequence number of the stream's last record. A mismatch fails with 412. Cannot be \
-         combined with `match_seq_num`.");
+    let latest = schema::u64(
+        "The expected sequence number of the stream's last record. A mismatch fails with 412. Cannot be \
+         combined with `match_seq_num`.",
+    );
     let record = &mut input["properties"]["records"]["items"]["properties"];
     record["body"] = base64("The record body. Default: empty.");
     let header = &mut record["headers"]["items"];
@@ -59,7 +60,7 @@ pub(super) fn ack_schema() -> Value {
 
 /// Encodes the response, which lists the sequence number of each record and repeats the last one.
 #[must_use]
-pub fn first_form_ack(ack: &AppendAck) -> String {
+pub fn legacy_append_ack(ack: &AppendAck) -> String {
     let mut out = String::from("{\"seq_nums\":[");
     for seq_num in ack.start.seq_num..ack.end.seq_num {
         let _ = write!(out, "{}{seq_num}", if seq_num > ack.start.seq_num { "," } else { "" });
@@ -74,15 +75,15 @@ mod tests {
 
     use super::*;
 
-    fn shown(body: &str) -> Result<(usize, Option<u64>), u16> {
-        let decoded = first_form_input(body.as_bytes());
+    fn decode(body: &str) -> Result<(usize, Option<u64>), u16> {
+        let decoded = legacy_append_input(body.as_bytes());
         decoded
             .map(|(batch, conditions)| (batch.records().len(), conditions.match_seq_num))
             .map_err(|error| error.status())
     }
 
     #[test]
-    fn the_published_call_and_its_kin_are_appends() {
+    fn published_example_and_its_variants_are_decoded() {
         for (body, expected) in [
             (r#"{"records":[{"body":"aGVsbG8gd29ybGQ="}]}"#, Ok((1, None))),
             (r#"{"records":[{"body":""},{"headers":[{"name":"aw==","value":"dg=="}]}]}"#, Ok((2, None))),
@@ -99,15 +100,15 @@ mod tests {
             ("hello", Err(400)),
             ("", Err(400)),
         ] {
-            assert_eq!(shown(body), expected, "{body}");
+            assert_eq!(decode(body), expected, "{body}");
         }
-        assert_eq!(shown(&"[".repeat(100_000)), Err(400), "deep nesting is rejected without recursion");
+        assert_eq!(decode(&"[".repeat(100_000)), Err(400), "deep nesting is rejected without recursion");
     }
 
     #[test]
-    fn the_answer_has_the_number_of_each_record() {
+    fn response_lists_the_sequence_number_of_each_record() {
         let at = |seq_num| Position { seq_num, timestamp: 7 };
-        let ack = |start, end| first_form_ack(&AppendAck { start: at(start), end: at(end), tail: at(99) });
+        let ack = |start, end| legacy_append_ack(&AppendAck { start: at(start), end: at(end), tail: at(99) });
         assert_eq!(ack(42, 43), r#"{"seq_nums":[42],"latest_seq_num":42}"#);
         assert_eq!(ack(0, 3), r#"{"seq_nums":[0,1,2],"latest_seq_num":2}"#);
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::bad_json;
 use crate::schema::{self, boolean, list_of, object, text};
 use crate::status::{ApiError, Code};
-use crate::text::Json;
+use crate::text::JsonWriter;
 
 /// A location in which basins can be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct LocationInfo {
 /// Encodes a `LocationInfo`.
 #[must_use]
 pub fn location_info(location: &LocationInfo) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     json.raw(r#"{"name":"#).string(&location.name).raw(r#","is_private":true,"storage_classes":["#);
     for (i, class) in location.storage_classes.iter().enumerate() {
         json.raw(if i > 0 { "," } else { "" }).string(class);
@@ -39,13 +39,16 @@ pub fn location_list(locations: &[LocationInfo]) -> String {
 }
 
 /// Returns the response schema.
-pub(super) fn answer_schema() -> Value {
+pub(super) fn response_schema() -> Value {
     object(
         "A location in which basins can be created.",
         [
             ("name", schema::location()),
             ("is_private", boolean("True if the location is not shared with other accounts.")),
-            ("storage_classes", list_of("The available storage classes, with the default first.", text("A storage class."))),
+            (
+                "storage_classes",
+                list_of("The available storage classes, with the default first.", text("A storage class.")),
+            ),
             ("default_storage_class", text("The storage class of streams that do not configure one.")),
         ],
     )
@@ -65,7 +68,7 @@ pub fn is_location(name: &str) -> bool {
 /// 400 `bad_json` if the body is not a valid location name.
 pub fn parse_location(body: &[u8]) -> Result<Arc<str>, ApiError> {
     let name: String = serde_json::from_slice(body).map_err(bad_json)?;
-    checked_location(Some(name)).map(|location| location.expect("a name was supplied"))
+    validate_location(Some(name)).map(|location| location.expect("a name was supplied"))
 }
 
 /// Validates an optional location name.
@@ -73,11 +76,11 @@ pub fn parse_location(body: &[u8]) -> Result<Arc<str>, ApiError> {
 /// # Errors
 ///
 /// 400 `bad_json` if the name is invalid.
-pub(super) fn checked_location(location: Option<String>) -> Result<Option<Arc<str>>, ApiError> {
+pub(super) fn validate_location(location: Option<String>) -> Result<Option<Arc<str>>, ApiError> {
     match location {
         Some(location) if !is_location(&location) => {
-            let why = "location must be 1 to 64 letters, digits, colons, periods and hyphens";
-            Err(ApiError::new(Code::BadJson, why))
+            let message = "location must be 1 to 64 letters, digits, colons, periods and hyphens";
+            Err(ApiError::new(Code::BadJson, message))
         }
         location => Ok(location.map(Arc::from)),
     }
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_location_is_what_clients_decode() {
+    fn location_is_encoded_as_clients_expect() {
         let location = LocationInfo { name: "eu:zone-1".into(), storage_classes: ["native", "other"].into() };
         let expected = concat!(
             r#"{"name":"eu:zone-1","is_private":true,"storage_classes":["native","other"],"#,

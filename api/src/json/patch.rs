@@ -5,7 +5,7 @@ use model::config::{BasinReconfiguration, Cipher, Patch, StreamReconfiguration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-use super::config::{CipherJson, ModeJson, OutOfRange, RetentionJson, checked_storage_class};
+use super::config::{CipherJson, ModeJson, OutOfRange, RetentionJson, validate_storage_class};
 use super::object::Object;
 use super::strict::NoUnknownFields;
 use crate::schema;
@@ -18,7 +18,7 @@ use crate::status::ApiError;
 pub fn parse_basin_reconfiguration(body: &[u8]) -> Result<BasinReconfiguration, ApiError> {
     let Object(change) = serde_json::from_slice::<Object<BasinPatchJson>>(body).map_err(super::bad_json)?;
     Ok(BasinReconfiguration {
-        default_stream_config: try_map(change.default_stream_config.0, |Object(change)| change.checked())?,
+        default_stream_config: try_map(change.default_stream_config.0, |Object(change)| change.validate())?,
         stream_cipher: map(change.stream_cipher.0, Cipher::from),
         create_stream_on_append: change.create_stream_on_append,
         create_stream_on_read: change.create_stream_on_read,
@@ -31,20 +31,20 @@ pub fn parse_basin_reconfiguration(body: &[u8]) -> Result<BasinReconfiguration, 
 /// As [`parse_basin_reconfiguration`].
 pub fn parse_stream_reconfiguration(body: &[u8]) -> Result<StreamReconfiguration, ApiError> {
     let Object(change) = serde_json::from_slice::<Object<StreamPatchJson>>(body).map_err(super::bad_json)?;
-    Ok(change.checked()?)
+    Ok(change.validate()?)
 }
 
 /// A PATCH field: `Keep` if absent, `Clear` if null, and `Set` otherwise.
 #[derive(Debug)]
-struct Field<T>(Patch<T>);
+struct PatchField<T>(Patch<T>);
 
-impl<T> Default for Field<T> {
+impl<T> Default for PatchField<T> {
     fn default() -> Self {
         Self(Patch::Keep)
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for PatchField<T> {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         Ok(Self(Option::deserialize(json)?.map_or(Patch::Clear, Patch::Set)))
     }
@@ -56,9 +56,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
 #[serde(default)]
 pub(super) struct BasinPatchJson {
     #[schemars(with = "Option<StreamPatchJson>")]
-    default_stream_config: Field<Object<StreamPatchJson>>,
+    default_stream_config: PatchField<Object<StreamPatchJson>>,
     #[schemars(with = "Option<CipherJson>")]
-    stream_cipher: Field<CipherJson>,
+    stream_cipher: PatchField<CipherJson>,
     /// Null leaves the setting unchanged.
     create_stream_on_append: Option<bool>,
     /// Null leaves the setting unchanged.
@@ -77,13 +77,13 @@ pub(super) struct BasinPatchJson {
 #[serde(default)]
 pub(super) struct StreamPatchJson {
     #[schemars(schema_with = "schema::storage_class_field", default)]
-    storage_class: Field<String>,
+    storage_class: PatchField<String>,
     #[schemars(with = "Option<RetentionJson>")]
-    retention_policy: Field<RetentionJson>,
+    retention_policy: PatchField<RetentionJson>,
     #[schemars(with = "Option<TimestampingPatchJson>")]
-    timestamping: Field<Object<TimestampingPatchJson>>,
+    timestamping: PatchField<Object<TimestampingPatchJson>>,
     #[schemars(with = "Option<DeleteOnEmptyPatchJson>")]
-    delete_on_empty: Field<Object<DeleteOnEmptyPatchJson>>,
+    delete_on_empty: PatchField<Object<DeleteOnEmptyPatchJson>>,
     /// The name from the path, which an SDK may repeat in the body. It has no effect.
     #[serde(rename = "stream")]
     _stream: Option<String>,
@@ -92,15 +92,15 @@ pub(super) struct StreamPatchJson {
 }
 
 impl StreamPatchJson {
-    fn checked(self) -> Result<StreamReconfiguration, OutOfRange> {
+    fn validate(self) -> Result<StreamReconfiguration, OutOfRange> {
         let (mode, uncapped) = match self.timestamping.0 {
             Patch::Keep => (Patch::Keep, Patch::Keep),
             Patch::Clear => (Patch::Clear, Patch::Clear),
             Patch::Set(Object(inner)) => (inner.mode.0, inner.uncapped.0),
         };
         Ok(StreamReconfiguration {
-            storage_class: try_map(self.storage_class.0, checked_storage_class)?,
-            retention: try_map(self.retention_policy.0, RetentionJson::checked)?,
+            storage_class: try_map(self.storage_class.0, validate_storage_class)?,
+            retention: try_map(self.retention_policy.0, RetentionJson::validate)?,
             timestamping_mode: map(mode, TimestampingMode::from),
             timestamping_uncapped: uncapped,
             delete_on_empty_min_age_secs: match self.delete_on_empty.0 {
@@ -118,9 +118,9 @@ impl StreamPatchJson {
 #[serde(default)]
 struct TimestampingPatchJson {
     #[schemars(with = "Option<ModeJson>")]
-    mode: Field<ModeJson>,
+    mode: PatchField<ModeJson>,
     #[schemars(with = "Option<bool>")]
-    uncapped: Field<bool>,
+    uncapped: PatchField<bool>,
 }
 
 /// Changes to the automatic deletion of a stream that has no records.
@@ -129,7 +129,7 @@ struct TimestampingPatchJson {
 #[serde(default)]
 struct DeleteOnEmptyPatchJson {
     #[schemars(with = "Option<u64>")]
-    min_age_secs: Field<u64>,
+    min_age_secs: PatchField<u64>,
 }
 
 fn map<T, U>(patch: Patch<T>, to: impl FnOnce(T) -> U) -> Patch<U> {

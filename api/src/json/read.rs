@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use crate::AppendAck;
 use crate::schema::{self, list_of, object, text, with_optional};
-use crate::text::{Format, Json};
+use crate::text::{Format, JsonWriter};
 
 /// Encodes an `AppendAck`.
 #[must_use]
 pub fn append_ack(ack: &AppendAck) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     json.raw(r#"{"start":"#).position(ack.start);
     json.raw(r#","end":"#).position(ack.end);
     json.raw(r#","tail":"#).position(ack.tail).raw("}");
@@ -22,7 +22,7 @@ pub fn append_ack(ack: &AppendAck) -> String {
 /// Encodes a `TailResponse`.
 #[must_use]
 pub fn tail_response(tail: Position) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     json.raw(r#"{"tail":"#).position(tail).raw("}");
     json.into_string()
 }
@@ -33,7 +33,7 @@ pub fn tail_response(tail: Position) -> String {
 ///
 /// `Failure::Corrupt` if a run cannot be decoded.
 pub fn read_batch(runs: &[&[u8]], tail: Option<Position>, format: Format) -> Result<Vec<u8>, Failure> {
-    let mut json = Json::with_capacity(read_batch_bytes(runs));
+    let mut json = JsonWriter::with_capacity(read_batch_bytes(runs));
     put_read_batch(&mut json, runs, tail, format)?;
     Ok(json.into_bytes())
 }
@@ -46,7 +46,7 @@ pub(crate) fn read_batch_bytes(runs: &[&[u8]]) -> usize {
 
 /// Writes a `ReadBatch`.
 pub(crate) fn put_read_batch(
-    json: &mut Json,
+    json: &mut JsonWriter,
     runs: &[&[u8]],
     tail: Option<Position>,
     format: Format,
@@ -55,7 +55,7 @@ pub(crate) fn put_read_batch(
     let mut separator = "";
     for record in runs.iter().flat_map(|run| StoredRecords::new(run)) {
         json.raw(separator);
-        put_record(json, &record.map_err(damaged)?, format);
+        put_record(json, &record.map_err(corrupt_records)?, format);
         separator = ",";
     }
     json.raw("]");
@@ -66,15 +66,15 @@ pub(crate) fn put_read_batch(
     Ok(())
 }
 
-fn put_record(json: &mut Json, record: &StoredRecord<'_>, format: Format) {
+fn put_record(json: &mut JsonWriter, record: &StoredRecord<'_>, format: Format) {
     json.raw(r#"{"seq_num":"#).number(record.position.seq_num);
     json.raw(r#","timestamp":"#).number(record.position.timestamp);
-    let mut before = r#","headers":[["#;
+    let mut prefix = r#","headers":[["#;
     for (name, value) in record.headers() {
-        json.raw(before).bytes(name, format).raw(",").bytes(value, format);
-        before = "],[";
+        json.raw(prefix).bytes(name, format).raw(",").bytes(value, format);
+        prefix = "],[";
     }
-    if before == "],[" {
+    if prefix == "],[" {
         json.raw("]]");
     }
     if !record.body.is_empty() {
@@ -84,7 +84,7 @@ fn put_record(json: &mut Json, record: &StoredRecord<'_>, format: Format) {
 }
 
 /// Returns the response schemas.
-pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
+pub(super) fn response_schemas() -> [(&'static str, Value); 5] {
     let position = object(
         "A position in a stream.",
         [
@@ -92,7 +92,7 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
             ("timestamp", schema::u64("Milliseconds since the Unix epoch.")),
         ],
     );
-    let at = |about: &str| json!({ "$ref": "#/components/schemas/StreamPosition", "description": about });
+    let at = |description: &str| json!({ "$ref": "#/components/schemas/StreamPosition", "description": description });
     let ack = object(
         "The acknowledgement of a durable append.",
         [
@@ -100,10 +100,8 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
             ("end", at("The sequence number after the last record of the batch, and that record's timestamp.")),
             (
                 "tail",
-                at(
-                    "The next sequence number of the stream, and the timestamp of its last record. Never less \
-                     than `end`.",
-                ),
+                at("The next sequence number of the stream, and the timestamp of its last record. Never less \
+                     than `end`."),
             ),
         ],
     );
@@ -116,7 +114,10 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
     let record = with_optional(
         object(
             "A record. Header names, header values and the body are text, or base64 if `s2-format` is `base64`.",
-            [("seq_num", schema::u64("The record's sequence number.")), ("timestamp", schema::u64("Milliseconds since the Unix epoch."))],
+            [
+                ("seq_num", schema::u64("The record's sequence number.")),
+                ("timestamp", schema::u64("Milliseconds since the Unix epoch.")),
+            ],
         ),
         [
             (
@@ -147,7 +148,7 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
 }
 
 /// Converts a decoding error in stored records to a corruption error.
-pub(crate) fn damaged(_: Malformed) -> Failure {
+pub(crate) fn corrupt_records(_: Malformed) -> Failure {
     Failure::Corrupt("stored records are corrupt and cannot be decoded".into())
 }
 
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_what_clients_expect() {
+    fn batches_are_encoded_as_clients_expect() {
         let run = run_of(r#"{"records":[{"body":"a\"b"},{"headers":[["n","v"],["m",""]]}]}"#);
         let tail = Position { seq_num: 2, timestamp: 9 };
         assert_eq!(
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn acks_and_tails_are_what_clients_expect() {
+    fn acks_and_tails_are_encoded_as_clients_expect() {
         let at = |seq_num| Position { seq_num, timestamp: u64::MAX };
         let ack = AppendAck { start: Position::ZERO, end: at(1), tail: at(2) };
         assert_eq!(
@@ -202,7 +203,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_runs_are_reported(mut run in prop::collection::vec(any::<u8>(), 1..100)) {
+        fn corrupt_runs_are_reported(mut run in prop::collection::vec(any::<u8>(), 1..100)) {
             run[0] = 0xff;
             prop_assert!(read_batch(&[&run], None, Format::Raw).is_err());
             run[0] = 0x0a;

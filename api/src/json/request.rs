@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::bad_json;
 use super::config::{BasinConfigJson, StreamConfigJson};
-use super::location::checked_location;
+use super::location::validate_location;
 use super::object::Object;
 use super::strict::NoUnknownFields;
 use crate::schema;
@@ -51,8 +51,8 @@ pub fn parse_create_basin(body: &[u8]) -> Result<CreateBasin, ApiError> {
     let Object(request): Object<CreateBasinJson> = serde_json::from_slice(body).map_err(bad_json)?;
     Ok(CreateBasin {
         basin: BasinName::try_from(request.basin.as_str()).map_err(|e| bad_value(&e.to_string()))?,
-        config: request.config.unwrap_or_default().0.checked()?,
-        location: checked_location(request.location)?,
+        config: request.config.unwrap_or_default().0.validate()?,
+        location: validate_location(request.location)?,
     })
 }
 
@@ -62,10 +62,10 @@ pub fn parse_create_basin(body: &[u8]) -> Result<CreateBasin, ApiError> {
 ///
 /// The same as [`parse_create_basin`].
 pub fn parse_ensure_basin(body: &[u8]) -> Result<EnsureBasin, ApiError> {
-    let request: EnsureBasinJson = optional(body)?;
+    let request: EnsureBasinJson = parse_optional_body(body)?;
     Ok(EnsureBasin {
-        config: request.config.unwrap_or_default().0.checked()?,
-        location: checked_location(request.location)?,
+        config: request.config.unwrap_or_default().0.validate()?,
+        location: validate_location(request.location)?,
     })
 }
 
@@ -77,7 +77,7 @@ pub fn parse_create_stream(body: &[u8]) -> Result<CreateStream, ApiError> {
     let Object(request): Object<CreateStreamJson> = serde_json::from_slice(body).map_err(bad_json)?;
     Ok(CreateStream {
         stream: StreamName::try_from(request.stream.as_str()).map_err(|e| bad_value(&e.to_string()))?,
-        config: request.config.unwrap_or_default().0.checked()?,
+        config: request.config.unwrap_or_default().0.validate()?,
     })
 }
 
@@ -87,7 +87,7 @@ pub fn parse_create_stream(body: &[u8]) -> Result<CreateStream, ApiError> {
 ///
 /// The same as [`parse_create_basin`].
 pub fn parse_ensure_stream(body: &[u8]) -> Result<StreamConfig, ApiError> {
-    Ok(optional::<StreamConfigJson>(body)?.checked()?)
+    Ok(parse_optional_body::<StreamConfigJson>(body)?.validate()?)
 }
 
 /// A request to create a basin.
@@ -132,7 +132,7 @@ pub(super) struct CreateStreamJson {
     _unknown: NoUnknownFields,
 }
 
-fn optional<'a, T: Deserialize<'a> + Default>(body: &'a [u8]) -> Result<T, ApiError> {
+fn parse_optional_body<'a, T: Deserialize<'a> + Default>(body: &'a [u8]) -> Result<T, ApiError> {
     if body.is_empty() {
         return Ok(T::default());
     }
@@ -141,8 +141,8 @@ fn optional<'a, T: Deserialize<'a> + Default>(body: &'a [u8]) -> Result<T, ApiEr
 }
 
 /// Returns the 400 `bad_json` error for an invalid name.
-fn bad_value(why: &str) -> ApiError {
-    ApiError::new(Code::BadJson, why)
+fn bad_value(message: &str) -> ApiError {
+    ApiError::new(Code::BadJson, message)
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_what_they_say() {
+    fn valid_requests_are_decoded() {
         let body = br#"{"basin":"my-basin","location":"aws:us-east-1","config":{"create_stream_on_read":true}}"#;
         let create = parse_create_basin(body).expect("valid");
         assert_eq!((create.basin.as_str(), create.location.as_deref()), ("my-basin", Some("aws:us-east-1")));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_gets_its_code() {
+    fn invalid_requests_have_the_expected_code() {
         for (body, code) in [
             ("", Code::BadJson),
             ("{}", Code::BadJson),

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::time::rfc3339;
 use crate::schema::{self, nullable, object, one_of, text, time};
-use crate::text::Json;
+use crate::text::JsonWriter;
 
 /// The description of a basin in API responses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct StreamInfo {
 /// Encodes a `BasinInfo`.
 #[must_use]
 pub fn basin_info(basin: &BasinInfo) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     put_basin(&mut json, basin);
     json.into_string()
 }
@@ -47,7 +47,7 @@ pub fn basin_info(basin: &BasinInfo) -> String {
 /// Encodes a `StreamInfo`.
 #[must_use]
 pub fn stream_info(stream: &StreamInfo) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     put_stream(&mut json, stream);
     json.into_string()
 }
@@ -74,8 +74,8 @@ pub const fn cipher_name(cipher: Cipher) -> &'static str {
 }
 
 /// Encodes one page of a listing.
-pub(super) fn list<T>(key: &str, items: &[T], put: impl Fn(&mut Json, &T), has_more: bool) -> String {
-    let mut json = Json::new();
+pub(super) fn list<T>(key: &str, items: &[T], put: impl Fn(&mut JsonWriter, &T), has_more: bool) -> String {
+    let mut json = JsonWriter::new();
     json.raw("{").string(key).raw(":[");
     let mut separator = "";
     for item in items {
@@ -87,7 +87,7 @@ pub(super) fn list<T>(key: &str, items: &[T], put: impl Fn(&mut Json, &T), has_m
     json.into_string()
 }
 
-fn put_basin(json: &mut Json, basin: &BasinInfo) {
+fn put_basin(json: &mut JsonWriter, basin: &BasinInfo) {
     json.raw(r#"{"name":"#).string(basin.name.as_str());
     json.raw(r#","location":"#).optional(basin.location.as_deref());
     put_times(json, basin.created_at_ms, basin.deleted_at_ms);
@@ -95,14 +95,14 @@ fn put_basin(json: &mut Json, basin: &BasinInfo) {
     json.raw(r#","state":"#).string(if basin.deleted_at_ms.is_some() { "deleting" } else { "active" }).raw("}");
 }
 
-fn put_stream(json: &mut Json, stream: &StreamInfo) {
+fn put_stream(json: &mut JsonWriter, stream: &StreamInfo) {
     json.raw(r#"{"name":"#).string(stream.name.as_str());
     put_times(json, stream.created_at_ms, stream.deleted_at_ms);
     json.raw(r#","cipher":"#).optional(stream.cipher.map(cipher_name)).raw("}");
 }
 
 /// Returns the response schemas.
-pub(super) fn answer_schemas() -> [(&'static str, Value); 4] {
+pub(super) fn response_schemas() -> [(&'static str, Value); 4] {
     let created = || ("created_at", time("The creation time."));
     let deleted = || ("deleted_at", nullable(time("The time at which deletion started, or null if it has not.")));
     let basin = object(
@@ -115,8 +115,10 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 4] {
             ("state", one_of("`deleting` if `deleted_at` is set. Provided for older clients.", ["active", "deleting"])),
         ],
     );
-    let cipher =
-        one_of("The cipher that encrypts the stream's records, or null if they are not encrypted.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
+    let cipher = one_of(
+        "The cipher that encrypts the stream's records, or null if they are not encrypted.",
+        [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name),
+    );
     let stream =
         object("A stream.", [("name", schema::stream_name()), created(), deleted(), ("cipher", nullable(cipher))]);
     [
@@ -128,7 +130,7 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 4] {
 }
 
 /// Always writes both keys, because S2's Rust clients fail to decode a stream without `deleted_at`.
-fn put_times(json: &mut Json, created_at_ms: u64, deleted_at_ms: Option<u64>) {
+fn put_times(json: &mut JsonWriter, created_at_ms: u64, deleted_at_ms: Option<u64>) {
     json.raw(r#","created_at":"#).string(&rfc3339(created_at_ms));
     json.raw(r#","deleted_at":"#).optional(deleted_at_ms.map(rfc3339).as_deref());
 }
@@ -138,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn basins_are_what_clients_expect() {
+    fn basins_are_encoded_as_clients_expect() {
         let mut basin = BasinInfo {
             name: BasinName::try_from("my-basin").expect("valid"),
             location: None,
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_what_clients_expect() {
+    fn streams_are_encoded_as_clients_expect() {
         let stream = StreamInfo {
             name: StreamName::try_from("a/\"\n").expect("valid"),
             created_at_ms: 1000,

@@ -15,11 +15,11 @@ use model::{BasinConfig, BasinName, RetentionPolicy, StreamConfig, StreamName, T
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::config::{CipherJson, ModeJson, checked_storage_class};
+use super::config::{CipherJson, ModeJson, validate_storage_class};
 
 /// The declared basins and their streams. Basin names are unique.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Resources {
+pub struct ResourceSpec {
     /// The basins, in file order.
     pub basins: Vec<BasinResource>,
 }
@@ -46,16 +46,16 @@ pub struct StreamResource {
 
 /// An error in a resource spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InvalidResources {
+pub struct ResourceSpecError {
     /// The path of the invalid value. Empty if the error concerns the whole file.
     pub path: String,
     /// A description of the error.
-    pub why: String,
+    pub reason: String,
 }
 
-impl fmt::Display for InvalidResources {
+impl fmt::Display for ResourceSpecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.path.is_empty() { f.write_str(&self.why) } else { write!(f, "{}: {}", self.path, self.why) }
+        if self.path.is_empty() { f.write_str(&self.reason) } else { write!(f, "{}: {}", self.path, self.reason) }
     }
 }
 
@@ -64,14 +64,17 @@ impl fmt::Display for InvalidResources {
 /// # Errors
 ///
 /// Fails on malformed JSON, unknown keys, duplicate names, and invalid names or values.
-pub fn parse_resources(file: &[u8]) -> Result<Resources, InvalidResources> {
+pub fn parse_resources(file: &[u8]) -> Result<ResourceSpec, ResourceSpecError> {
     let mut json = serde_json::Deserializer::from_slice(file);
     let spec: ResourcesJson = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();
-        InvalidResources { path: if path == "." { String::new() } else { path }, why: error.into_inner().to_string() }
+        ResourceSpecError {
+            path: if path == "." { String::new() } else { path },
+            reason: error.into_inner().to_string(),
+        }
     })?;
-    json.end().map_err(|error| InvalidResources { path: String::new(), why: error.to_string() })?;
-    spec.checked()
+    json.end().map_err(|error| ResourceSpecError { path: String::new(), reason: error.to_string() })?;
+    spec.validate()
 }
 
 #[derive(Deserialize)]
@@ -86,22 +89,22 @@ struct ResourcesJson {
 
 impl ResourcesJson {
     /// Rejects duplicate names, because the later entry would silently override the earlier one.
-    fn checked(self) -> Result<Resources, InvalidResources> {
-        let twice =
-            |path: String, name: &str| InvalidResources { path, why: format!("`{name}` is listed twice") };
+    fn validate(self) -> Result<ResourceSpec, ResourceSpecError> {
+        let duplicate =
+            |path: String, name: &str| ResourceSpecError { path, reason: format!("`{name}` is listed twice") };
         let mut basins = BTreeSet::new();
         for (b, basin) in self.basins.iter().enumerate() {
             if !basins.insert(&basin.name) {
-                return Err(twice(format!("basins[{b}].name"), basin.name.as_str()));
+                return Err(duplicate(format!("basins[{b}].name"), basin.name.as_str()));
             }
             let mut streams = BTreeSet::new();
             for (s, stream) in basin.streams.iter().enumerate() {
                 if !streams.insert(&stream.name) {
-                    return Err(twice(format!("basins[{b}].streams[{s}].name"), stream.name.as_str()));
+                    return Err(duplicate(format!("basins[{b}].streams[{s}].name"), stream.name.as_str()));
                 }
             }
         }
-        Ok(Resources { basins: self.basins.into_iter().map(BasinResource::from).collect() })
+        Ok(ResourceSpec { basins: self.basins.into_iter().map(BasinResource::from).collect() })
     }
 }
 
@@ -209,7 +212,7 @@ fn stream_name<'de, D: Deserializer<'de>>(json: D) -> Result<StreamName, D::Erro
 
 fn storage_class<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Arc<str>>, D::Error> {
     let class = Option::<String>::deserialize(json)?;
-    class.map(checked_storage_class).transpose().map_err(|out_of_range| D::Error::custom(out_of_range.0))
+    class.map(validate_storage_class).transpose().map_err(|out_of_range| D::Error::custom(out_of_range.0))
 }
 
 fn retention<'de, D: Deserializer<'de>>(json: D) -> Result<Option<RetentionPolicy>, D::Error> {
@@ -220,7 +223,7 @@ fn retention<'de, D: Deserializer<'de>>(json: D) -> Result<Option<RetentionPolic
     match whole_secs(&text) {
         Ok(0) => Err(D::Error::custom("age must be greater than 0 seconds")),
         Ok(secs) => Ok(Some(RetentionPolicy::AgeSecs(secs))),
-        Err(why) => Err(D::Error::custom(format_args!("{why}, or `infinite`"))),
+        Err(reason) => Err(D::Error::custom(format_args!("{reason}, or `infinite`"))),
     }
 }
 
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_a_spec_can_say() {
+    fn spec_with_every_field_is_decoded() {
         let file = r#"{
             "$schema": "https://example.org/schema.json",
             "basins": [
@@ -291,18 +294,18 @@ mod tests {
         assert_eq!(first.streams[0].config, events);
         assert_eq!((first.streams[1].name.as_str(), &first.streams[1].config), ("plain", &StreamConfig::default()));
         assert_eq!((second.name.as_str(), &second.config), ("second-basin", &BasinConfig::default()));
-        assert_eq!(parse_resources(b"{}"), Ok(Resources::default()));
+        assert_eq!(parse_resources(b"{}"), Ok(ResourceSpec::default()));
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_place() {
+    fn errors_include_the_path_of_the_invalid_value() {
         let stream = |config: &str| {
             format!(
                 r#"{{"basins":[{{"name":"fine-name"}},{{"name":"good-name","streams":[{{"name":"s","config":{config}}}]}}]}}"#
             )
         };
         let at = "basins[1].streams[0].config";
-        for (file, path, why) in [
+        for (file, path, reason) in [
             ("{".to_owned(), "", "EOF"),
             ("7".to_owned(), "", "invalid type"),
             ("{} x".to_owned(), "", "trailing characters"),
@@ -337,7 +340,7 @@ mod tests {
             (stream(r#"{"retention":"1d"}"#), &format!("{at}.retention: "), "`retention_policy`"),
         ] {
             let error = error_of(&file);
-            assert!(error.starts_with(path) && error.contains(why), "{file}: {error}");
+            assert!(error.starts_with(path) && error.contains(reason), "{file}: {error}");
         }
     }
 

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_what_a_calendar_says() {
+    fn known_times_are_formatted_correctly() {
         for (unix_ms, expected) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn times_read_back_and_nothing_else_does() {
+    fn valid_times_round_trip_and_invalid_times_are_rejected() {
         for days in (0..2_900_000).step_by(97) {
             let unix_ms = days * DAY_MS + 86_399_999;
             assert_eq!(parse_rfc3339(&rfc3339(unix_ms)), Some((unix_ms.min(LAST_MS), 0)));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn nanoseconds_are_shown_as_they_were_given() {
+    fn nanoseconds_round_trip() {
         let text = "2030-01-31T12:00:00.123456789Z";
         assert_eq!(parse_rfc3339(text), Some((1_896_091_200_123, 456_789)));
         assert_eq!(rfc3339_ns(1_896_091_200_123, 456_789), text);

@@ -15,7 +15,7 @@ use super::strict::NoUnknownFields;
 use super::time::{parse_rfc3339, rfc3339_ns};
 use crate::schema::{self, boolean, list_of, nullable, object, text, time};
 use crate::status::{ApiError, Code};
-use crate::text::Json;
+use crate::text::JsonWriter;
 
 /// POST `/access-tokens`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,13 +40,14 @@ pub struct IssueAccessToken {
 pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiError> {
     let Object(request): Object<IssueJson> = serde_json::from_slice(body).map_err(bad_json)?;
     let Object(scope) = request.scope;
-    let bad = |why: String| ApiError::new(Code::BadJson, why);
+    let bad = |message: String| ApiError::new(Code::BadJson, message);
     let bad_name = |error: InvalidName| ApiError::new(Code::BadJson, error.0);
     let expires_at = match request.expires_at {
         None => None,
-        Some(text) => Some(parse_rfc3339(&text).ok_or_else(|| {
-            bad("expires_at must be an RFC 3339 time, such as 2030-01-31T12:00:00Z".to_owned())
-        })?),
+        Some(text) => Some(
+            parse_rfc3339(&text)
+                .ok_or_else(|| bad("expires_at must be an RFC 3339 time, such as 2030-01-31T12:00:00Z".to_owned()))?,
+        ),
     };
     let mut ops = Operations::NONE;
     for name in scope.ops.unwrap_or_default() {
@@ -65,9 +66,9 @@ pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiErro
         expires_sub_ns: expires_at.map_or(0, |(_, sub_ns)| sub_ns),
         auto_prefix_streams: request.auto_prefix_streams.unwrap_or(false),
         scope: Scope {
-            basins: set(scope.basins).map(ResourceSet::of_basins).transpose().map_err(bad_name)?,
-            streams: set(scope.streams).map(ResourceSet::of_streams).transpose().map_err(bad_name)?,
-            access_tokens: set(scope.access_tokens).map(ResourceSet::of_tokens).transpose().map_err(bad_name)?,
+            basins: set(scope.basins).map(ResourceSet::validate_basins).transpose().map_err(bad_name)?,
+            streams: set(scope.streams).map(ResourceSet::validate_streams).transpose().map_err(bad_name)?,
+            access_tokens: set(scope.access_tokens).map(ResourceSet::validate_tokens).transpose().map_err(bad_name)?,
             op_groups: OpGroups {
                 account: group(groups.account),
                 basin: group(groups.basin),
@@ -156,7 +157,7 @@ struct ReadWriteJson {
 /// Encodes `{"access_token":…}`. This is the only response that contains the secret.
 #[must_use]
 pub fn issued_access_token(secret: &str) -> String {
-    let mut json = Json::new();
+    let mut json = JsonWriter::new();
     json.raw(r#"{"access_token":"#).string(secret).raw("}");
     json.into_string()
 }
@@ -168,15 +169,18 @@ pub fn access_token_list(tokens: &[Arc<AccessToken>], has_more: bool) -> String 
 }
 
 /// Returns the response schemas.
-pub(super) fn answer_schemas() -> [(&'static str, Value); 3] {
-    let set = |about: &str| {
+pub(super) fn response_schemas() -> [(&'static str, Value); 3] {
+    let set = |description: &str| {
         let mut set = nullable(schema::reference("ResourceSet"));
-        set["description"] = about.into();
+        set["description"] = description.into();
         set
     };
     let group = object(
         "Permissions for one group of operations.",
-        [("read", boolean("True if read operations are permitted.")), ("write", boolean("True if write operations are permitted."))],
+        [
+            ("read", boolean("True if read operations are permitted.")),
+            ("write", boolean("True if write operations are permitted.")),
+        ],
     );
     let groups = object(
         "Permitted operations, grouped by resource type.",
@@ -212,7 +216,7 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 3] {
     ]
 }
 
-fn put_token(json: &mut Json, token: &AccessToken) {
+fn put_token(json: &mut JsonWriter, token: &AccessToken) {
     json.raw(r#"{"id":"#).string(token.id.as_str());
     json.raw(r#","expires_at":"#)
         .optional(token.expires_at_ms.map(|ms| rfc3339_ns(ms, token.expires_sub_ns)).as_deref());
@@ -252,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_what_it_says_and_a_listing_says_it_again() {
+    fn issued_token_is_listed_with_the_requested_fields() {
         let body = br#"{"id":"app","expires_at":"2030-01-31T12:00:00.5Z","auto_prefix_streams":true,"scope":{
             "basins":{"exact":"my-basin"},"streams":{"prefix":"a/"},"access_tokens":null,
             "op_groups":{"account":null,"stream":{"read":true}},"ops":["trim","list-basins"]}}"#;
@@ -267,20 +271,23 @@ mod tests {
             expires_sub_ns: 0,
             created_at_ms: 0,
         };
-        let shown = concat!(
+        let expected = concat!(
             r#"{"access_tokens":[{"id":"app","expires_at":"2030-01-31T12:00:00.500Z","auto_prefix_streams":true,"#,
             r#""scope":{"basins":{"exact":"my-basin"},"streams":{"prefix":"a/"},"access_tokens":null,"#,
             r#""op_groups":{"account":{"read":false,"write":false},"basin":{"read":false,"write":false},"#,
             r#""stream":{"read":true,"write":false}},"ops":["list-basins","trim"]}}],"has_more":true}"#
         );
-        assert_eq!(access_token_list(&[token.into()], true), shown);
+        assert_eq!(access_token_list(&[token.into()], true), expected);
         assert_eq!(issued_access_token("mr_x"), r#"{"access_token":"mr_x"}"#);
-        let least = parse_issue_access_token(br#"{"id":"a","scope":{}}"#).expect("valid");
-        assert_eq!((least.scope, least.expires_at_ms, least.auto_prefix_streams), (Scope::default(), None, false));
+        let minimal = parse_issue_access_token(br#"{"id":"a","scope":{}}"#).expect("valid");
+        assert_eq!(
+            (minimal.scope, minimal.expires_at_ms, minimal.auto_prefix_streams),
+            (Scope::default(), None, false)
+        );
     }
 
     #[test]
-    fn what_is_wrong_is_bad_json_and_says_what() {
+    fn invalid_requests_are_bad_json_with_a_descriptive_message() {
         for (body, text) in [
             ("", "EOF"),
             ("{}", "missing field `id`"),

@@ -37,31 +37,31 @@ fn main() -> ExitCode {
 }
 
 fn serve(listen: &str, target: &str, lag_us: u64, jitter_us: u64) -> io::Result<()> {
-    let (late, lates) = channel();
-    thread::spawn(move || tell(&lates));
+    let (overshoot_sender, overshoots) = channel();
+    thread::spawn(move || report_overshoot(&overshoots));
     for stream in TcpListener::bind(listen)?.incoming() {
-        let near = stream?;
+        let client = stream?;
         // If the target is down, close the client's connection.
-        let Ok(far) = TcpStream::connect(target) else { continue };
-        near.set_nodelay(true)?;
-        far.set_nodelay(true)?;
-        for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+        let Ok(upstream) = TcpStream::connect(target) else { continue };
+        client.set_nodelay(true)?;
+        upstream.set_nodelay(true)?;
+        for (from, to) in [(client.try_clone()?, upstream.try_clone()?), (upstream, client)] {
             let (pieces, due) = sync_channel(PIECES_MAX);
-            thread::spawn(move || take(from, &pieces, lag_us, jitter_us));
-            let late = late.clone();
-            thread::spawn(move || hand_on(to, &due, &late));
+            thread::spawn(move || read_and_schedule(from, &pieces, lag_us, jitter_us));
+            let overshoot_sender = overshoot_sender.clone();
+            thread::spawn(move || forward_when_due(to, &due, &overshoot_sender));
         }
     }
     Ok(())
 }
 
 /// Reads from the socket and queues each piece with its delivery time.
-fn take(mut from: TcpStream, pieces: &SyncSender<(Instant, Vec<u8>)>, lag_us: u64, jitter_us: u64) {
-    let (mut buffer, mut last, mut lot) = (vec![0; 256 << 10], Instant::now(), 0x9e37_79b9_u64);
+fn read_and_schedule(mut from: TcpStream, pieces: &SyncSender<(Instant, Vec<u8>)>, lag_us: u64, jitter_us: u64) {
+    let (mut buffer, mut last, mut rng_state) = (vec![0; 256 << 10], Instant::now(), 0x9e37_79b9_u64);
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {
         // The quality of the random numbers does not matter.
-        lot = lot.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let us = lag_us - jitter_us + (lot >> 33) % (2 * jitter_us + 1);
+        rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let us = lag_us - jitter_us + (rng_state >> 33) % (2 * jitter_us + 1);
         last = last.max(Instant::now() + Duration::from_micros(us));
         if pieces.send((last, buffer[..bytes].to_vec())).is_err() {
             break;
@@ -69,11 +69,11 @@ fn take(mut from: TcpStream, pieces: &SyncSender<(Instant, Vec<u8>)>, lag_us: u6
     }
 }
 
-fn hand_on(mut to: TcpStream, due: &Receiver<(Instant, Vec<u8>)>, late: &Sender<u64>) {
+fn forward_when_due(mut to: TcpStream, due: &Receiver<(Instant, Vec<u8>)>, overshoot_sender: &Sender<u64>) {
     for (at, piece) in due {
         thread::sleep(at.saturating_duration_since(Instant::now()));
-        let late_us = u64::try_from(at.elapsed().as_micros()).unwrap_or(u64::MAX);
-        if to.write_all(&piece).is_err() || late.send(late_us).is_err() {
+        let overshoot_us = u64::try_from(at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        if to.write_all(&piece).is_err() || overshoot_sender.send(overshoot_us).is_err() {
             break;
         }
     }
@@ -84,15 +84,16 @@ fn hand_on(mut to: TcpStream, due: &Receiver<(Instant, Vec<u8>)>, late: &Sender<
 /// Maximum number of queued pieces per direction. Each has up to 256 KiB.
 const PIECES_MAX: usize = 256;
 
-fn tell(lates: &Receiver<u64>) {
-    let (mut seen, mut told) = (Histogram::<u64>::new(2).expect("2 significant digits are valid"), Instant::now());
-    for late_us in lates {
-        seen.saturating_record(late_us);
-        if told.elapsed() > Duration::from_secs(5) {
-            let [p50, p99] = [0.5, 0.99].map(|part| seen.value_at_quantile(part));
-            eprintln!("forwarded {} pieces; delay overshoot {p50} us (p50), {p99} us (p99)", seen.len());
-            seen.reset();
-            told = Instant::now();
+fn report_overshoot(overshoots: &Receiver<u64>) {
+    let (mut histogram, mut last_report) =
+        (Histogram::<u64>::new(2).expect("2 significant digits are valid"), Instant::now());
+    for overshoot_us in overshoots {
+        histogram.saturating_record(overshoot_us);
+        if last_report.elapsed() > Duration::from_secs(5) {
+            let [p50, p99] = [0.5, 0.99].map(|quantile| histogram.value_at_quantile(quantile));
+            eprintln!("forwarded {} pieces; delay overshoot {p50} us (p50), {p99} us (p99)", histogram.len());
+            histogram.reset();
+            last_report = Instant::now();
         }
     }
 }

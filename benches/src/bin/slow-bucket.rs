@@ -62,24 +62,24 @@ async fn serve(listener: &TcpListener, delay: Duration) -> std::io::Result<()> {
         socket.set_nodelay(true)?;
         let objects = Arc::clone(&objects);
         tokio::spawn(async move {
-            let answer = |request| {
+            let handler = |request| {
                 let objects = Arc::clone(&objects);
                 async move {
-                    let answer = objects.answer(request).await;
+                    let response = objects.handle(request).await;
                     tokio::time::sleep(delay).await;
-                    Ok::<_, Infallible>(answer.unwrap_or_else(|| said(StatusCode::BAD_REQUEST, Bytes::new())))
+                    Ok::<_, Infallible>(response.unwrap_or_else(|| new_response(StatusCode::BAD_REQUEST, Bytes::new())))
                 }
             };
             // Client disconnects are expected.
             let _ = auto::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(socket), service_fn(answer))
+                .serve_connection(TokioIo::new(socket), service_fn(handler))
                 .await;
         });
     }
 }
 
 impl Objects {
-    async fn answer(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
+    async fn handle(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await.ok()?.to_bytes();
         let path = parts.uri.path().trim_start_matches('/').to_owned();
@@ -87,15 +87,15 @@ impl Objects {
         let mut objects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Some(match parts.method {
             Method::PUT if parts.headers.contains_key(header::IF_NONE_MATCH) && objects.contains_key(&path) => {
-                said(StatusCode::PRECONDITION_FAILED, Bytes::new())
+                new_response(StatusCode::PRECONDITION_FAILED, Bytes::new())
             }
             Method::PUT => {
                 objects.insert(path, (body, SystemTime::now()));
-                said(StatusCode::OK, Bytes::new())
+                new_response(StatusCode::OK, Bytes::new())
             }
             Method::DELETE => {
                 objects.remove(&path);
-                said(StatusCode::NO_CONTENT, Bytes::new())
+                new_response(StatusCode::NO_CONTENT, Bytes::new())
             }
             // DeleteObjects: the XML body lists the keys.
             Method::POST => {
@@ -103,14 +103,16 @@ impl Objects {
                 for key in std::str::from_utf8(&body).ok()?.split("<Key>").skip(1) {
                     objects.remove(&format!("{bucket}/{}", key.split("</Key>").next()?));
                 }
-                said(StatusCode::OK, Bytes::from_static(b"<DeleteResult></DeleteResult>"))
+                new_response(StatusCode::OK, Bytes::from_static(b"<DeleteResult></DeleteResult>"))
             }
-            Method::GET if query.contains("list-type") => said(StatusCode::OK, listed(&objects, &path, query)?.into()),
+            Method::GET if query.contains("list-type") => {
+                new_response(StatusCode::OK, list_objects(&objects, &path, query)?.into())
+            }
             Method::GET => match objects.get(&path) {
-                None => said(StatusCode::NOT_FOUND, Bytes::new()),
+                None => new_response(StatusCode::NOT_FOUND, Bytes::new()),
                 Some((object, _)) => {
                     let range = parts.headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-                    part(object, range)?
+                    get_object(object, range)?
                 }
             },
             _ => return None,
@@ -119,7 +121,7 @@ impl Objects {
 }
 
 /// Encodes a `ListObjectsV2` response. With a delimiter, deeper names are grouped into common prefixes.
-fn listed(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, query: &str) -> Option<String> {
+fn list_objects(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, query: &str) -> Option<String> {
     let bucket = path.trim_end_matches('/');
     let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
     let prefix = percent_decode_str(prefix).decode_utf8().ok()?;
@@ -146,22 +148,22 @@ fn listed(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, query: &s
 }
 
 /// Returns the whole object, or the part selected by a `Range` header of the form `bytes=FIRST-LAST`.
-fn part(object: &Bytes, range: Option<&str>) -> Option<Response<Full<Bytes>>> {
-    let Some(range) = range else { return Some(said(StatusCode::OK, object.clone())) };
+fn get_object(object: &Bytes, range: Option<&str>) -> Option<Response<Full<Bytes>>> {
+    let Some(range) = range else { return Some(new_response(StatusCode::OK, object.clone())) };
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?.min(object.len().checked_sub(1)?));
     if first > last {
-        return Some(said(StatusCode::RANGE_NOT_SATISFIABLE, Bytes::new()));
+        return Some(new_response(StatusCode::RANGE_NOT_SATISFIABLE, Bytes::new()));
     }
-    let mut answer = said(StatusCode::PARTIAL_CONTENT, object.slice(first..=last));
-    let told = format!("bytes {first}-{last}/{}", object.len());
-    answer.headers_mut().insert(header::CONTENT_RANGE, told.parse().ok()?);
-    Some(answer)
+    let mut response = new_response(StatusCode::PARTIAL_CONTENT, object.slice(first..=last));
+    let content_range = format!("bytes {first}-{last}/{}", object.len());
+    response.headers_mut().insert(header::CONTENT_RANGE, content_range.parse().ok()?);
+    Some(response)
 }
 
-fn said(status: StatusCode, body: Bytes) -> Response<Full<Bytes>> {
-    let mut answer = Response::new(Full::new(body));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(header::ETAG, header::HeaderValue::from_static("\"-\""));
-    answer
+fn new_response(status: StatusCode, body: Bytes) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::ETAG, header::HeaderValue::from_static("\"-\""));
+    response
 }

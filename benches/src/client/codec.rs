@@ -24,17 +24,17 @@ pub(crate) struct Ack {
 
 impl Ack {
     /// Decodes an ack and checks that it covers `records` records.
-    pub(crate) fn of(message: &[u8], records: u64) -> Result<Self> {
+    pub(crate) fn decode(message: &[u8], records: u64) -> Result<Self> {
         let ack = proto::decode_append_ack(message)?;
-        Self::between(ack.start.seq_num, ack.end.seq_num, records)
+        Self::from_range(ack.start.seq_num, ack.end.seq_num, records)
     }
 
     /// Creates an ack after checking that the range covers `records` records.
-    pub(crate) fn between(start: u64, end: u64, records: u64) -> Result<Self> {
+    pub(crate) fn from_range(start: u64, end: u64, records: u64) -> Result<Self> {
         if end.checked_sub(start) == Some(records) {
             Ok(Self { start, end })
         } else {
-            Err(ClientError::Wrong("the ack covers the wrong number of records"))
+            Err(ClientError::InvalidResponse("the ack covers the wrong number of records"))
         }
     }
 }
@@ -57,8 +57,8 @@ mod tests {
     fn an_ack_must_acknowledge_what_was_sent() {
         // start {}, end {seq_num: 2}, tail {seq_num: 2}: a batch of two at the start of a stream.
         let ack = b"\x0a\x00\x12\x02\x08\x02\x1a\x02\x08\x02";
-        assert_eq!(Ack::of(ack, 2).expect("good"), Ack { start: 0, end: 2 });
-        assert!(Ack::of(ack, 1).is_err());
-        assert!(Ack::of(b"\x0a\xff", 0).is_err());
+        assert_eq!(Ack::decode(ack, 2).expect("good"), Ack { start: 0, end: 2 });
+        assert!(Ack::decode(ack, 1).is_err());
+        assert!(Ack::decode(b"\x0a\xff", 0).is_err());
     }
 }

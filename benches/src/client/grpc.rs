@@ -25,29 +25,30 @@ pub(crate) fn append(target: &Target, payload: &Payload) -> Bytes {
 
 /// Decodes the `AppendResponse` for a batch of `records` records.
 pub(crate) fn ack(message: &[u8], records: u64) -> Result<Ack> {
-    let wrong = |_: Malformed| ClientError::Wrong("the message is not an AppendResponse");
+    let invalid = |_: Malformed| ClientError::InvalidResponse("the message is not an AppendResponse");
     let (mut start, mut end) = (0, 0);
     for field in Fields::new(message) {
-        let (1, Value::Bytes(output, _)) = field.map_err(wrong)? else { continue };
+        let (1, Value::Bytes(output, _)) = field.map_err(invalid)? else { continue };
         for field in Fields::new(output) {
-            match field.map_err(wrong)? {
+            match field.map_err(invalid)? {
                 (1, Value::Varint(n)) => start = n,
                 (2, Value::Varint(n)) => end = n,
                 _ => {}
             }
         }
     }
-    Ack::between(start, end, records)
+    Ack::from_range(start, end, records)
 }
 
 /// Checks the status of a call. For a trailers-only response, pass the headers as `trailers`.
-pub(crate) fn check(status: u16, trailers: &HeaderMap) -> Result<()> {
+pub(crate) fn check_status(status: u16, trailers: &HeaderMap) -> Result<()> {
     let text = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok());
     match (status, text("grpc-status")) {
         (200, Some("0")) => Ok(()),
         (200, code) => {
-            let said = format!("grpc-status {}: {}", code.unwrap_or("is missing"), text("grpc-message").unwrap_or(""));
-            Err(ClientError::status(status, said.as_bytes()))
+            let message =
+                format!("grpc-status {}: {}", code.unwrap_or("is missing"), text("grpc-message").unwrap_or(""));
+            Err(ClientError::status(status, message.as_bytes()))
         }
         _ => Err(ClientError::status(status, b"")),
     }
@@ -55,9 +56,9 @@ pub(crate) fn check(status: u16, trailers: &HeaderMap) -> Result<()> {
 
 /// Splits a response body into gRPC messages.
 #[derive(Debug, Default)]
-pub(crate) struct Messages(BytesMut);
+pub(crate) struct MessageSplitter(BytesMut);
 
-impl Messages {
+impl MessageSplitter {
     pub(crate) fn push(&mut self, chunk: &[u8]) {
         self.0.extend_from_slice(chunk);
     }
@@ -67,7 +68,7 @@ impl Messages {
         let Some(prefix) = self.0.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [flag, length @ ..] = *prefix;
         if flag != 0 {
-            return Err(ClientError::Wrong("the message is compressed, but compression was not requested"));
+            return Err(ClientError::InvalidResponse("the message is compressed, but compression was not requested"));
         }
         let length = u32::from_be_bytes(length) as usize;
         if self.0.len() < PREFIX_BYTES + length {
@@ -90,25 +91,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_append_is_framed_and_its_answer_is_read() {
+    fn append_is_framed_and_its_response_is_decoded() {
         let payload = Payload::single(2);
         let framed = append(&Target::new("some-basin", "s"), &payload);
         // input { stream: "s", records { body: 2 bytes } }
         assert_eq!(framed[..14], [0, 0, 0, 0, 11, 0x0a, 9, 0x0a, 1, b's', 0x12, 4, 0x12, 2]);
         // output { start_seq_num: 5, end_seq_num: 6, next_seq_num: 6 }
-        let answer = b"\x0a\x06\x08\x05\x10\x06\x18\x06";
-        assert_eq!(ack(answer, 1).expect("good"), Ack { start: 5, end: 6 });
-        assert!(ack(answer, 2).is_err());
-        for cut in 0..answer.len() {
-            assert!(ack(&answer[..cut], 1).is_err(), "{cut} bytes");
+        let response = b"\x0a\x06\x08\x05\x10\x06\x18\x06";
+        assert_eq!(ack(response, 1).expect("good"), Ack { start: 5, end: 6 });
+        assert!(ack(response, 2).is_err());
+        for cut in 0..response.len() {
+            assert!(ack(&response[..cut], 1).is_err(), "{cut} bytes");
         }
     }
 
     #[test]
-    fn messages_are_cut_however_the_bytes_arrive() {
+    fn messages_are_split_correctly_with_any_chunk_size() {
         let wire = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x01c";
         for step in 1..=wire.len() {
-            let (mut messages, mut seen) = (Messages::default(), Vec::new());
+            let (mut messages, mut seen) = (MessageSplitter::default(), Vec::new());
             for chunk in wire.chunks(step) {
                 messages.push(chunk);
                 while let Some(message) = messages.next_message().expect("good") {

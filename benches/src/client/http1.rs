@@ -9,7 +9,7 @@ use crate::settings::{Endpoint, HttpVersion};
 
 /// The parsed status line and headers of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct ResponseHead {
     pub(crate) status: u16,
     /// Size of the head in bytes, including the blank line.
     head_bytes: usize,
@@ -22,22 +22,27 @@ enum BodyLength {
     Chunked,
 }
 
-impl Head {
+impl ResponseHead {
     /// Parses a response head. Returns `None` if more bytes are needed.
     fn parse(bytes: &[u8]) -> Result<Option<Self>> {
         let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
             let too_long = bytes.len() > HEAD_BYTES_MAX;
-            return if too_long { Err(ClientError::Wrong("the response head is too long")) } else { Ok(None) };
+            return if too_long {
+                Err(ClientError::InvalidResponse("the response head is too long"))
+            } else {
+                Ok(None)
+            };
         };
         let mut lines = bytes[..end].split(|b| *b == b'\n').map(<[u8]>::trim_ascii);
-        let status = lines.next().and_then(status_of).ok_or(ClientError::Wrong("no HTTP/1.1 status line"))?;
+        let status =
+            lines.next().and_then(parse_status).ok_or(ClientError::InvalidResponse("no HTTP/1.1 status line"))?;
         let mut body = BodyLength::Exactly(0);
         for line in lines {
             let Some(colon) = line.iter().position(|b| *b == b':') else { continue };
             let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
             if name.eq_ignore_ascii_case(b"content-length") {
                 let length = str::from_utf8(value).ok().and_then(|v| v.parse().ok());
-                body = BodyLength::Exactly(length.ok_or(ClientError::Wrong("malformed content-length"))?);
+                body = BodyLength::Exactly(length.ok_or(ClientError::InvalidResponse("malformed content-length"))?);
             } else if name.eq_ignore_ascii_case(b"transfer-encoding") && value.eq_ignore_ascii_case(b"chunked") {
                 body = BodyLength::Chunked;
             }
@@ -47,7 +52,7 @@ impl Head {
 }
 
 /// Parses the status code from a line such as `HTTP/1.1 200 OK`.
-fn status_of(line: &[u8]) -> Option<u16> {
+fn parse_status(line: &[u8]) -> Option<u16> {
     let rest = line.strip_prefix(b"HTTP/1.1 ")?;
     str::from_utf8(rest.get(..3)?).ok()?.parse().ok()
 }
@@ -83,7 +88,7 @@ impl Dechunker {
             match size {
                 Some(0) => self.is_at_end = true,
                 Some(size) if size <= CHUNK_BYTES_MAX => self.left = size + LINE_END_BYTES,
-                Some(_) | None => return Err(ClientError::Wrong("malformed chunk size")),
+                Some(_) | None => return Err(ClientError::InvalidResponse("malformed chunk size")),
             }
         }
         Ok(None)
@@ -150,10 +155,12 @@ impl Connection {
     pub(crate) async fn into_session(mut self, head: &[u8]) -> Result<(WriteHalf<Socket>, SessionBody)> {
         self.socket.write_all(head).await?;
         self.socket.flush().await?;
-        let answer = read_head(&mut self.socket, &mut self.raw).await?;
-        match (answer.status, answer.body) {
+        let response = read_head(&mut self.socket, &mut self.raw).await?;
+        match (response.status, response.body) {
             (200, BodyLength::Chunked) => {}
-            (200, BodyLength::Exactly(_)) => return Err(ClientError::Wrong("the session response is not chunked")),
+            (200, BodyLength::Exactly(_)) => {
+                return Err(ClientError::InvalidResponse("the session response is not chunked"));
+            }
             (status, BodyLength::Exactly(length)) => {
                 while self.raw.len() < length {
                     fill(&mut self.socket, &mut self.raw).await?;
@@ -203,9 +210,9 @@ pub(crate) fn request_head(endpoint: &Endpoint, method: &str, target: &Target, q
         .into_bytes()
 }
 
-async fn read_head(socket: &mut Socket, raw: &mut BytesMut) -> Result<Head> {
+async fn read_head(socket: &mut Socket, raw: &mut BytesMut) -> Result<ResponseHead> {
     loop {
-        if let Some(head) = Head::parse(raw)? {
+        if let Some(head) = ResponseHead::parse(raw)? {
             raw.advance(head.head_bytes);
             return Ok(head);
         }
@@ -231,18 +238,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_is_parsed_once_it_is_whole() {
+    fn head_is_parsed_only_when_complete() {
         let head = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length: 12\r\n\r\n";
         for cut in 0..head.len() {
-            assert_eq!(Head::parse(&head[..cut]).expect("not malformed"), None, "{cut} bytes");
+            assert_eq!(ResponseHead::parse(&head[..cut]).expect("not malformed"), None, "{cut} bytes");
         }
-        let parsed = Head::parse(head).expect("good").expect("whole");
-        assert_eq!(parsed, Head { status: 200, head_bytes: head.len(), body: BodyLength::Exactly(12) });
+        let parsed = ResponseHead::parse(head).expect("good").expect("whole");
+        assert_eq!(parsed, ResponseHead { status: 200, head_bytes: head.len(), body: BodyLength::Exactly(12) });
     }
 
     #[test]
-    fn heads_say_how_long_the_body_is() {
-        let parse = |text: &str| Head::parse(text.as_bytes()).map(|h| h.expect("whole"));
+    fn body_length_is_read_from_the_head() {
+        let parse = |text: &str| ResponseHead::parse(text.as_bytes()).map(|h| h.expect("whole"));
         let chunked = parse("HTTP/1.1 416 Range\r\nTRANSFER-ENCODING: Chunked\r\n\r\n").expect("good");
         assert_eq!((chunked.status, chunked.body), (416, BodyLength::Chunked));
         assert_eq!(parse("HTTP/1.1 204 No Content\r\n\r\n").expect("good").body, BodyLength::Exactly(0));
@@ -252,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_joined_however_the_bytes_arrive() {
+    fn chunked_body_is_decoded_with_any_read_size() {
         let wire = b"5\r\nhello\r\n1;ext=1\r\n \r\nA\r\n0123456789\r\n0\r\n";
         for step in [1, 2, 3, 7, wire.len()] {
             let (mut chunks, mut raw, mut body) = (Dechunker::default(), BytesMut::new(), Vec::new());

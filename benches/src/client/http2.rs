@@ -77,11 +77,11 @@ impl RequestHead {
         query: &str,
         headers: &[(HeaderName, &'static str)],
     ) -> Self {
-        Self::at(endpoint, method, &format!("{}{query}", target.path()), target, headers)
+        Self::for_path(endpoint, method, &format!("{}{query}", target.path()), target, headers)
     }
 
     /// Creates the head of a request for `path` in `target`'s basin.
-    fn at(
+    fn for_path(
         endpoint: &Endpoint,
         method: Method,
         path: &str,
@@ -101,10 +101,10 @@ impl RequestHead {
     /// Creates the head of a call to the gRPC `StreamService`.
     pub(crate) fn rpc(endpoint: &Endpoint, rpc: &str, target: &Target) -> Self {
         let headers = [(header::CONTENT_TYPE, "application/grpc"), (HeaderName::from_static("te"), "trailers")];
-        Self::at(endpoint, Method::POST, &format!("/s2.v1alpha.StreamService/{rpc}"), target, &headers)
+        Self::for_path(endpoint, Method::POST, &format!("/s2.v1alpha.StreamService/{rpc}"), target, &headers)
     }
 
-    fn with(&self, body: RequestBody) -> Request<RequestBody> {
+    fn with_body(&self, body: RequestBody) -> Request<RequestBody> {
         let mut request = Request::new(body);
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.uri.clone();
@@ -134,7 +134,7 @@ impl Connection {
     /// Sends a complete request and returns the status and body of the response.
     pub(crate) async fn exchange(&mut self, head: &RequestHead, body: Bytes) -> Result<(u16, Bytes)> {
         self.0.ready().await?;
-        let response = self.0.send_request(head.with(RequestBody::Whole(Some(body)))).await?;
+        let response = self.0.send_request(head.with_body(RequestBody::Whole(Some(body)))).await?;
         let status = response.status().as_u16();
         Ok((status, response.into_body().collect().await?.to_bytes()))
     }
@@ -142,20 +142,20 @@ impl Connection {
     /// Makes a unary gRPC call and returns the response message.
     pub(crate) async fn call(&mut self, head: &RequestHead, message: Bytes) -> Result<Bytes> {
         self.0.ready().await?;
-        let response = self.0.send_request(head.with(RequestBody::Whole(Some(message)))).await?;
+        let response = self.0.send_request(head.with_body(RequestBody::Whole(Some(message)))).await?;
         let status = response.status().as_u16();
-        let only_head = response.headers().clone();
+        let headers = response.headers().clone();
         let collected = response.into_body().collect().await?;
-        grpc::check(status, collected.trailers().unwrap_or(&only_head))?;
-        let mut messages = grpc::Messages::default();
+        grpc::check_status(status, collected.trailers().unwrap_or(&headers))?;
+        let mut messages = grpc::MessageSplitter::default();
         messages.push(&collected.to_bytes());
-        messages.next_message()?.ok_or(ClientError::Wrong("the RPC returned no message"))
+        messages.next_message()?.ok_or(ClientError::InvalidResponse("the RPC returned no message"))
     }
 
     /// Opens a session and returns the response body once the server has accepted it.
     pub(crate) async fn open_session(&mut self, head: &RequestHead, body: RequestBody) -> Result<Incoming> {
         self.0.ready().await?;
-        let response = self.0.send_request(head.with(body)).await?;
+        let response = self.0.send_request(head.with_body(body)).await?;
         let status = response.status().as_u16();
         if status != 200 {
             let body = response.into_body().collect().await?.to_bytes();

@@ -26,7 +26,10 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn new(basin: &str, stream: impl Into<String>) -> Self {
         let stream = stream.into();
-        assert!(stream.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'), "generated stream names need no escaping");
+        assert!(
+            stream.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'),
+            "generated stream names need no escaping"
+        );
         Self { basin: basin.to_owned(), stream }
     }
 

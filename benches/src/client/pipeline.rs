@@ -15,33 +15,33 @@ use crate::recorder::Recorder;
 
 /// The batches that are sent but not acknowledged. Invariant: their number never exceeds the window.
 #[derive(Debug, Default)]
-struct Flight {
+struct InFlightBatches {
     /// The scheduled time of each batch, oldest first.
     due_at: RefCell<VecDeque<Instant>>,
-    landed: Notify,
+    ack_received: Notify,
 }
 
-impl Flight {
+impl InFlightBatches {
     /// Waits until fewer than `window` batches are in flight, and returns the number of free slots.
-    async fn room(&self, window: usize) -> usize {
+    async fn wait_for_slots(&self, window: usize) -> usize {
         loop {
             let in_flight = self.due_at.borrow().len();
             assert!(in_flight <= window, "the window is not exceeded");
             if in_flight < window {
                 return window - in_flight;
             }
-            self.landed.notified().await;
+            self.ack_received.notified().await;
         }
     }
 }
 
 /// The condition that ends a session.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Until {
+pub(crate) enum SessionEnd {
     /// Send until the recorder's measurement window closes.
     WindowEnds,
     /// Send this many batches, or fewer if the run is interrupted.
-    Sent(u64),
+    BatchesSent(u64),
 }
 
 /// Appends `payload` repeatedly until the end condition, and waits for the outstanding acks. Returns the sequence
@@ -51,16 +51,16 @@ pub(crate) async fn drive(
     payload: &Payload,
     window: usize,
     pace: &Pace,
-    until: Until,
+    until: SessionEnd,
     recorder: &Recorder,
 ) -> Result<u64> {
     let (writer, reader) = session;
-    let flight = Flight::default();
+    let pending = InFlightBatches::default();
     tokio::select! {
         // The response ends after the request does, unless there is an error.
-        acked = acknowledge(reader, payload, &flight, recorder) => acked,
+        acked = receive_acks(reader, payload, &pending, recorder) => acked,
         failed = async {
-            match write(writer, payload, window, pace, until, &flight, recorder).await {
+            match write(writer, payload, window, pace, until, &pending, recorder).await {
                 Ok(_open_socket) => std::future::pending().await,
                 Err(error) => error,
             }
@@ -73,33 +73,33 @@ async fn write(
     payload: &Payload,
     window: usize,
     pace: &Pace,
-    until: Until,
-    flight: &Flight,
+    until: SessionEnd,
+    pending: &InFlightBatches,
     recorder: &Recorder,
 ) -> Result<impl Sized + use<>> {
     let mut left = match until {
-        Until::WindowEnds => u64::MAX,
-        Until::Sent(batches) => batches,
+        SessionEnd::WindowEnds => u64::MAX,
+        SessionEnd::BatchesSent(batches) => batches,
     };
     while left > 0 {
         let Some(due_at) = pace.next(recorder).await else { break };
-        let room = flight.room(window).await;
+        let free_slots = pending.wait_for_slots(window).await;
         let (due_at, count) = match pace {
-            Pace::Closed => (Instant::now(), room),
+            Pace::Closed => (Instant::now(), free_slots),
             Pace::Open(_) => (due_at, 1),
         };
         let count = count.min(usize::try_from(left).unwrap_or(usize::MAX));
-        flight.due_at.borrow_mut().extend(std::iter::repeat_n(due_at, count));
+        pending.due_at.borrow_mut().extend(std::iter::repeat_n(due_at, count));
         writer.send(&payload.frame, count).await?;
         left -= count as u64;
     }
     writer.finish().await
 }
 
-async fn acknowledge(
+async fn receive_acks(
     mut reader: MessageReader,
     payload: &Payload,
-    flight: &Flight,
+    pending: &InFlightBatches,
     recorder: &Recorder,
 ) -> Result<u64> {
     let mut end = 0;
@@ -107,13 +107,17 @@ async fn acknowledge(
         while let Some(message) = reader.next_message()? {
             let ack = reader.ack(&message, payload.size.records)?;
             if ack.start < end {
-                return Err(ClientError::Wrong("an ack overlaps or precedes the previous ack"));
+                return Err(ClientError::InvalidResponse("an ack overlaps or precedes the previous ack"));
             }
             end = ack.end;
-            let due_at = flight.due_at.borrow_mut().pop_front().ok_or(ClientError::Wrong("an ack arrived with no append in flight"))?;
+            let due_at = pending
+                .due_at
+                .borrow_mut()
+                .pop_front()
+                .ok_or(ClientError::InvalidResponse("an ack arrived with no append in flight"))?;
             recorder.succeeded(due_at, payload.size);
         }
-        flight.landed.notify_one();
+        pending.ack_received.notify_one();
     }
-    if flight.due_at.borrow().is_empty() { Ok(end) } else { Err(ClientError::Closed) }
+    if pending.due_at.borrow().is_empty() { Ok(end) } else { Err(ClientError::Closed) }
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::codec;
 use super::codec::Ack;
-use super::grpc::{self, Messages};
+use super::grpc::{self, MessageSplitter};
 use super::http2::{RequestBody, RequestHead};
 use super::socket::Socket;
 use super::{ClientError, Result, Target, http1, http2};
@@ -45,20 +45,23 @@ impl Transport {
                 let head = http1::request_head(endpoint, "POST", target, "", &headers);
                 let (socket, body) = http1::Connection::open(endpoint).await?.into_session(&head).await?;
                 let writer = FrameWriter::Http1 { socket, scratch: BytesMut::new() };
-                Ok((writer, MessageReader::new(Chunks::Http1 { body, _sending: None })))
+                Ok((writer, MessageReader::new(ResponseBody::Http1 { body, _sending: None })))
             }
             Self::Http2(endpoint, connection) => {
                 let (frames, queue) = mpsc::channel(FRAMES_QUEUED_MAX);
                 let head = RequestHead::new(endpoint, Method::POST, target, "", &[(header::CONTENT_TYPE, S2S)]);
                 let body = connection.clone().open_session(&head, RequestBody::Session(queue)).await?;
-                Ok((FrameWriter::Http2(frames), MessageReader::new(Chunks::Http2(body))))
+                Ok((FrameWriter::Http2(frames), MessageReader::new(ResponseBody::Http2(body))))
             }
             Self::Grpc(endpoint, connection) => {
                 let (frames, queue) = mpsc::channel(FRAMES_QUEUED_MAX);
                 let head = RequestHead::rpc(endpoint, "AppendSession", target);
                 let body = connection.clone().open_session(&head, RequestBody::Session(queue)).await?;
-                let chunks = Chunks::Http2(body);
-                Ok((FrameWriter::Http2(frames), MessageReader { chunks, frames: Frames::Grpc(Messages::default()) }))
+                let chunks = ResponseBody::Http2(body);
+                Ok((
+                    FrameWriter::Http2(frames),
+                    MessageReader { chunks, frames: MessageFraming::Grpc(MessageSplitter::default()) },
+                ))
             }
         }
     }
@@ -70,12 +73,12 @@ impl Transport {
                 let headers = format!("content-type: {S2S}\r\n");
                 let head = http1::request_head(endpoint, "GET", target, query, &headers);
                 let (socket, body) = http1::Connection::open(endpoint).await?.into_session(&head).await?;
-                Ok(MessageReader::new(Chunks::Http1 { body, _sending: Some(socket) }))
+                Ok(MessageReader::new(ResponseBody::Http1 { body, _sending: Some(socket) }))
             }
             Self::Http2(endpoint, connection) | Self::Grpc(endpoint, connection) => {
                 let head = RequestHead::new(endpoint, Method::GET, target, query, &[(header::CONTENT_TYPE, S2S)]);
                 let body = connection.clone().open_session(&head, RequestBody::Empty).await?;
-                Ok(MessageReader::new(Chunks::Http2(body)))
+                Ok(MessageReader::new(ResponseBody::Http2(body)))
             }
         }
     }
@@ -83,7 +86,7 @@ impl Transport {
 
 impl Transport {
     /// Returns `payload` with its frame encoded for this transport's append sessions.
-    pub(crate) fn prepared(&self, target: &Target, payload: &Payload) -> Payload {
+    pub(crate) fn prepare_payload(&self, target: &Target, payload: &Payload) -> Payload {
         let frame = match self {
             Self::Http1(_) | Self::Http2(..) => payload.frame.clone(),
             Self::Grpc(..) => grpc::append(target, payload),
@@ -146,16 +149,16 @@ impl FrameWriter {
 
 /// The receiving direction of a session.
 pub(crate) struct MessageReader {
-    chunks: Chunks,
-    frames: Frames,
+    chunks: ResponseBody,
+    frames: MessageFraming,
 }
 
-enum Frames {
+enum MessageFraming {
     S2s(FrameDecoder),
-    Grpc(Messages),
+    Grpc(MessageSplitter),
 }
 
-enum Chunks {
+enum ResponseBody {
     Http1 {
         body: http1::SessionBody,
         /// Held so that the write side stays open, although a read session sends nothing.
@@ -165,20 +168,20 @@ enum Chunks {
 }
 
 impl MessageReader {
-    fn new(chunks: Chunks) -> Self {
-        Self { chunks, frames: Frames::S2s(FrameDecoder::new()) }
+    fn new(chunks: ResponseBody) -> Self {
+        Self { chunks, frames: MessageFraming::S2s(FrameDecoder::new()) }
     }
 
     /// Waits for more of the body, and returns false at its end. Call this after [`Self::next_message`] returns `None`.
     pub(crate) async fn fill(&mut self) -> Result<bool> {
         let chunk = match &mut self.chunks {
-            Chunks::Http1 { body, .. } => body.next_piece().await?,
-            Chunks::Http2(body) => match body.frame().await {
+            ResponseBody::Http1 { body, .. } => body.next_piece().await?,
+            ResponseBody::Http2(body) => match body.frame().await {
                 Some(frame) => match frame?.into_data() {
                     Ok(chunk) => Some(chunk),
                     Err(other) => {
-                        if let (Frames::Grpc(_), Some(trailers)) = (&self.frames, other.trailers_ref()) {
-                            grpc::check(200, trailers)?;
+                        if let (MessageFraming::Grpc(_), Some(trailers)) = (&self.frames, other.trailers_ref()) {
+                            grpc::check_status(200, trailers)?;
                         }
                         None
                     }
@@ -187,10 +190,10 @@ impl MessageReader {
             },
         };
         match (chunk, &mut self.frames) {
-            (Some(chunk), Frames::S2s(frames)) => frames.push(chunk),
-            (Some(chunk), Frames::Grpc(frames)) => frames.push(&chunk),
-            (None, Frames::S2s(frames)) => return frames.finish().map(|()| false).map_err(Into::into),
-            (None, Frames::Grpc(frames)) => return frames.finish().map(|()| false),
+            (Some(chunk), MessageFraming::S2s(frames)) => frames.push(chunk),
+            (Some(chunk), MessageFraming::Grpc(frames)) => frames.push(&chunk),
+            (None, MessageFraming::S2s(frames)) => return frames.finish().map(|()| false).map_err(Into::into),
+            (None, MessageFraming::Grpc(frames)) => return frames.finish().map(|()| false),
         }
         Ok(true)
     }
@@ -198,16 +201,16 @@ impl MessageReader {
     /// Returns the next complete message, if any.
     pub(crate) fn next_message(&mut self) -> Result<Option<Bytes>> {
         match &mut self.frames {
-            Frames::S2s(frames) => codec::next_message(frames),
-            Frames::Grpc(frames) => frames.next_message(),
+            MessageFraming::S2s(frames) => codec::next_message(frames),
+            MessageFraming::Grpc(frames) => frames.next_message(),
         }
     }
 
     /// Decodes a message of an append session as an ack of `records` records.
     pub(crate) fn ack(&self, message: &[u8], records: u64) -> Result<Ack> {
         match &self.frames {
-            Frames::S2s(_) => Ack::of(message, records),
-            Frames::Grpc(_) => grpc::ack(message, records),
+            MessageFraming::S2s(_) => Ack::decode(message, records),
+            MessageFraming::Grpc(_) => grpc::ack(message, records),
         }
     }
 }

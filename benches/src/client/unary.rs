@@ -84,9 +84,9 @@ impl Channel {
                     Some(connection) => connection,
                     None => http1::Connection::open(endpoint).await?,
                 };
-                let answer = connection.exchange(bytes).await?;
+                let response = connection.exchange(bytes).await?;
                 *slot = Some(connection);
-                answer
+                response
             }
             (Self::Http2(connection), Request::Http2(head, body)) => connection.exchange(head, body.clone()).await?,
             (Self::Grpc(connection), Request::Grpc(head, message)) => {
@@ -96,7 +96,7 @@ impl Channel {
                 unreachable!("channel and request are made for the same protocol")
             }
         };
-        if status == 200 { Ack::of(&body, records) } else { Err(ClientError::status(status, &body)) }
+        if status == 200 { Ack::decode(&body, records) } else { Err(ClientError::status(status, &body)) }
     }
 }
 

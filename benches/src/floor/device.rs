@@ -28,8 +28,8 @@ pub(crate) struct Device {
 impl Device {
     pub(crate) fn prepare(dir: &Path, file_bytes: u64) -> io::Result<Self> {
         assert!(file_bytes.is_multiple_of(CHUNK_BYTES as u64), "the file size is a multiple of the chunk size");
-        let file = open_nameless(dir)?;
-        let mut chunk = Aligned::new(CHUNK_BYTES);
+        let file = open_unnamed(dir)?;
+        let mut chunk = AlignedBuffer::new(CHUNK_BYTES);
         for at in (0..file_bytes).step_by(CHUNK_BYTES) {
             write_all(&file, chunk.bytes_mut(), at)?;
         }
@@ -45,9 +45,9 @@ impl Device {
         duration: Duration,
     ) -> io::Result<SyncedWrites> {
         let begin = Instant::now();
-        let ends = begin + duration;
+        let deadline = begin + duration;
         let results = on_threads(depth, |index| {
-            let mut buffer = Aligned::new(write_bytes);
+            let mut buffer = AlignedBuffer::new(write_bytes);
             let part_bytes = (self.file_bytes / depth as u64).max(write_bytes as u64);
             let writes_in_part = part_bytes / write_bytes as u64;
             // Regions overlap if the file is too small for `depth` threads, which does not affect the device.
@@ -56,12 +56,12 @@ impl Device {
             let part = part - part % write_bytes as u64;
             let mut latencies = Latencies::new();
             let mut count = 0u64;
-            while Instant::now() < ends || count == 0 {
-                let since = Instant::now();
+            while Instant::now() < deadline || count == 0 {
+                let started = Instant::now();
                 let at = part + count % writes_in_part * write_bytes as u64;
                 write_all(&self.file, buffer.bytes_mut(), at.min(self.file_bytes - write_bytes as u64))?;
                 rustix::fs::fdatasync(&self.file)?;
-                latencies.record(since.elapsed());
+                latencies.record(started.elapsed());
                 count += 1;
             }
             Ok(latencies)
@@ -75,8 +75,8 @@ impl Device {
 
     /// Returns a closure that performs one synced write per call, like a server with no overhead. The writes start in
     /// the given quarter of the file.
-    pub(crate) fn lone_write(&self, write_bytes: usize, quarter: u64) -> impl FnMut() -> io::Result<()> + Send {
-        let mut buffer = Aligned::new(write_bytes);
+    pub(crate) fn synced_writer(&self, write_bytes: usize, quarter: u64) -> impl FnMut() -> io::Result<()> + Send {
+        let mut buffer = AlignedBuffer::new(write_bytes);
         let mut at = quarter * self.file_bytes / 4;
         move || {
             write_all(&self.file, buffer.bytes_mut(), at)?;
@@ -88,13 +88,13 @@ impl Device {
     /// Measures the MiB/s of repeated sequential reads of the file, with a few chunks in flight.
     pub(crate) fn sequential_read(&self, duration: Duration) -> io::Result<f64> {
         let begin = Instant::now();
-        let ends = begin + duration;
+        let deadline = begin + duration;
         let next_chunk = AtomicU64::new(0);
         let chunks = self.file_bytes / CHUNK_BYTES as u64;
         let results = on_threads(READ_AHEAD, |_| {
-            let mut buffer = Aligned::new(CHUNK_BYTES);
+            let mut buffer = AlignedBuffer::new(CHUNK_BYTES);
             let mut bytes = 0u64;
-            while Instant::now() < ends || bytes == 0 {
+            while Instant::now() < deadline || bytes == 0 {
                 let chunk = next_chunk.fetch_add(1, Ordering::Relaxed) % chunks;
                 bytes += rustix::io::pread(&self.file, buffer.bytes_mut(), chunk * CHUNK_BYTES as u64)? as u64;
             }
@@ -115,7 +115,7 @@ fn on_threads<T: Send>(count: usize, work: impl Fn(usize) -> io::Result<T> + Syn
 
 /// Opens a file with `O_TMPFILE` and `O_DIRECT` if they are supported. Otherwise creates a file and unlinks it
 /// immediately.
-fn open_nameless(dir: &Path) -> io::Result<OwnedFd> {
+fn open_unnamed(dir: &Path) -> io::Result<OwnedFd> {
     let mode = Mode::RUSR | Mode::WUSR;
     for flags in [OFlags::TMPFILE | OFlags::DIRECT, OFlags::TMPFILE] {
         if let Ok(file) = rustix::fs::open(dir, OFlags::RDWR | OFlags::CLOEXEC | flags, mode) {
@@ -138,13 +138,13 @@ fn write_all(file: &OwnedFd, mut bytes: &[u8], mut at: u64) -> io::Result<()> {
 }
 
 /// A buffer that is aligned for `O_DIRECT`.
-struct Aligned {
+struct AlignedBuffer {
     memory: Vec<u8>,
     start: usize,
     len: usize,
 }
 
-impl Aligned {
+impl AlignedBuffer {
     fn new(len: usize) -> Self {
         // Avoid zeros, because some devices skip writing them.
         let memory = vec![0xa5; len + ALIGN_BYTES];

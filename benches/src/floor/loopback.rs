@@ -11,23 +11,23 @@ use crate::stats::{Latencies, LatencySummary};
 /// response.
 pub(crate) fn round_trip(
     request_bytes: usize,
-    answer_bytes: usize,
+    response_bytes: usize,
     duration: Duration,
     work: impl FnMut() -> io::Result<()> + Send,
 ) -> io::Result<LatencySummary> {
-    let (mut client, server) = pair()?;
+    let (mut client, server) = socket_pair()?;
     thread::scope(|scope| {
-        scope.spawn(move || serve(server, (request_bytes, answer_bytes), work));
-        let (request, mut answer) = (vec![0; request_bytes], vec![0; answer_bytes]);
-        let ends = Instant::now() + duration;
+        scope.spawn(move || serve(server, (request_bytes, response_bytes), work));
+        let (request, mut response) = (vec![0; request_bytes], vec![0; response_bytes]);
+        let deadline = Instant::now() + duration;
         let mut latencies = Latencies::new();
         let result = loop {
-            let since = Instant::now();
-            if let Err(error) = client.write_all(&request).and_then(|()| client.read_exact(&mut answer)) {
+            let started = Instant::now();
+            if let Err(error) = client.write_all(&request).and_then(|()| client.read_exact(&mut response)) {
                 break Err(error);
             }
-            latencies.record(since.elapsed());
-            if Instant::now() >= ends {
+            latencies.record(started.elapsed());
+            if Instant::now() >= deadline {
                 break Ok(());
             }
         };
@@ -39,16 +39,16 @@ pub(crate) fn round_trip(
 /// Responds to fixed-size requests with fixed-size responses until the client disconnects.
 pub(super) fn serve(
     mut stream: TcpStream,
-    (request_bytes, answer_bytes): (usize, usize),
+    (request_bytes, response_bytes): (usize, usize),
     mut work: impl FnMut() -> io::Result<()>,
 ) {
-    let (mut request, answer) = (vec![0; request_bytes], vec![0; answer_bytes]);
-    while stream.read_exact(&mut request).is_ok() && work().is_ok() && stream.write_all(&answer).is_ok() {}
+    let (mut request, response) = (vec![0; request_bytes], vec![0; response_bytes]);
+    while stream.read_exact(&mut request).is_ok() && work().is_ok() && stream.write_all(&response).is_ok() {}
 }
 
 /// Measures one-way throughput in MiB/s.
 pub(crate) fn throughput(duration: Duration) -> io::Result<f64> {
-    let (mut client, mut server) = pair()?;
+    let (mut client, mut server) = socket_pair()?;
     thread::scope(|scope| {
         let receiver = scope.spawn(move || {
             let mut buffer = vec![0; PIECE_BYTES];
@@ -72,7 +72,7 @@ pub(crate) fn throughput(duration: Duration) -> io::Result<f64> {
     })
 }
 
-pub(super) fn pair() -> io::Result<(TcpStream, TcpStream)> {
+pub(super) fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let client = TcpStream::connect(listener.local_addr()?)?;
     let (server, _) = listener.accept()?;

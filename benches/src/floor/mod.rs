@@ -17,7 +17,7 @@ pub(crate) use device::Device;
 
 /// The baseline that a scenario is compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FloorKind {
+pub(crate) enum BaselineKind {
     /// No hardware baseline. The scenario may supply its own reference value.
     None,
     /// One synced 4 KiB write plus one round trip: the lower bound for a single append.
@@ -32,7 +32,7 @@ pub(crate) enum FloorKind {
 
 /// A measured baseline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Floor {
+pub(crate) struct Baseline {
     pub(crate) what: String,
     pub(crate) value: f64,
     pub(crate) unit: &'static str,
@@ -40,12 +40,12 @@ pub(crate) struct Floor {
 
 /// Measures baselines on the device that holds a directory.
 #[derive(Debug)]
-pub(crate) struct Floors {
+pub(crate) struct BaselineMeter {
     device: Device,
     duration: Duration,
 }
 
-impl Floors {
+impl BaselineMeter {
     /// Prepares the scratch file. The file has no name, so it disappears even if the process crashes.
     pub(crate) fn prepare(dir: &Path, quick: bool) -> io::Result<Self> {
         let (file_bytes, duration) = if quick { (64 << 20, 300) } else { (256 << 20, 1000) };
@@ -53,14 +53,14 @@ impl Floors {
     }
 
     /// Measures `kind` now.
-    pub(crate) fn measure(&self, kind: FloorKind) -> io::Result<Option<Floor>> {
-        let floor = |what: String, value, unit| Ok(Some(Floor { what, value, unit }));
+    pub(crate) fn measure(&self, kind: BaselineKind) -> io::Result<Option<Baseline>> {
+        let baseline = |what: String, value, unit| Ok(Some(Baseline { what, value, unit }));
         match kind {
-            FloorKind::None => Ok(None),
-            FloorKind::SyncAndRoundTrip => {
+            BaselineKind::None => Ok(None),
+            BaselineKind::SyncAndRoundTrip => {
                 let sync = self.device.synced_writes(4 << 10, 1, self.duration)?;
                 let trip = loopback::round_trip(1 << 10, 100, self.duration / 2, || Ok(()))?;
-                let write = self.device.lone_write(4 << 10, 0);
+                let write = self.device.synced_writer(4 << 10, 0);
                 let bare = loopback::round_trip(1 << 10, 100, self.duration / 2, write)?;
                 let quorum = quorum::bare_quorum(&self.device, 1 << 10, self.duration / 2)?;
                 let what = format!(
@@ -69,42 +69,42 @@ impl Floors {
                      quorum: p50 {:.0} us",
                     sync.p50_us, trip.p50_us, bare.p50_us, quorum.p50_us
                 );
-                floor(what, sync.p50_us + trip.p50_us, "us")
+                baseline(what, sync.p50_us + trip.p50_us, "us")
             }
-            FloorKind::Syncs { depth } => {
+            BaselineKind::Syncs { depth } => {
                 let sync = self.device.synced_writes(4 << 10, depth, self.duration)?;
-                floor(format!("4 KiB write+fdatasync x{depth}"), sync.per_second, "op/s")
+                baseline(format!("4 KiB write+fdatasync x{depth}"), sync.per_second, "op/s")
             }
-            FloorKind::BulkSync { depth } => {
+            BaselineKind::BulkSync { depth } => {
                 let sync = self.device.synced_writes(1 << 20, depth, self.duration)?;
                 let wire = loopback::throughput(self.duration / 2)?;
-                floor(
-                    slower(&format!("1 MiB write+fdatasync x{depth}"), sync.per_second, wire),
+                baseline(
+                    describe_bottleneck(&format!("1 MiB write+fdatasync x{depth}"), sync.per_second, wire),
                     sync.per_second.min(wire),
                     "MiB/s",
                 )
             }
-            FloorKind::SequentialRead => {
+            BaselineKind::SequentialRead => {
                 let read = self.device.sequential_read(self.duration)?;
                 let wire = loopback::throughput(self.duration / 2)?;
-                floor(slower("sequential read", read, wire), read.min(wire), "MiB/s")
+                baseline(describe_bottleneck("sequential read", read, wire), read.min(wire), "MiB/s")
             }
         }
     }
 }
 
-fn slower(device: &str, device_mib: f64, wire_mib: f64) -> String {
+fn describe_bottleneck(device: &str, device_mib: f64, wire_mib: f64) -> String {
     let which = if device_mib <= wire_mib { device } else { "loopback" };
     format!("{which} ({device} {device_mib:.0} MiB/s, loopback {wire_mib:.0} MiB/s)")
 }
 
 /// Averages the baselines measured before and after a repetition.
-pub(crate) fn between(before: Option<Floor>, after: Option<Floor>) -> Option<Floor> {
+pub(crate) fn average(before: Option<Baseline>, after: Option<Baseline>) -> Option<Baseline> {
     match (before, after) {
         (Some(before), Some(after)) => {
             let what =
                 if before.what == after.what { before.what } else { format!("{}; then {}", before.what, after.what) };
-            Some(Floor { what, value: f64::midpoint(before.value, after.value), unit: before.unit })
+            Some(Baseline { what, value: f64::midpoint(before.value, after.value), unit: before.unit })
         }
         (one, other) => one.or(other),
     }
@@ -115,27 +115,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_floor_of_this_machine_can_be_measured() {
+    fn every_baseline_can_be_measured() {
         let dir = std::env::temp_dir();
-        let floors =
-            Floors { device: Device::prepare(&dir, 8 << 20).expect("scratch"), duration: Duration::from_millis(30) };
-        assert_eq!(floors.measure(FloorKind::None).expect("nothing to do"), None);
+        let meter = BaselineMeter {
+            device: Device::prepare(&dir, 8 << 20).expect("scratch"),
+            duration: Duration::from_millis(30),
+        };
+        assert_eq!(meter.measure(BaselineKind::None).expect("nothing to do"), None);
         for kind in [
-            FloorKind::SyncAndRoundTrip,
-            FloorKind::Syncs { depth: 4 },
-            FloorKind::BulkSync { depth: 2 },
-            FloorKind::SequentialRead,
+            BaselineKind::SyncAndRoundTrip,
+            BaselineKind::Syncs { depth: 4 },
+            BaselineKind::BulkSync { depth: 2 },
+            BaselineKind::SequentialRead,
         ] {
-            let floor = floors.measure(kind).expect("measured").expect("a baseline");
-            assert!(floor.value > 0.0, "{floor:?}");
+            let baseline = meter.measure(kind).expect("measured").expect("a baseline");
+            assert!(baseline.value > 0.0, "{baseline:?}");
         }
     }
 
     #[test]
-    fn the_floor_of_a_repetition_lies_between_its_two() {
-        let floor = |value| Some(Floor { what: "w".into(), value, unit: "us" });
-        assert_eq!(between(floor(100.0), floor(200.0)), floor(150.0));
-        assert_eq!(between(floor(100.0), None), floor(100.0));
-        assert_eq!(between(None, None), None);
+    fn baseline_of_a_repetition_is_the_average_of_before_and_after() {
+        let baseline = |value| Some(Baseline { what: "w".into(), value, unit: "us" });
+        assert_eq!(average(baseline(100.0), baseline(200.0)), baseline(150.0));
+        assert_eq!(average(baseline(100.0), None), baseline(100.0));
+        assert_eq!(average(None, None), None);
     }
 }

@@ -9,48 +9,48 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::device::Device;
-use super::loopback::{pair, round_trip, serve};
+use super::loopback::{round_trip, serve, socket_pair};
 use crate::stats::LatencySummary;
 
 /// Measures round trips to a leader thread. The leader forwards each request to two followers, writes and syncs, and
 /// responds once one follower has also synced.
 pub(super) fn bare_quorum(device: &Device, request_bytes: usize, duration: Duration) -> io::Result<LatencySummary> {
     thread::scope(|scope| {
-        let mut others = Vec::new();
+        let mut followers = Vec::new();
         for part in [1, 2] {
-            let (here, there) = pair()?;
-            let write = device.lone_write(WRITE_BYTES, part);
-            scope.spawn(move || serve(there, (request_bytes, 1), write));
-            others.push(Other { stream: here, answers: 0 });
+            let (leader_end, follower_end) = socket_pair()?;
+            let write = device.synced_writer(WRITE_BYTES, part);
+            scope.spawn(move || serve(follower_end, (request_bytes, 1), write));
+            followers.push(Follower { stream: leader_end, acks: 0 });
         }
-        let (request, mut write, mut sent) = (vec![0; request_bytes], device.lone_write(WRITE_BYTES, 0), 0);
+        let (request, mut write, mut sent) = (vec![0; request_bytes], device.synced_writer(WRITE_BYTES, 0), 0);
         round_trip(request_bytes, 100, duration, move || {
-            others.iter_mut().try_for_each(|other| other.stream.write_all(&request))?;
+            followers.iter_mut().try_for_each(|follower| follower.stream.write_all(&request))?;
             write()?;
             sent += 1;
-            while others.iter().all(|other| other.answers < sent) {
-                hear(&mut others)?;
+            while followers.iter().all(|follower| follower.acks < sent) {
+                receive_acks(&mut followers)?;
             }
             Ok(())
         })
     })
 }
 
-struct Other {
+struct Follower {
     stream: TcpStream,
     /// Number of acks received. Each ack is one byte.
-    answers: usize,
+    acks: usize,
 }
 
 /// Waits for at least one follower to send acks, and counts them.
-fn hear(others: &mut [Other]) -> io::Result<()> {
-    let mut ready: Vec<_> = others.iter().map(|other| PollFd::new(&other.stream, PollFlags::IN)).collect();
+fn receive_acks(followers: &mut [Follower]) -> io::Result<()> {
+    let mut ready: Vec<_> = followers.iter().map(|follower| PollFd::new(&follower.stream, PollFlags::IN)).collect();
     poll(&mut ready, None)?;
     let is_ready: Vec<bool> = ready.iter().map(|ready| !ready.revents().is_empty()).collect();
-    for (other, _) in others.iter_mut().zip(is_ready).filter(|(_, is_ready)| *is_ready) {
-        match other.stream.read(&mut [0; 64])? {
+    for (follower, _) in followers.iter_mut().zip(is_ready).filter(|(_, is_ready)| *is_ready) {
+        match follower.stream.read(&mut [0; 64])? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            answers => other.answers += answers,
+            acks => follower.acks += acks,
         }
     }
     Ok(())

@@ -6,89 +6,99 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::{Context, Measure};
+use super::{Context, Measurement};
 use crate::client::session::Transport;
 use crate::client::{ClientError, Result, Target};
-use crate::fleet::{self, Seat};
+use crate::fleet::{self, WorkerContext};
 use crate::process;
-use crate::recorder::{Size, Window};
+use crate::recorder::{MeasurementWindow, OperationSize};
 use crate::unit::Unit;
 
 /// State shared between the measuring thread and the threads that hold the readers.
 #[derive(Debug, Default)]
-struct Stage {
-    seats_ready: AtomicUsize,
+struct IdleTailsState {
+    workers_ready: AtomicUsize,
     is_done: AtomicBool,
 }
 
-pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let tails = settings.tails;
-    context.progress.label(format!("idle-tails: opening {tails} reads"));
-    let stage = Stage::default();
+    context.progress.set_label(format!("idle-tails: opening {tails} reads"));
+    let state = IdleTailsState::default();
     // Worker 0 only measures, and mostly sleeps.
-    let seats = settings.threads + 1;
-    let outcome = fleet::run(context, Window::unbounded(), seats, async |seat| {
-        if seat.index == 0 {
-            let cpu = measure(context, seats - 1, &stage, &seat).await;
-            stage.is_done.store(true, Ordering::Relaxed);
+    let workers_count = settings.threads + 1;
+    let outcome = fleet::run(context, MeasurementWindow::unbounded(), workers_count, async |worker| {
+        if worker.index == 0 {
+            let cpu = measure(context, workers_count - 1, &state, &worker).await;
+            state.is_done.store(true, Ordering::Relaxed);
             return Some(cpu);
         }
-        let mine = tails * (seat.index - 1) / (seats - 1)..tails * seat.index / (seats - 1);
-        if let Err(error) = hold(context, mine, &stage, &seat).await {
-            seat.recorder.failed(&error);
+        let share = tails * (worker.index - 1) / (workers_count - 1)..tails * worker.index / (workers_count - 1);
+        if let Err(error) = hold(context, share, &state, &worker).await {
+            worker.recorder.failed(&error);
         }
         None
     });
     let cores = outcome.results.iter().find_map(|result| *result).flatten();
     let measure = match cores {
-        Some(cores) => Measure::new("idle-tails", cores * 100.0, Unit::PERCENT_OF_A_CORE),
-        None => Measure::new("idle-tails", tails as f64, Unit::READS_UNMEASURED),
+        Some(cores) => Measurement::new("idle-tails", cores * 100.0, Unit::PERCENT_OF_A_CORE),
+        None => Measurement::new("idle-tails", tails as f64, Unit::READS_UNMEASURED),
     };
-    let mut measure = measure.seen_in(&outcome).with("tails", tails as f64);
+    let mut measure = measure.with_outcome(&outcome).with_extra("tails", tails as f64);
     // Heartbeats are not responses to requests, so they have no latency.
     measure.latency = None;
     if let Some(bytes) = settings.server_pid.and_then(process::resident_bytes) {
-        measure = measure.with("server_rss_mib", bytes as f64 / f64::from(1 << 20));
+        measure = measure.with_extra("server_rss_mib", bytes as f64 / f64::from(1 << 20));
     }
     vec![measure]
 }
 
 /// Returns the CPU cores that the idle server uses, or `None` if its process ID is unknown.
-async fn measure(context: &Context<'_>, seats: usize, stage: &Stage, seat: &Seat) -> Option<f64> {
+async fn measure(
+    context: &Context<'_>,
+    workers_count: usize,
+    state: &IdleTailsState,
+    worker: &WorkerContext,
+) -> Option<f64> {
     let quick = context.settings.quick;
-    while stage.seats_ready.load(Ordering::Relaxed) < seats && !seat.recorder.is_over() {
+    while state.workers_ready.load(Ordering::Relaxed) < workers_count && !worker.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    context.progress.label("idle-tails: settling");
-    sleep_unless_over(if quick { Duration::from_millis(500) } else { Duration::from_secs(10) }, seat).await;
-    context.progress.label("idle-tails: measuring");
+    context.progress.set_label("idle-tails: settling");
+    sleep_unless_over(if quick { Duration::from_millis(500) } else { Duration::from_secs(10) }, worker).await;
+    context.progress.set_label("idle-tails: measuring");
     let cpu_time = || context.settings.server_pid.and_then(process::cpu_time);
     let (begin, before) = (Instant::now(), cpu_time());
-    sleep_unless_over(if quick { Duration::from_secs(2) } else { Duration::from_secs(30) }, seat).await;
+    sleep_unless_over(if quick { Duration::from_secs(2) } else { Duration::from_secs(30) }, worker).await;
     Some((cpu_time()?.saturating_sub(before?)).as_secs_f64() / begin.elapsed().as_secs_f64())
 }
 
-async fn sleep_unless_over(duration: Duration, seat: &Seat) {
+async fn sleep_unless_over(duration: Duration, worker: &WorkerContext) {
     let ends = Instant::now() + duration;
-    while Instant::now() < ends && !seat.recorder.is_over() {
+    while Instant::now() < ends && !worker.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Opens this worker's reads and keeps them open until the measurement is done.
-async fn hold(context: &Context<'_>, tails: std::ops::Range<usize>, stage: &Stage, seat: &Seat) -> Result<()> {
+async fn hold(
+    context: &Context<'_>,
+    tails: std::ops::Range<usize>,
+    state: &IdleTailsState,
+    worker: &WorkerContext,
+) -> Result<()> {
     let streams = context.settings.streams.unwrap_or(context.settings.tails);
     let mut opening = JoinSet::new();
     let mut holding = JoinSet::new();
     let all: Vec<usize> = tails.collect();
-    for of_connection in all.chunks(TAILS_PER_CONNECTION) {
-        let of_connection = of_connection.to_vec();
+    for connection_tails in all.chunks(TAILS_PER_CONNECTION) {
+        let connection_tails = connection_tails.to_vec();
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-        let (basin, recorder) = (context.basin.clone(), Rc::clone(&seat.recorder));
+        let (basin, recorder) = (context.basin.clone(), Rc::clone(&worker.recorder));
         opening.spawn_local(async move {
-            let mut readers = Vec::with_capacity(of_connection.len());
-            for index in of_connection {
+            let mut readers = Vec::with_capacity(connection_tails.len());
+            for index in connection_tails {
                 let target = Target::new(&basin, format!("idle-{}", index % streams));
                 match transport.read(&target, "?seq_num=0").await {
                     Ok(reader) => readers.push(reader),
@@ -104,12 +114,12 @@ async fn hold(context: &Context<'_>, tails: std::ops::Range<usize>, stage: &Stag
     while let Some(opened) = opening.join_next().await {
         let Ok(readers) = opened else { continue };
         for mut reader in readers {
-            let recorder = Rc::clone(&seat.recorder);
+            let recorder = Rc::clone(&worker.recorder);
             holding.spawn_local(async move {
                 let ended = async {
                     while reader.fill().await? {
                         while reader.next_message()?.is_some() {
-                            recorder.succeeded(Instant::now(), Size { records: 0, bytes: 0 });
+                            recorder.succeeded(Instant::now(), OperationSize { records: 0, bytes: 0 });
                         }
                     }
                     Err::<(), _>(ClientError::Closed)
@@ -120,8 +130,8 @@ async fn hold(context: &Context<'_>, tails: std::ops::Range<usize>, stage: &Stag
             });
         }
     }
-    stage.seats_ready.fetch_add(1, Ordering::Relaxed);
-    while !stage.is_done.load(Ordering::Relaxed) && !seat.recorder.is_over() {
+    state.workers_ready.fetch_add(1, Ordering::Relaxed);
+    while !state.is_done.load(Ordering::Relaxed) && !worker.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Dropping the set aborts the readers, so their end is not counted as a failure.

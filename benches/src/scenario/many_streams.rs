@@ -6,118 +6,118 @@ use std::rc::Rc;
 
 use tokio::task::JoinSet;
 
-use super::{Context, Measure};
+use super::{Context, Measurement};
 use crate::client::unary::{Channel, Request};
 use crate::client::{Result, Target};
-use crate::fleet::{self, Outcome, Seat};
+use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::process;
-use crate::recorder::Window;
+use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 
 /// A load that appends to `streams` streams in round-robin order.
 #[derive(Debug, Clone, Copy)]
-struct Round {
+struct RoundRobinLoad {
     streams: usize,
     in_flight: usize,
     /// Appends per second. `None` appends once to each stream, as fast as possible.
     rate: Option<f64>,
 }
 
-pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let quick = settings.quick;
     let streams = settings.streams.unwrap_or(if quick { 1000 } else { 100_000 });
     let rate = settings.rate.unwrap_or(if quick { 500.0 } else { 2000.0 });
     let mut creation = None;
     if context.repetition == 0 {
-        context.progress.label(format!("many-streams: creating {streams} streams"));
+        context.progress.set_label(format!("many-streams: creating {streams} streams"));
         creation = Some(create(context, streams));
     }
     let in_flight = settings.concurrency.unwrap_or(RATED_CONCURRENCY);
-    context.progress.label("many-streams: one stream");
-    let one = go_round(context, Round { streams: 1, in_flight, rate: Some(rate) });
-    context.progress.label(format!("many-streams: {streams} streams"));
-    let many = go_round(context, Round { streams, in_flight, rate: Some(rate) });
-    let p99 = |outcome: &Outcome<()>| outcome.load.latencies.summary().map_or(0.0, |summary| summary.p99_us);
-    let mut measure = Measure::new("many-streams", p99(&many), Unit::MICROSECONDS)
-        .seen_in(&many)
-        .over("append p99 to one stream", p99(&one))
-        .with("streams", streams as f64)
-        .with("rate", rate);
-    measure.fail(&one.load.failures);
+    context.progress.set_label("many-streams: one stream");
+    let one = run_round_robin(context, RoundRobinLoad { streams: 1, in_flight, rate: Some(rate) });
+    context.progress.set_label(format!("many-streams: {streams} streams"));
+    let many = run_round_robin(context, RoundRobinLoad { streams, in_flight, rate: Some(rate) });
+    let p99 = |outcome: &LoadOutcome<()>| outcome.load.latencies.summary().map_or(0.0, |summary| summary.p99_us);
+    let mut measure = Measurement::new("many-streams", p99(&many), Unit::MICROSECONDS)
+        .with_outcome(&many)
+        .with_baseline("append p99 to one stream", p99(&one))
+        .with_extra("streams", streams as f64)
+        .with_extra("rate", rate);
+    measure.add_failures(&one.load.failures);
     if let Some(creation) = creation {
-        measure.fail(&creation.load.failures);
-        measure = measure.with("created_per_second", creation.per_second(creation.load.operations));
+        measure.add_failures(&creation.load.failures);
+        measure = measure.with_extra("created_per_second", creation.per_second(creation.load.operations));
     }
     vec![with_memory(context, measure)]
 }
 
-pub(super) fn create_a_million(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn create_a_million(context: &Context<'_>) -> Vec<Measurement> {
     let streams = context.settings.streams.unwrap_or(if context.settings.quick { 10_000 } else { 1_000_000 });
     let before = context.settings.server_pid.and_then(process::resident_bytes);
     let outcome = create(context, streams);
     let mut measure =
-        Measure::new("million-streams", outcome.per_second(outcome.load.operations), Unit::STREAMS_PER_SECOND)
-            .seen_in(&outcome)
-            .with("streams", streams as f64);
+        Measurement::new("million-streams", outcome.per_second(outcome.load.operations), Unit::STREAMS_PER_SECOND)
+            .with_outcome(&outcome)
+            .with_extra("streams", streams as f64);
     let after = context.settings.server_pid.and_then(process::resident_bytes);
     if let (Some(before), Some(after)) = (before, after) {
-        measure = measure.with("server_bytes_per_stream", after.saturating_sub(before) as f64 / streams as f64);
+        measure = measure.with_extra("server_bytes_per_stream", after.saturating_sub(before) as f64 / streams as f64);
     }
     vec![with_memory(context, measure)]
 }
 
-fn with_memory(context: &Context<'_>, measure: Measure) -> Measure {
+fn with_memory(context: &Context<'_>, measure: Measurement) -> Measurement {
     match context.settings.server_pid.and_then(process::resident_bytes) {
-        Some(bytes) => measure.with("server_rss_mib", bytes as f64 / f64::from(1 << 20)),
+        Some(bytes) => measure.with_extra("server_rss_mib", bytes as f64 / f64::from(1 << 20)),
         None => measure,
     }
 }
 
 /// Creates the streams by appending once to each.
-fn create(context: &Context<'_>, streams: usize) -> Outcome<()> {
+fn create(context: &Context<'_>, streams: usize) -> LoadOutcome<()> {
     let in_flight = context.settings.concurrency.unwrap_or(CREATE_CONCURRENCY);
-    go_round(context, Round { streams, in_flight, rate: None })
+    run_round_robin(context, RoundRobinLoad { streams, in_flight, rate: None })
 }
 
-fn go_round(context: &Context<'_>, round: Round) -> Outcome<()> {
+fn run_round_robin(context: &Context<'_>, load: RoundRobinLoad) -> LoadOutcome<()> {
     let settings = context.settings;
-    let window = match round.rate {
-        Some(_) => Window::lasting(settings.warmup, settings.duration),
-        None => Window::unbounded(),
+    let window = match load.rate {
+        Some(_) => MeasurementWindow::lasting(settings.warmup, settings.duration),
+        None => MeasurementWindow::unbounded(),
     };
     let payload = Payload::single(settings.record_bytes_or(100));
-    fleet::run(context, window, settings.threads.min(round.in_flight), async |seat| {
-        if let Err(error) = appends(context, round, &payload, &seat).await {
-            seat.recorder.failed(&error);
+    fleet::run(context, window, settings.threads.min(load.in_flight), async |worker| {
+        if let Err(error) = appends(context, load, &payload, &worker).await {
+            worker.recorder.failed(&error);
         }
     })
 }
 
-async fn appends(context: &Context<'_>, round: Round, payload: &Payload, seat: &Seat) -> Result<()> {
+async fn appends(context: &Context<'_>, load: RoundRobinLoad, payload: &Payload, worker: &WorkerContext) -> Result<()> {
     let protocol = context.settings.unary;
-    let channels = Channel::open_many(&context.endpoint, protocol, seat.share(round.in_flight).len()).await?;
-    let mine = if round.streams < seat.count { 0..round.streams } else { seat.share(round.streams) };
-    let pace = seat.pace(round.rate)?;
+    let channels = Channel::open_many(&context.endpoint, protocol, worker.share(load.in_flight).len()).await?;
+    let share = if load.streams < worker.count { 0..load.streams } else { worker.share(load.streams) };
+    let pace = worker.pace(load.rate)?;
     let payload = Rc::new(payload.clone());
-    let turn = Rc::new(Cell::new(0));
+    let next_index = Rc::new(Cell::new(0));
     let failures = Rc::new(Cell::new(0));
-    let mut workers = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for mut channel in channels {
-        let (pace, payload, turn, failures) =
-            (pace.clone(), Rc::clone(&payload), Rc::clone(&turn), Rc::clone(&failures));
-        let (recorder, mine) = (Rc::clone(&seat.recorder), mine.clone());
+        let (pace, payload, next_index, failures) =
+            (pace.clone(), Rc::clone(&payload), Rc::clone(&next_index), Rc::clone(&failures));
+        let (recorder, share) = (Rc::clone(&worker.recorder), share.clone());
         let (endpoint, basin) = (context.endpoint.clone(), context.basin.clone());
-        workers.spawn_local(async move {
+        tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {
-                let index = turn.get();
-                let once_round = round.rate.is_none();
-                if once_round && (index >= mine.len() || failures.get() > CREATE_FAILURES_MAX) {
+                let index = next_index.get();
+                let is_single_pass = load.rate.is_none();
+                if is_single_pass && (index >= share.len() || failures.get() > CREATE_FAILURES_MAX) {
                     return;
                 }
-                turn.set(index + 1);
-                let stream = mine.start + index % mine.len();
+                next_index.set(index + 1);
+                let stream = share.start + index % share.len();
                 let target = Target::new(&basin, format!("many-{stream:07}"));
                 let request = Request::new(&endpoint, protocol, &target, &payload);
                 match channel.append(&request, payload.size.records).await {
@@ -131,8 +131,8 @@ async fn appends(context: &Context<'_>, round: Round, payload: &Payload, seat: &
             }
         });
     }
-    while workers.join_next().await.is_some() {}
-    pace.settle(&seat.recorder);
+    while tasks.join_next().await.is_some() {}
+    pace.record_unsent(&worker.recorder);
     Ok(())
 }
 

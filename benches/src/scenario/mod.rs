@@ -18,8 +18,8 @@ use serde::Serialize;
 
 use crate::args::Scenario;
 use crate::context::Context;
-use crate::fleet::Outcome;
-use crate::floor::{Floor, FloorKind};
+use crate::fleet::LoadOutcome;
+use crate::floor::{Baseline, BaselineKind};
 use crate::recorder::Failures;
 use crate::settings::Settings;
 use crate::stats::LatencySummary;
@@ -27,11 +27,11 @@ use crate::unit::Unit;
 
 /// One result of one repetition.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Measure {
+pub(crate) struct Measurement {
     pub(crate) name: String,
     pub(crate) value: f64,
     pub(crate) unit: Unit,
-    pub(crate) floor: Option<Floor>,
+    pub(crate) floor: Option<Baseline>,
     pub(crate) latency: Option<LatencySummary>,
     pub(crate) failures: u64,
     pub(crate) failure_kinds: BTreeMap<String, u64>,
@@ -39,7 +39,7 @@ pub(crate) struct Measure {
     pub(crate) extra: BTreeMap<String, f64>,
 }
 
-impl Measure {
+impl Measurement {
     pub(crate) fn new(name: impl Into<String>, value: f64, unit: Unit) -> Self {
         Self {
             name: name.into(),
@@ -54,12 +54,12 @@ impl Measure {
     }
 
     /// Adds the latencies, failures and generator CPU use of `outcome`.
-    fn seen_in<T>(mut self, outcome: &Outcome<T>) -> Self {
+    fn with_outcome<T>(mut self, outcome: &LoadOutcome<T>) -> Self {
         self.latency = outcome.load.latencies.summary();
-        self.fail(&outcome.load.failures);
+        self.add_failures(&outcome.load.failures);
         self.extra.insert("operations".to_owned(), outcome.load.operations as f64);
         self.extra.insert("seconds".to_owned(), outcome.seconds);
-        let cores = outcome.cpu.as_secs_f64() / outcome.ran.as_secs_f64();
+        let cores = outcome.cpu.as_secs_f64() / outcome.elapsed.as_secs_f64();
         self.extra.insert("generator_cpu_cores".to_owned(), cores);
         if outcome.load.operations > 0 {
             // Assumes that the threads were as busy outside the window as within it.
@@ -72,27 +72,27 @@ impl Measure {
         self
     }
 
-    pub(crate) fn with(mut self, name: &str, value: f64) -> Self {
+    pub(crate) fn with_extra(mut self, name: &str, value: f64) -> Self {
         self.extra.insert(name.to_owned(), value);
         self
     }
 
-    fn fail(&mut self, failures: &Failures) {
+    fn add_failures(&mut self, failures: &Failures) {
         let mut all = Failures { count: self.failures, kinds: std::mem::take(&mut self.failure_kinds) };
         all.merge(failures);
         (self.failures, self.failure_kinds) = (all.count, all.kinds);
     }
 
     /// Sets a reference value, in the same unit, as the baseline.
-    fn over(mut self, what: &str, value: f64) -> Self {
-        self.floor = Some(Floor { what: what.to_owned(), value, unit: self.unit.name });
+    fn with_baseline(mut self, description: &str, value: f64) -> Self {
+        self.floor = Some(Baseline { what: description.to_owned(), value, unit: self.unit.name });
         self
     }
 }
 
 impl Scenario {
     /// Runs one repetition.
-    pub(crate) fn run(self, context: &Context<'_>) -> Vec<Measure> {
+    pub(crate) fn run(self, context: &Context<'_>) -> Vec<Measurement> {
         match self {
             Self::UnaryLatency => unary::latency(context),
             Self::UnarySmall => unary::small(context),
@@ -113,19 +113,19 @@ impl Scenario {
     }
 
     /// Returns the baseline to measure before and after each repetition.
-    pub(crate) fn floor_kind(self, settings: &Settings) -> FloorKind {
-        let depth = |default: usize| settings.concurrency.unwrap_or(default).min(FLOOR_DEPTH_MAX);
+    pub(crate) fn baseline_kind(self, settings: &Settings) -> BaselineKind {
+        let depth = |default: usize| settings.concurrency.unwrap_or(default).min(BASELINE_DEPTH_MAX);
         match self {
-            Self::UnaryLatency => FloorKind::SyncAndRoundTrip,
-            Self::UnarySmall => FloorKind::Syncs { depth: depth(unary::SMALL_CONCURRENCY) },
-            Self::SessionSingle => FloorKind::Syncs { depth: depth(sessions::SINGLE_CONCURRENCY) },
+            Self::UnaryLatency => BaselineKind::SyncAndRoundTrip,
+            Self::UnarySmall => BaselineKind::Syncs { depth: depth(unary::SMALL_CONCURRENCY) },
+            Self::SessionSingle => BaselineKind::Syncs { depth: depth(sessions::SINGLE_CONCURRENCY) },
             Self::SessionBulk | Self::SessionBulk64k => {
-                FloorKind::BulkSync { depth: sessions::BULK_WINDOW_BYTES >> 20 }
+                BaselineKind::BulkSync { depth: sessions::BULK_WINDOW_BYTES >> 20 }
             }
             Self::Sessions64 => {
-                FloorKind::BulkSync { depth: (sessions::MANY_SESSIONS * sessions::MANY_WINDOW_BYTES) >> 20 }
+                BaselineKind::BulkSync { depth: (sessions::MANY_SESSIONS * sessions::MANY_WINDOW_BYTES) >> 20 }
             }
-            Self::CatchUp => FloorKind::SequentialRead,
+            Self::CatchUp => BaselineKind::SequentialRead,
             Self::TailLatency
             | Self::TailFanout
             | Self::BusyReaders
@@ -133,7 +133,7 @@ impl Scenario {
             | Self::MillionStreams
             | Self::IdleTails
             | Self::OpenSessions
-            | Self::Null => FloorKind::None,
+            | Self::Null => BaselineKind::None,
         }
     }
 
@@ -163,6 +163,6 @@ impl Scenario {
 }
 
 /// Maximum threads of a baseline. More would measure the scheduler instead of the device.
-const FLOOR_DEPTH_MAX: usize = 256;
+const BASELINE_DEPTH_MAX: usize = 256;
 /// Pause after a failure, to avoid a tight retry loop against a server that is down.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -2,17 +2,17 @@
 //! generator, not the server.
 
 use super::sessions::{self, SessionLoad};
-use super::{Context, Measure, unary};
+use super::{Context, Measurement, unary};
 use crate::null_server::NullServer;
 use crate::payload::Payload;
 use crate::settings::Endpoint;
 use crate::unit::Unit;
 
-pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let server = match NullServer::start() {
         Ok(server) => server,
         Err(error) => {
-            let mut measure = Measure::new("null", 0.0, Unit::OPERATIONS_PER_SECOND);
+            let mut measure = Measurement::new("null", 0.0, Unit::OPERATIONS_PER_SECOND);
             measure.failures = 1;
             measure.failure_kinds.insert(format!("null server: {error}"), 1);
             return vec![measure];
@@ -31,9 +31,9 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     let payload = Payload::single(context.settings.record_bytes_or(100));
     let single = sessions::drive(&context, load, &payload);
     vec![
-        Measure::new("null/unary-small", small.per_second(small.load.operations), Unit::OPERATIONS_PER_SECOND)
-            .seen_in(&small),
-        Measure::new("null/session-single", single.per_second(single.load.records), Unit::RECORDS_PER_SECOND)
-            .seen_in(&single),
+        Measurement::new("null/unary-small", small.per_second(small.load.operations), Unit::OPERATIONS_PER_SECOND)
+            .with_outcome(&small),
+        Measurement::new("null/session-single", single.per_second(single.load.records), Unit::RECORDS_PER_SECOND)
+            .with_outcome(&single),
     ]
 }

@@ -7,29 +7,29 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::unary::{self, UnaryLoad};
-use super::{Context, Measure};
+use super::{Context, Measurement};
 use crate::client::session::{FrameWriter, MessageReader, Transport};
 use crate::client::{Result, Target};
-use crate::fleet::{self, Outcome, Seat};
+use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::process;
-use crate::recorder::Window;
+use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 
 /// State shared between the threads that hold the sessions and the measuring thread.
 #[derive(Debug, Default)]
-struct Stage {
-    seats_ready: AtomicUsize,
+struct OpenSessionsState {
+    workers_ready: AtomicUsize,
     sessions_open: AtomicUsize,
     is_done: AtomicBool,
 }
 
 /// An idle session: a tailing read, or an append session that sends nothing.
-enum Held {
+enum IdleSession {
     Tail(MessageReader),
     Append { writer: FrameWriter, reader: MessageReader },
 }
 
-pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let load = UnaryLoad {
         protocol: settings.unary,
@@ -37,49 +37,49 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         record_bytes: settings.record_bytes_or(1 << 10),
         streams: 1,
     };
-    context.progress.label("open-sessions: appending without sessions");
+    context.progress.set_label("open-sessions: appending without sessions");
     let alone = unary::drive(context, load);
     let rss_before = settings.server_pid.and_then(process::resident_bytes);
-    let stage = Arc::<Stage>::default();
-    let (crowded, rss_with, open) = std::thread::scope(|scope| {
+    let state = Arc::<OpenSessionsState>::default();
+    let (with_sessions, rss_with, open) = std::thread::scope(|scope| {
         let holding = scope.spawn(|| {
-            fleet::run(context, Window::unbounded(), settings.threads, async |seat| {
-                if let Err(error) = hold(context, &stage, &seat).await {
-                    seat.recorder.failed(&error);
+            fleet::run(context, MeasurementWindow::unbounded(), settings.threads, async |worker| {
+                if let Err(error) = hold(context, &state, &worker).await {
+                    worker.recorder.failed(&error);
                 }
             })
         });
-        context.progress.label("open-sessions: opening");
-        while stage.seats_ready.load(Ordering::Relaxed) < settings.threads && !holding.is_finished() {
+        context.progress.set_label("open-sessions: opening");
+        while state.workers_ready.load(Ordering::Relaxed) < settings.threads && !holding.is_finished() {
             std::thread::sleep(POLL_INTERVAL);
         }
         std::thread::sleep(if settings.quick { Duration::from_millis(500) } else { Duration::from_secs(10) });
         let rss_with = settings.server_pid.and_then(process::resident_bytes);
-        context.progress.label("open-sessions: appending with sessions open");
-        let crowded = unary::drive(context, load);
-        let open = stage.sessions_open.load(Ordering::Relaxed);
-        stage.is_done.store(true, Ordering::Relaxed);
-        (crowded, rss_with, open)
+        context.progress.set_label("open-sessions: appending with sessions open");
+        let with_sessions = unary::drive(context, load);
+        let open = state.sessions_open.load(Ordering::Relaxed);
+        state.is_done.store(true, Ordering::Relaxed);
+        (with_sessions, rss_with, open)
     });
-    report(settings.tails, open, (&alone, &crowded), rss_before.zip(rss_with))
+    report(settings.tails, open, (&alone, &with_sessions), rss_before.zip(rss_with))
 }
 
 fn report(
     wanted: usize,
     open: usize,
-    (alone, crowded): (&Outcome<()>, &Outcome<()>),
+    (alone, with_sessions): (&LoadOutcome<()>, &LoadOutcome<()>),
     rss: Option<(u64, u64)>,
-) -> Vec<Measure> {
-    let of = |outcome: &Outcome<()>, p99: bool| {
+) -> Vec<Measurement> {
+    let percentile = |outcome: &LoadOutcome<()>, p99: bool| {
         outcome.load.latencies.summary().map_or(0.0, |s| if p99 { s.p99_us } else { s.p50_us })
     };
     let mut measures = Vec::new();
     for (name, p99) in [("open-sessions/p50", false), ("open-sessions/p99", true)] {
-        let mut measure = Measure::new(name, of(crowded, p99), Unit::MICROSECONDS)
-            .seen_in(crowded)
-            .over("the same percentile without open sessions", of(alone, p99))
-            .with("sessions", open as f64);
-        measure.fail(&alone.load.failures);
+        let mut measure = Measurement::new(name, percentile(with_sessions, p99), Unit::MICROSECONDS)
+            .with_outcome(with_sessions)
+            .with_baseline("the same percentile without open sessions", percentile(alone, p99))
+            .with_extra("sessions", open as f64);
+        measure.add_failures(&alone.load.failures);
         if open < wanted {
             measure.failures += 1;
             measure.failure_kinds.insert(format!("only {open} of {wanted} sessions were open"), 1);
@@ -88,49 +88,50 @@ fn report(
     }
     if let Some((before, with)) = rss.filter(|_| open > 0) {
         let each = with.saturating_sub(before) as f64 / open as f64;
-        measures.push(Measure::new("open-sessions/memory", each, Unit::BYTES_EACH).with("sessions", open as f64));
+        measures
+            .push(Measurement::new("open-sessions/memory", each, Unit::BYTES_EACH).with_extra("sessions", open as f64));
     }
     measures
 }
 
 /// Opens this worker's share of the sessions, half of them append sessions, and keeps them idle until the end.
-async fn hold(context: &Context<'_>, stage: &Arc<Stage>, seat: &Seat) -> Result<()> {
+async fn hold(context: &Context<'_>, state: &Arc<OpenSessionsState>, worker: &WorkerContext) -> Result<()> {
     let settings = context.settings;
-    let mine: Vec<usize> = seat.share(settings.tails).collect();
-    let mut held = Vec::new();
-    for of_connection in mine.chunks(SESSIONS_PER_CONNECTION) {
+    let share: Vec<usize> = worker.share(settings.tails).collect();
+    let mut sessions = Vec::new();
+    for connection_sessions in share.chunks(SESSIONS_PER_CONNECTION) {
         let transport = Transport::open(&context.endpoint, settings.session).await?;
-        for index in of_connection {
+        for index in connection_sessions {
             let target = Target::new(&context.basin, format!("open-{index}"));
-            held.push(if index % 2 == 0 {
-                Held::Tail(transport.read(&target, "?seq_num=0").await?)
+            sessions.push(if index % 2 == 0 {
+                IdleSession::Tail(transport.read(&target, "?seq_num=0").await?)
             } else {
                 let (writer, reader) = transport.append(&target).await?;
-                Held::Append { writer, reader }
+                IdleSession::Append { writer, reader }
             });
-            stage.sessions_open.fetch_add(1, Ordering::Relaxed);
-            if seat.recorder.is_over() {
+            state.sessions_open.fetch_add(1, Ordering::Relaxed);
+            if worker.recorder.is_over() {
                 return Ok(());
             }
         }
     }
     let mut holding = JoinSet::new();
-    for session in held {
-        let stage = Arc::clone(stage);
+    for session in sessions {
+        let state = Arc::clone(state);
         holding.spawn_local(async move {
             let (mut reader, _writer) = match session {
-                Held::Tail(reader) => (reader, None),
-                Held::Append { writer, reader } => (reader, Some(writer)),
+                IdleSession::Tail(reader) => (reader, None),
+                IdleSession::Append { writer, reader } => (reader, Some(writer)),
             };
             // Drain incoming messages like a real client. A session that ends no longer counts as open.
             while let Ok(true) = reader.fill().await {
                 while let Ok(Some(_)) = reader.next_message() {}
             }
-            stage.sessions_open.fetch_sub(1, Ordering::Relaxed);
+            state.sessions_open.fetch_sub(1, Ordering::Relaxed);
         });
     }
-    stage.seats_ready.fetch_add(1, Ordering::Relaxed);
-    while !stage.is_done.load(Ordering::Relaxed) && !seat.recorder.is_over() {
+    state.workers_ready.fetch_add(1, Ordering::Relaxed);
+    while !state.is_done.load(Ordering::Relaxed) && !worker.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Dropping the set aborts the sessions, so their end is not counted as a failure.

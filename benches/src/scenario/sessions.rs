@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use tokio::task::JoinSet;
 
-use super::{Context, Measure};
-use crate::client::pipeline::{self, Until};
+use super::{Context, Measurement};
+use crate::client::pipeline::{self, SessionEnd};
 use crate::client::session::Transport;
 use crate::client::{Result, Target};
-use crate::fleet::{self, Outcome, Seat};
+use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
-use crate::recorder::Window;
+use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 
 /// The number of sessions, each on its own stream, and the number of batches that each keeps in flight.
@@ -21,7 +21,7 @@ pub(super) struct SessionLoad {
 }
 
 /// Measures single-record appends with the same total in flight, first in one session and then over several.
-pub(super) fn single(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn single(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let in_flight = settings.concurrency.unwrap_or(SINGLE_CONCURRENCY);
     let payload = Payload::single(settings.record_bytes_or(100));
@@ -30,13 +30,14 @@ pub(super) fn single(context: &Context<'_>) -> Vec<Measure> {
         let load = SessionLoad { sessions, window: (in_flight / sessions).max(1) };
         let outcome = drive(context, load, &payload);
         let name = format!("session-single/{sessions}x{}", load.window);
-        Measure::new(name, outcome.per_second(outcome.load.records), Unit::RECORDS_PER_SECOND).seen_in(&outcome)
+        Measurement::new(name, outcome.per_second(outcome.load.records), Unit::RECORDS_PER_SECOND)
+            .with_outcome(&outcome)
     };
     sessions.into_iter().map(measure).collect()
 }
 
 /// Measures one session of full batches, with the default window of S2's SDKs.
-pub(super) fn bulk(context: &Context<'_>, name: &str, record_bytes: usize) -> Vec<Measure> {
+pub(super) fn bulk(context: &Context<'_>, name: &str, record_bytes: usize) -> Vec<Measurement> {
     let payload = Payload::full(context.settings.record_bytes_or(record_bytes));
     let sessions = context.settings.streams.unwrap_or(1);
     let load = SessionLoad { sessions, window: payload.window(BULK_WINDOW_BYTES) };
@@ -44,42 +45,43 @@ pub(super) fn bulk(context: &Context<'_>, name: &str, record_bytes: usize) -> Ve
 }
 
 /// Measures many sessions with medium-sized batches.
-pub(super) fn many(context: &Context<'_>) -> Vec<Measure> {
-    let payload = Payload::about(MANY_BATCH_BYTES, context.settings.record_bytes_or(1 << 10));
+pub(super) fn many(context: &Context<'_>) -> Vec<Measurement> {
+    let payload = Payload::with_target_size(MANY_BATCH_BYTES, context.settings.record_bytes_or(1 << 10));
     let sessions = context.settings.streams.unwrap_or(MANY_SESSIONS);
     let load = SessionLoad { sessions, window: payload.window(MANY_WINDOW_BYTES) };
     vec![measured_in_mib("sessions-64", &drive(context, load, &payload))]
 }
 
-fn measured_in_mib(name: &str, outcome: &Outcome<()>) -> Measure {
-    Measure::new(name, outcome.mib_per_second(), Unit::MIB_PER_SECOND).seen_in(outcome)
+fn measured_in_mib(name: &str, outcome: &LoadOutcome<()>) -> Measurement {
+    Measurement::new(name, outcome.mib_per_second(), Unit::MIB_PER_SECOND).with_outcome(outcome)
 }
 
 /// Appends for the duration of a repetition.
-pub(super) fn drive(context: &Context<'_>, load: SessionLoad, payload: &Payload) -> Outcome<()> {
+pub(super) fn drive(context: &Context<'_>, load: SessionLoad, payload: &Payload) -> LoadOutcome<()> {
     let settings = context.settings;
-    let window = Window::lasting(settings.warmup, settings.duration);
-    fleet::run(context, window, settings.threads.min(load.sessions), async |seat| {
-        if let Err(error) = sessions(context, load, payload, &seat).await {
-            seat.recorder.failed(&error);
+    let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
+    fleet::run(context, window, settings.threads.min(load.sessions), async |worker| {
+        if let Err(error) = sessions(context, load, payload, &worker).await {
+            worker.recorder.failed(&error);
         }
     })
 }
 
-async fn sessions(context: &Context<'_>, load: SessionLoad, payload: &Payload, seat: &Seat) -> Result<()> {
-    let mine: Vec<usize> = seat.share(load.sessions).collect();
-    let pace = seat.pace(context.settings.rate)?;
+async fn sessions(context: &Context<'_>, load: SessionLoad, payload: &Payload, worker: &WorkerContext) -> Result<()> {
+    let share: Vec<usize> = worker.share(load.sessions).collect();
+    let pace = worker.pace(context.settings.rate)?;
     let mut running = JoinSet::new();
-    for of_connection in mine.chunks(SESSIONS_PER_CONNECTION) {
+    for connection_sessions in share.chunks(SESSIONS_PER_CONNECTION) {
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-        for index in of_connection {
+        for index in connection_sessions {
             let stream = format!("session-{}-{index}", load.sessions);
             let target = Target::new(&context.basin, stream);
             let session = transport.append(&target).await?;
             let (payload, pace, recorder) =
-                (transport.prepared(&target, payload), pace.clone(), Rc::clone(&seat.recorder));
+                (transport.prepare_payload(&target, payload), pace.clone(), Rc::clone(&worker.recorder));
             running.spawn_local(async move {
-                let done = pipeline::drive(session, &payload, load.window, &pace, Until::WindowEnds, &recorder).await;
+                let done =
+                    pipeline::drive(session, &payload, load.window, &pace, SessionEnd::WindowEnds, &recorder).await;
                 if let Err(error) = done {
                     recorder.failed(&error);
                 }
@@ -87,7 +89,7 @@ async fn sessions(context: &Context<'_>, load: SessionLoad, payload: &Payload, s
         }
     }
     while running.join_next().await.is_some() {}
-    pace.settle(&seat.recorder);
+    pace.record_unsent(&worker.recorder);
     Ok(())
 }
 

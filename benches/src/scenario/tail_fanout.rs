@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::{Context, Measure};
-use crate::client::pipeline::{self, Until};
-use crate::client::read::Check;
+use super::{Context, Measurement};
+use crate::client::pipeline::{self, SessionEnd};
+use crate::client::read::ReadVerifier;
 use crate::client::session::{MessageReader, Transport};
 use crate::client::{ClientError, Result, Target, admin};
-use crate::fleet::{self, Outcome, Seat};
+use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
-use crate::recorder::Window;
+use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
 
 /// State shared between the writer's thread and the readers' thread.
 #[derive(Debug, Default)]
-struct Stage {
+struct FanoutState {
     is_created: AtomicBool,
     readers_open: AtomicUsize,
     /// The sequence number after the last record once the writer has finished, and 0 before that.
@@ -35,11 +35,11 @@ struct Lag {
     caught_up_after: Duration,
 }
 
-pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
-    let payload = Payload::about(BATCH_BYTES, context.settings.record_bytes_or(1 << 10));
+pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
+    let payload = Payload::with_target_size(BATCH_BYTES, context.settings.record_bytes_or(1 << 10));
     let alone = append_with(context, &payload, 0);
     let Some(without) = alone.load.latencies.summary() else {
-        return vec![Measure::new("tail-fanout", 0.0, Unit::MICROSECONDS).seen_in(&alone)];
+        return vec![Measurement::new("tail-fanout", 0.0, Unit::MICROSECONDS).with_outcome(&alone)];
     };
     let mut measures = Vec::new();
     for readers in READERS {
@@ -52,15 +52,15 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         let lag_records = lags().map(|lag| lag.records).max().unwrap_or(0);
         let slowest = lags().map(|lag| lag.caught_up_after).max().unwrap_or_default();
         let kept_up = lags().filter(|lag| lag.caught_up_after < KEPT_UP_WITHIN).count();
-        let mut measure = Measure::new(format!("tail-fanout/{readers}"), p99, Unit::MICROSECONDS)
-            .seen_in(&outcome)
-            .over("append p99 without readers", without.p99_us)
-            .with("written_mib_per_second", outcome.mib_per_second())
-            .with("readers", readers as f64)
-            .with("readers_that_kept_up", kept_up as f64)
-            .with("lag_records_max", lag_records as f64)
-            .with("caught_up_after_ms_max", slowest.as_secs_f64() * 1e3);
-        measure.fail(&alone.load.failures);
+        let mut measure = Measurement::new(format!("tail-fanout/{readers}"), p99, Unit::MICROSECONDS)
+            .with_outcome(&outcome)
+            .with_baseline("append p99 without readers", without.p99_us)
+            .with_extra("written_mib_per_second", outcome.mib_per_second())
+            .with_extra("readers", readers as f64)
+            .with_extra("readers_that_kept_up", kept_up as f64)
+            .with_extra("lag_records_max", lag_records as f64)
+            .with_extra("caught_up_after_ms_max", slowest.as_secs_f64() * 1e3);
+        measure.add_failures(&alone.load.failures);
         measures.push(measure);
     }
     measures
@@ -68,23 +68,23 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
 
 /// Appends while `readers` readers tail the stream. The writer has its own thread, so that the readers' client-side
 /// work does not delay it.
-fn append_with(context: &Context<'_>, payload: &Payload, readers: usize) -> Outcome<Vec<Lag>> {
+fn append_with(context: &Context<'_>, payload: &Payload, readers: usize) -> LoadOutcome<Vec<Lag>> {
     let settings = context.settings;
-    context.progress.label(format!("tail-fanout: {readers} readers"));
+    context.progress.set_label(format!("tail-fanout: {readers} readers"));
     let target = Target::new(&context.basin, format!("fanout-{readers}"));
-    let window = Window::lasting(settings.warmup, settings.duration);
-    let stage = Stage::default();
-    fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |seat| {
-        let result = if seat.index == 0 {
-            let end = write(context, payload, &target, readers, &stage, &seat).await;
+    let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
+    let state = FanoutState::default();
+    fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
+        let result = if worker.index == 0 {
+            let end = write(context, payload, &target, readers, &state, &worker).await;
             // Release the readers even after an error. They fail if nothing was written.
-            stage.end.store(end.as_ref().copied().unwrap_or(0).max(1), Ordering::Relaxed);
+            state.end.store(end.as_ref().copied().unwrap_or(0).max(1), Ordering::Relaxed);
             end.map(|_| Vec::new())
         } else {
-            read_all(context, &target, readers, &stage, &seat).await
+            read_all(context, &target, readers, &state, &worker).await
         };
         result.unwrap_or_else(|error| {
-            seat.recorder.failed(&error);
+            worker.recorder.failed(&error);
             Vec::new()
         })
     })
@@ -95,23 +95,23 @@ async fn write(
     payload: &Payload,
     target: &Target,
     readers: usize,
-    stage: &Stage,
-    seat: &Seat,
+    state: &FanoutState,
+    worker: &WorkerContext,
 ) -> Result<u64> {
     let settings = context.settings;
     admin::create_stream(&context.endpoint, target).await?;
-    stage.is_created.store(true, Ordering::Relaxed);
+    state.is_created.store(true, Ordering::Relaxed);
     let transport = Transport::open(&context.endpoint, settings.session).await?;
-    let (session, payload) = (transport.append(target).await?, &transport.prepared(target, payload));
-    while stage.readers_open.load(Ordering::Relaxed) < readers && !seat.recorder.is_over() {
+    let (session, payload) = (transport.append(target).await?, &transport.prepare_payload(target, payload));
+    while state.readers_open.load(Ordering::Relaxed) < readers && !worker.recorder.is_over() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let rate = settings.rate.unwrap_or(BYTES_PER_SECOND / payload.size.bytes as f64);
     // The writer produces the whole rate, because the readers' thread does not append.
     let pace = crate::pace::Pace::start(Some(rate), 0, 1)?;
     let window = payload.window(super::sessions::BULK_WINDOW_BYTES);
-    let end = pipeline::drive(session, payload, window, &pace, Until::WindowEnds, &seat.recorder).await?;
-    pace.settle(&seat.recorder);
+    let end = pipeline::drive(session, payload, window, &pace, SessionEnd::WindowEnds, &worker.recorder).await?;
+    pace.record_unsent(&worker.recorder);
     Ok(end)
 }
 
@@ -119,18 +119,18 @@ async fn read_all(
     context: &Context<'_>,
     target: &Target,
     readers: usize,
-    stage: &Stage,
-    seat: &Seat,
+    state: &FanoutState,
+    worker: &WorkerContext,
 ) -> Result<Vec<Lag>> {
     // Each reader has its own connection, like a separate process.
-    while !stage.is_created.load(Ordering::Relaxed) && !seat.recorder.is_over() {
+    while !state.is_created.load(Ordering::Relaxed) && !worker.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut sessions = Vec::new();
     for _ in 0..readers {
         let transport = Transport::open(&context.endpoint, context.settings.session).await?;
         sessions.push(transport.read(target, "?seq_num=0").await?);
-        stage.readers_open.fetch_add(1, Ordering::Relaxed);
+        state.readers_open.fetch_add(1, Ordering::Relaxed);
     }
     let ended = Rc::new(Cell::new(0));
     let mut running = JoinSet::new();
@@ -142,26 +142,26 @@ async fn read_all(
         tokio::select! {
             lag = running.join_next() => match lag {
                 Some(Ok(Ok(lag))) => lags.push(lag),
-                Some(Ok(Err(error))) => seat.recorder.failed(&error),
-                Some(Err(panicked)) => seat.recorder.went_wrong(&panicked),
+                Some(Ok(Err(error))) => worker.recorder.failed(&error),
+                Some(Err(panicked)) => worker.recorder.record_error(&panicked),
                 None => return Ok(lags),
             },
-            () = tokio::time::sleep(POLL_INTERVAL), if ended.get() == 0 => ended.set(stage.end.load(Ordering::Relaxed)),
+            () = tokio::time::sleep(POLL_INTERVAL), if ended.get() == 0 => ended.set(state.end.load(Ordering::Relaxed)),
         }
     }
 }
 
 /// Reads until all written records have arrived. `end` is 0 until the writer has finished.
 async fn follow(mut reader: MessageReader, end: Rc<Cell<u64>>) -> Result<Lag> {
-    let mut check = Check::from(0, Vec::new());
+    let mut verifier = ReadVerifier::starting_at(0, Vec::new());
     // The lag in records when the writer finished, and the time at which that was noticed.
     let mut behind: Option<(u64, Instant)> = None;
     loop {
         while let Some(message) = reader.next_message()? {
-            check.batch(&message)?;
+            verifier.verify_batch(&message)?;
         }
         if end.get() > 0 {
-            let left = end.get().saturating_sub(check.next_seq_num());
+            let left = end.get().saturating_sub(verifier.next_seq_num());
             let (records, since) = *behind.get_or_insert_with(|| (left, Instant::now()));
             if left == 0 {
                 return Ok(Lag { records, caught_up_after: since.elapsed() });

@@ -2,12 +2,12 @@
 
 use tokio::task::JoinSet;
 
-use super::{Context, Measure};
+use super::{Context, Measurement};
 use crate::client::unary::{Channel, Request};
 use crate::client::{Result, Target, admin};
-use crate::fleet::{self, Outcome, Seat};
+use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
-use crate::recorder::Window;
+use crate::recorder::MeasurementWindow;
 use crate::settings::Protocol;
 use crate::unit::Unit;
 
@@ -20,7 +20,7 @@ pub(super) struct UnaryLoad {
     pub(super) streams: usize,
 }
 
-pub(super) fn latency(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn latency(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let load = UnaryLoad {
         protocol: settings.unary,
@@ -30,14 +30,14 @@ pub(super) fn latency(context: &Context<'_>) -> Vec<Measure> {
     };
     let outcome = drive(context, load);
     let p50 = outcome.load.latencies.summary().map_or(0.0, |summary| summary.p50_us);
-    vec![Measure::new("unary-latency", p50, Unit::MICROSECONDS).seen_in(&outcome)]
+    vec![Measurement::new("unary-latency", p50, Unit::MICROSECONDS).with_outcome(&outcome)]
 }
 
-pub(super) fn small(context: &Context<'_>) -> Vec<Measure> {
+pub(super) fn small(context: &Context<'_>) -> Vec<Measurement> {
     let outcome = drive(context, small_load(context));
     vec![
-        Measure::new("unary-small", outcome.per_second(outcome.load.operations), Unit::OPERATIONS_PER_SECOND)
-            .seen_in(&outcome),
+        Measurement::new("unary-small", outcome.per_second(outcome.load.operations), Unit::OPERATIONS_PER_SECOND)
+            .with_outcome(&outcome),
     ]
 }
 
@@ -52,18 +52,18 @@ pub(super) fn small_load(context: &Context<'_>) -> UnaryLoad {
 }
 
 /// Appends for the duration of a repetition.
-pub(super) fn drive(context: &Context<'_>, load: UnaryLoad) -> Outcome<()> {
+pub(super) fn drive(context: &Context<'_>, load: UnaryLoad) -> LoadOutcome<()> {
     let settings = context.settings;
     let payload = Payload::single(load.record_bytes);
-    let creation = fleet::run(context, Window::unbounded(), 1, async |seat| {
+    let creation = fleet::run(context, MeasurementWindow::unbounded(), 1, async |worker| {
         if let Err(error) = create_streams(context, load).await {
-            seat.recorder.failed(&error);
+            worker.recorder.failed(&error);
         }
     });
-    let window = Window::lasting(settings.warmup, settings.duration);
-    let mut outcome = fleet::run(context, window, settings.threads.min(load.in_flight), async |seat| {
-        if let Err(error) = appends(context, load, &payload, &seat).await {
-            seat.recorder.failed(&error);
+    let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
+    let mut outcome = fleet::run(context, window, settings.threads.min(load.in_flight), async |worker| {
+        if let Err(error) = appends(context, load, &payload, &worker).await {
+            worker.recorder.failed(&error);
         }
     });
     outcome.load.failures.merge(&creation.load.failures);
@@ -84,15 +84,20 @@ pub(super) fn target(context: &Context<'_>, load: UnaryLoad, index: usize) -> Ta
 }
 
 /// Runs this worker's share of the channels, each with one append in flight.
-pub(super) async fn appends(context: &Context<'_>, load: UnaryLoad, payload: &Payload, seat: &Seat) -> Result<()> {
-    let mine = seat.share(load.in_flight);
-    let channels = Channel::open_many(&context.endpoint, load.protocol, mine.len()).await?;
-    let pace = seat.pace(context.settings.rate)?;
-    let mut workers = JoinSet::new();
-    for (index, mut channel) in mine.zip(channels) {
+pub(super) async fn appends(
+    context: &Context<'_>,
+    load: UnaryLoad,
+    payload: &Payload,
+    worker: &WorkerContext,
+) -> Result<()> {
+    let share = worker.share(load.in_flight);
+    let channels = Channel::open_many(&context.endpoint, load.protocol, share.len()).await?;
+    let pace = worker.pace(context.settings.rate)?;
+    let mut tasks = JoinSet::new();
+    for (index, mut channel) in share.zip(channels) {
         let request = Request::new(&context.endpoint, load.protocol, &target(context, load, index), payload);
-        let (pace, recorder, size) = (pace.clone(), seat.recorder.clone(), payload.size);
-        workers.spawn_local(async move {
+        let (pace, recorder, size) = (pace.clone(), worker.recorder.clone(), payload.size);
+        tasks.spawn_local(async move {
             while let Some(due_at) = pace.next(&recorder).await {
                 match channel.append(&request, size.records).await {
                     Ok(_) => recorder.succeeded(due_at, size),
@@ -104,8 +109,8 @@ pub(super) async fn appends(context: &Context<'_>, load: UnaryLoad, payload: &Pa
             }
         });
     }
-    while workers.join_next().await.is_some() {}
-    pace.settle(&seat.recorder);
+    while tasks.join_next().await.is_some() {}
+    pace.record_unsent(&worker.recorder);
     Ok(())
 }
 

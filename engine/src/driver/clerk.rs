@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::{BasinId, Failure, GroupId, Position, Unavailable};
 
-use super::carry::Machine;
+use super::carry::StateMachine;
 use crate::event::{
     BasinChange, BasinInfo, CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Now, Op, Provision, Reply,
     ReplyTo,
 };
 use crate::log::buffer::AlignedBuf;
 use crate::log::{Lsn, SegmentNo};
-use crate::shard::{CheckpointCopy, LogImage, Recovered, RecoveryError, ShardConfig, ShardStats, StepKind};
+use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, ShardConfig, ShardStats, StepKind};
 
 /// A test double for a shard, which gives some operations a new meaning:
 ///
@@ -23,7 +23,7 @@ use crate::shard::{CheckpointCopy, LogImage, Recovered, RecoveryError, ShardConf
 /// - [`Op::DeleteBasin`] sends a message to every data group.
 /// - [`Op::MeterStorage`] issues a write that fails.
 #[derive(Debug)]
-pub(super) struct Clerk {
+pub(super) struct TestMachine {
     config: ShardConfig,
     segment_ready: bool,
     checkpoint_parts: Vec<CheckpointPart>,
@@ -37,13 +37,13 @@ pub(super) struct Clerk {
     appends_total: u64,
 }
 
-impl Clerk {
-    pub(super) fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, Recovered), RecoveryError> {
+impl TestMachine {
+    pub(super) fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, RecoverySummary), RecoveryError> {
         if image.checkpoint(CheckpointCopy::First) == Some(b"corrupt") {
             let text = format!("shard {}: the checkpoint is corrupt", config.shard.0);
-            return Err(RecoveryError { text, is_passable: false, lacks_tier: false });
+            return Err(RecoveryError { text, is_skippable: false, is_tier_missing: false });
         }
-        let clerk = Self {
+        let machine = Self {
             config,
             segment_ready: image.segments() == [SegmentNo(1)],
             checkpoint_parts: vec![
@@ -61,7 +61,14 @@ impl Clerk {
             appends_total: 0,
         };
         let to_write = image.segments();
-        Ok((clerk, Recovered { streams_count: to_write.len() as u64, to_write, ..Recovered::default() }))
+        Ok((
+            machine,
+            RecoverySummary {
+                streams_count: to_write.len() as u64,
+                writable_segments: to_write,
+                ..RecoverySummary::default()
+            },
+        ))
     }
 
     fn request(&mut self, now: Now, to: ReplyTo, op: Op, effects: &mut Effects) {
@@ -76,7 +83,7 @@ impl Clerk {
             }
             Op::CreateBasin { basin, config, .. } => {
                 let info = BasinInfo { id: BasinId(1), name: basin, config, created_at_ms: 1, deleted_at_ms: None };
-                effects.push(Effect::Publish(BasinChange::Put(Arc::new(info.clone()))));
+                effects.push(Effect::PublishBasin(BasinChange::Put(Arc::new(info.clone()))));
                 effects.reply(to, Reply::Basin(info, Provision::Created));
             }
             Op::DeleteBasin { .. } => {
@@ -113,9 +120,9 @@ impl Clerk {
             | Op::AppliedIndex { .. }
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
-            | Op::Lead(_)
-            | Op::OfClass { .. }
-            | Op::Recall { .. } => panic!("the driver tests do not use this operation"),
+            | Op::Leadership(_)
+            | Op::Class { .. }
+            | Op::ResolveForwarded { .. } => panic!("the driver tests do not use this operation"),
         }
     }
 
@@ -143,7 +150,7 @@ impl Clerk {
     }
 }
 
-impl Machine for Clerk {
+impl StateMachine for TestMachine {
     fn start(&mut self, _now: Now, effects: &mut Effects) {
         if !self.segment_ready {
             let header = Bytes::from(vec![0; 4096]);
@@ -191,7 +198,8 @@ impl Machine for Clerk {
                 effects.push(Effect::SendGroup { to: GroupId::METADATA, message });
             }
             Event::Group { message: GroupMessage::BasinDropped(basin, _), .. } => {
-                let drop = self.basin_drops.iter().position(|(to, _)| to.token == basin.0).expect("the deletion was started");
+                let drop =
+                    self.basin_drops.iter().position(|(to, _)| to.token == basin.0).expect("the deletion was started");
                 self.basin_drops[drop].1 -= 1;
                 if self.basin_drops[drop].1 == 0 {
                     effects.reply(self.basin_drops.remove(drop).0, Reply::Done);

@@ -47,13 +47,13 @@ fn micros(time: Duration) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch {
     /// Thread CPU time at the start of the potentially long step, in nanoseconds.
-    began_ns: Option<u64>,
+    started_ns: Option<u64>,
 }
 
 impl Stopwatch {
     /// Discards the current measurement.
     pub(super) const fn reset(&mut self) {
-        self.began_ns = None;
+        self.started_ns = None;
     }
 
     /// Prepares to measure a step of this kind.
@@ -66,10 +66,10 @@ impl Stopwatch {
             | StepKind::Apply
             | StepKind::LogRead
             | StepKind::Message => {
-                self.began_ns.get_or_insert_with(thread_cpu_ns);
+                self.started_ns.get_or_insert_with(thread_cpu_ns);
             }
             StepKind::Segment | StepKind::Checkpoint | StepKind::Timer | StepKind::Tables | StepKind::Drain => {
-                self.began_ns = Some(thread_cpu_ns());
+                self.started_ns = Some(thread_cpu_ns());
             }
         }
     }
@@ -77,10 +77,10 @@ impl Stopwatch {
     /// Returns the CPU time of the finished step if it did enough work to be measured. The time includes the short
     /// steps since the last clock read.
     pub(super) fn after(&mut self, units: u64) -> Option<u64> {
-        let began_ns = self.began_ns.filter(|_| units >= LOOK_UNITS)?;
+        let started_ns = self.started_ns.filter(|_| units >= MEASURED_UNITS_MIN)?;
         let now_ns = thread_cpu_ns();
-        self.began_ns = Some(now_ns);
-        Some(now_ns.saturating_sub(began_ns))
+        self.started_ns = Some(now_ns);
+        Some(now_ns.saturating_sub(started_ns))
     }
 }
 
@@ -90,30 +90,33 @@ fn thread_cpu_ns() -> u64 {
 }
 
 /// Minimum work units for a step to be measured. Smaller steps take about ten microseconds.
-const LOOK_UNITS: u64 = 128;
+const MEASURED_UNITS_MIN: u64 = 128;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn work(ms: u64) {
-        let began_ns = thread_cpu_ns();
-        while thread_cpu_ns() < began_ns + ms * 1_000_000 {}
+        let started_ns = thread_cpu_ns();
+        while thread_cpu_ns() < started_ns + ms * 1_000_000 {}
     }
 
     #[test]
-    fn what_is_measured_is_the_work_of_this_thread_in_the_steps_that_may_be_long() {
+    fn stopwatch_measures_thread_cpu_time_of_long_steps_only() {
         let mut watch = Stopwatch::default();
         watch.before(StepKind::Append);
-        assert_eq!(watch.after(LOOK_UNITS), None, "appends are not measured individually");
+        assert_eq!(watch.after(MEASURED_UNITS_MIN), None, "appends are not measured individually");
         watch.before(StepKind::Checkpoint);
         std::thread::sleep(Duration::from_millis(20));
         work(2);
-        assert_eq!(watch.after(LOOK_UNITS - 1), None);
-        let took_ns = watch.after(LOOK_UNITS).expect("the step is large enough to be measured");
-        assert!((2_000_000..15_000_000).contains(&took_ns), "{took_ns}");
+        assert_eq!(watch.after(MEASURED_UNITS_MIN - 1), None);
+        let elapsed_ns = watch.after(MEASURED_UNITS_MIN).expect("the step is large enough to be measured");
+        assert!((2_000_000..15_000_000).contains(&elapsed_ns), "{elapsed_ns}");
         work(2);
         watch.before(StepKind::Timer);
-        assert!(watch.after(LOOK_UNITS).expect("the step is large enough to be measured") < 2_000_000, "earlier work is not attributed to this step");
+        assert!(
+            watch.after(MEASURED_UNITS_MIN).expect("the step is large enough to be measured") < 2_000_000,
+            "earlier work is not attributed to this step"
+        );
     }
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use model::config::MeteredClass;
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
-use replication::{ReplicaId, Voters};
+use replication::{ReplicaConfig, ReplicaId};
 
-use super::journal::JournalDesk;
+use super::journal::JournalHandle;
 use super::report::{MemoryBudget, StartError};
-use super::tier::TierDesk;
+use super::tier::TierHandle;
 use crate::log::writer::IN_FLIGHT_MAX;
-use crate::shard::{EXTENT_BYTES_MIN, FATES_BYTES, GROUPS_MAX, SEGMENT_BYTES_MIN, ShardConfig};
+use crate::shard::{EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, SEGMENT_BYTES_MIN, ShardConfig};
 
 /// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -72,7 +72,7 @@ pub struct NodeConfig {
     /// Pin each shard that has its own thread to one CPU, after the CPUs of the workers.
     pub pin_threads: bool,
     /// Number of workers that send requests to the shards.
-    pub fronts: u16,
+    pub workers: u16,
     /// Data groups per shard of a new data directory.
     pub groups_per_shard: u16,
     /// Total number of data groups of a new data directory. Overrides `groups_per_shard`, because all nodes of a
@@ -93,11 +93,11 @@ pub struct NodeConfig {
     pub outstanding_max: usize,
     /// Maximum size in bytes of a lone extent that an otherwise idle shard writes synchronously on its own thread. 0
     /// disables this.
-    pub write_here_bytes_max: usize,
+    pub blocking_write_bytes_max: usize,
     /// Handle to the tier, if one is configured.
-    pub tier: Option<TierDesk>,
+    pub tier: Option<TierHandle>,
     /// Handle to the journals of the storage classes. Requires a tier.
-    pub journals: Option<JournalDesk>,
+    pub journals: Option<JournalHandle>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
     /// See [`ShardConfig::has_express`].
@@ -107,7 +107,7 @@ pub struct NodeConfig {
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
     /// The members of the cluster and this node's role.
-    pub voters: Voters,
+    pub voters: ReplicaConfig,
 }
 
 impl NodeConfig {
@@ -120,7 +120,7 @@ impl NodeConfig {
             shards: None,
             shards_default: default_shards_count(),
             pin_threads: false,
-            fronts: 1,
+            workers: 1,
             groups_per_shard: 8,
             groups_count: None,
             segment_bytes: 128 << 20,
@@ -129,47 +129,47 @@ impl NodeConfig {
             index_bytes_max: 128 << 20,
             limits: ShardLimits::default(),
             outstanding_max: 16_384,
-            write_here_bytes_max: 128 << 10,
+            blocking_write_bytes_max: 128 << 10,
             tier: None,
             journals: None,
             tier_flush_us: 60_000_000,
             has_express: false,
             default_class: MeteredClass::Native,
             accept_data_loss: false,
-            voters: Voters::sole(),
+            voters: ReplicaConfig::single_node(),
         }
     }
 
     /// Rejects settings that are invalid regardless of the contents of the data directory.
     pub(super) fn check(&self) -> Result<(), StartError> {
-        let refuse = |reason: &str| Err(StartError::Settings(reason.to_owned()));
-        if self.fronts == 0 || self.fronts > FRONTS_MAX {
-            return refuse("--workers must be between 1 and 256");
+        let reject = |reason: &str| Err(StartError::Settings(reason.to_owned()));
+        if self.workers == 0 || self.workers > WORKERS_MAX {
+            return reject("--workers must be between 1 and 256");
         }
         if self.shards == Some(0) || self.groups_per_shard == 0 {
-            return refuse("--shards and the number of groups per shard must be at least 1");
+            return reject("--shards and the number of groups per shard must be at least 1");
         }
         if self.groups_per_shard > GROUPS_MAX {
-            return refuse("the number of groups per shard must be at most 512");
+            return reject("the number of groups per shard must be at most 512");
         }
         if self.shards.is_some_and(|shards| shards > SHARDS_MAX) {
-            return refuse("--shards must be at most 256");
+            return reject("--shards must be at most 256");
         }
         if self.segment_bytes < SEGMENT_BYTES_MIN || !self.segment_bytes.is_multiple_of(4096) {
-            return refuse("--segment-bytes must be a multiple of 4 KiB and at least 16 MiB");
+            return reject("--segment-bytes must be a multiple of 4 KiB and at least 16 MiB");
         }
         if self.limits.extent_bytes_max < EXTENT_BYTES_MIN {
-            return refuse("the extent size limit must be at least 2.5 MiB, so that the largest batch fits");
+            return reject("the extent size limit must be at least 2.5 MiB, so that the largest batch fits");
         }
         if self.limits.in_flight_max == 0 || self.limits.in_flight_max > IN_FLIGHT_MAX {
-            return refuse("the limit on in-flight extents must be between 1 and 32");
+            return reject("the limit on in-flight extents must be between 1 and 32");
         }
         Ok(())
     }
 
     /// Returns the maximum number of outstanding requests from one worker to one shard.
     pub(super) fn lane_outstanding_max(&self) -> usize {
-        (self.outstanding_max / usize::from(self.fronts)).max(LANE_OUTSTANDING_MIN)
+        (self.outstanding_max / usize::from(self.workers)).max(LANE_OUTSTANDING_MIN)
     }
 
     fn shard_index_bytes_max(&self, shards_count: u16) -> usize {
@@ -177,22 +177,28 @@ impl NodeConfig {
     }
 
     /// Returns the configuration of one shard.
-    pub(super) fn shard(&self, shard: ShardId, routes: Routes, recorded: &Recorded, segments_max: u64) -> ShardConfig {
+    pub(super) fn shard_config(
+        &self,
+        shard_config: ShardId,
+        routes: Routes,
+        superblock: &Superblock,
+        segments_max: u64,
+    ) -> ShardConfig {
         ShardConfig {
-            shard,
+            shard: shard_config,
             routes,
             voters: self.voters.clone(),
-            directory_id: recorded.directory_id,
-            segment_bytes: recorded.segment_bytes,
+            directory_id: superblock.directory_id,
+            segment_bytes: superblock.segment_bytes,
             segments_max,
             extent_bytes_max: self.limits.extent_bytes_max,
             in_flight_max: self.limits.in_flight_max,
-            cache_bytes_max: self.cache_bytes_max / usize::from(recorded.placement.shards_count),
+            cache_bytes_max: self.cache_bytes_max / usize::from(superblock.placement.shards_count),
             // Four fifths of the budget are for index entries, and one fifth for table blocks.
-            index_bytes_max: self.shard_index_bytes_max(recorded.placement.shards_count) / 5 * 4,
+            index_bytes_max: self.shard_index_bytes_max(superblock.placement.shards_count) / 5 * 4,
             readers_max: self.limits.readers_max,
             basins_max: self.limits.basins_max,
-            streams_max: self.limits.streams_max.div_ceil(recorded.placement.shards_count.into()),
+            streams_max: self.limits.streams_max.div_ceil(superblock.placement.shards_count.into()),
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
@@ -203,17 +209,17 @@ impl NodeConfig {
     }
 
     /// Returns the groups of the storage classes that have their own shards.
-    pub(super) fn classes(&self) -> &[GroupId] {
-        self.journals.as_ref().map_or(&[], JournalDesk::groups)
+    pub(super) fn class_groups(&self) -> &[GroupId] {
+        self.journals.as_ref().map_or(&[], JournalHandle::groups)
     }
 
     /// Returns the configuration of a storage-class shard. The log's layout must not depend on this node, because any
     /// node may own the shard next.
-    pub(super) fn class(&self, group: GroupId) -> ShardConfig {
+    pub(super) fn class_config(&self, group: GroupId) -> ShardConfig {
         let placement = Placement { groups_count: 1, shards_count: 1 };
-        let recorded = Recorded { directory_id: group.0.into(), placement, segment_bytes: SEGMENT_BYTES_MIN };
+        let superblock = Superblock { directory_id: group.0.into(), placement, segment_bytes: SEGMENT_BYTES_MIN };
         ShardConfig {
-            voters: Voters::sole(),
+            voters: ReplicaConfig::single_node(),
             extent_bytes_max: EXTENT_BYTES_MIN,
             in_flight_max: CLASS_IN_FLIGHT_MAX,
             cache_bytes_max: CLASS_CACHE_BYTES,
@@ -221,13 +227,13 @@ impl NodeConfig {
             checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
             tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
             accept_data_loss: false,
-            ..self.shard(ShardId(0), Routes::of_class(group), &recorded, CLASS_SEGMENTS_MAX)
+            ..self.shard_config(ShardId(0), Routes::for_class(group), &superblock, CLASS_SEGMENTS_MAX)
         }
     }
 
     /// Returns the memory budget of all shards together.
-    pub(super) fn memory(&self, shards_count: u16) -> MemoryBudget {
-        self.estimate_memory(shards_count, self.classes().len(), !self.voters.is_sole())
+    pub(super) fn memory_budget(&self, shards_count: u16) -> MemoryBudget {
+        self.estimate_memory(shards_count, self.class_groups().len(), !self.voters.is_single_node())
     }
 
     /// Returns the memory that the shards may use, before the node's cluster and storage classes have been set up.
@@ -235,25 +241,25 @@ impl NodeConfig {
     #[must_use]
     pub fn estimate_memory(&self, shards_count: u16, class_shards_count: usize, is_replicated: bool) -> MemoryBudget {
         let lane_bytes = super::mailbox::Lane::bytes(self.lane_outstanding_max());
-        let all = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
-        let fates_bytes = if is_replicated { FATES_BYTES } else { 0 };
-        let classes = |bytes_per_class: usize| (bytes_per_class * class_shards_count) as u64;
-        let queues_bytes = lane_bytes * usize::from(self.fronts);
+        let for_all_shards = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
+        let forwarded_appends_bytes = if is_replicated { OUTCOME_CACHE_BYTES } else { 0 };
+        let for_class_shards = |bytes_per_class: usize| (bytes_per_class * class_shards_count) as u64;
+        let queues_bytes = lane_bytes * usize::from(self.workers);
         MemoryBudget {
-            cache_bytes: self.cache_bytes_max as u64 + classes(CLASS_CACHE_BYTES),
-            index_bytes: all(self.shard_index_bytes_max(shards_count)) + classes(CLASS_INDEX_BYTES),
+            cache_bytes: self.cache_bytes_max as u64 + for_class_shards(CLASS_CACHE_BYTES),
+            index_bytes: for_all_shards(self.shard_index_bytes_max(shards_count)) + for_class_shards(CLASS_INDEX_BYTES),
             // The open extent and the in-flight extents, which later move to the cache. A storage class also holds a
             // copy of each in a journal object.
-            pending_bytes: all(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
-                + classes(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
-            queue_bytes: all(queues_bytes + fates_bytes) + classes(queues_bytes),
+            pending_bytes: for_all_shards(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
+                + for_class_shards(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
+            queue_bytes: for_all_shards(queues_bytes + forwarded_appends_bytes) + for_class_shards(queues_bytes),
         }
     }
 }
 
 /// The parameters that are fixed when a data directory is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recorded {
+pub struct Superblock {
     /// The random ID of the directory.
     pub directory_id: u128,
     /// The numbers of groups and shards, which determine where each stream is stored.
@@ -262,7 +268,7 @@ pub struct Recorded {
     pub segment_bytes: u64,
 }
 
-impl Recorded {
+impl Superblock {
     /// Returns the replica ID that this directory uses in all groups.
     #[must_use]
     pub fn replica_id(&self) -> ReplicaId {
@@ -283,7 +289,7 @@ fn default_shards_count() -> u16 {
 /// Bounds threads and file descriptors. The two decimal digits in shard directory names are only a minimum width.
 const SHARDS_MAX: u16 = 256;
 /// Bounded because a shard polls every worker's lane in each burst.
-const FRONTS_MAX: u16 = 256;
+const WORKERS_MAX: u16 = 256;
 /// With less memory, each index entry would cover a wide window, and reads would scan many unrelated frames.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
 /// Maximum segments of a storage-class shard. A new owner reads all of them before it serves requests.

@@ -66,7 +66,7 @@ impl DeviceProbe {
 
 impl fmt::Display for DeviceProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let said = |answer: Option<bool>, yes: &'static str, no: &'static str| match answer {
+        let describe = |value: Option<bool>, yes: &'static str, no: &'static str| match value {
             Some(true) => yes,
             Some(false) => no,
             None => "unknown",
@@ -74,14 +74,18 @@ impl fmt::Display for DeviceProbe {
         write!(
             f,
             "FUA: {}, write cache: {}, O_DIRECT: {},",
-            said(self.fua, "yes", "no"),
-            said(self.write_through, "write through", "write back"),
+            describe(self.fua, "yes", "no"),
+            describe(self.write_through, "write through", "write back"),
             if self.direct { "yes" } else { "no" },
         )?;
         if self.write_sync_p50_us == 0 {
             return f.write_str("latency not measured because the file system is full");
         }
-        write!(f, "median 4 KiB write: {} us with fdatasync, {} us with O_DSYNC", self.write_sync_p50_us, self.dsync_p50_us)
+        write!(
+            f,
+            "median 4 KiB write: {} us with fdatasync, {} us with O_DSYNC",
+            self.write_sync_p50_us, self.dsync_p50_us
+        )
     }
 }
 
@@ -98,14 +102,14 @@ pub fn probe_device(dir: &Path) -> io::Result<DeviceProbe> {
     let measured = measure(&path);
     let removed = fs::remove_file(&path);
     let (direct, write_sync_p50_us, dsync_p50_us) = match measured {
-        Err(error) if is_out_of_space(&error) => (takes_direct(dir), 0, 0),
+        Err(error) if is_out_of_space(&error) => (supports_direct_io(dir), 0, 0),
         measured => {
             let measured = measured?;
             removed?;
             measured
         }
     };
-    let queue = queue_of(dir);
+    let queue = sysfs_queue_dir(dir);
     let read = |name: &str| queue.as_ref().and_then(|queue| fs::read_to_string(queue.join(name)).ok());
     Ok(DeviceProbe {
         fua: read("fua").map(|fua| fua.trim() == "1"),
@@ -156,22 +160,21 @@ fn open_scratch(path: &Path) -> io::Result<(File, bool)> {
 }
 
 /// Returns whether the file system supports `O_DIRECT`, by opening an existing file.
-fn takes_direct(dir: &Path) -> bool {
+fn supports_direct_io(dir: &Path) -> bool {
     let direct = OFlags::DIRECT.bits().cast_signed();
     OpenOptions::new().read(true).custom_flags(direct).open(dir.join(SUPERBLOCK)).is_ok()
 }
 
 /// Returns a warning if `dir` is on a file system on which a sync does not guarantee durability.
-pub(super) fn volatile_file_system(dir: &Path) -> Option<String> {
+pub(super) fn file_system_warning(dir: &Path) -> Option<String> {
     let magic = rustix::fs::statfs(dir).ok()?.f_type;
-    let (name, lost) = what_is_lost(u32::try_from(magic).ok()?)?;
-    Some(format!("data directory {} is on {name}: {lost}", dir.display()))
+    let (name, risk) = durability_risk(u32::try_from(magic).ok()?)?;
+    Some(format!("data directory {} is on {name}: {risk}", dir.display()))
 }
 
 /// Returns the name and durability risk of a file system, given its magic number (`linux/magic.h`).
-const fn what_is_lost(magic: u32) -> Option<(&'static str, &'static str)> {
-    const MEMORY: &str =
-        "all data will be lost on unmount or reboot. Use a local disk with ext4 or XFS";
+const fn durability_risk(magic: u32) -> Option<(&'static str, &'static str)> {
+    const MEMORY: &str = "all data will be lost on unmount or reboot. Use a local disk with ext4 or XFS";
     const LAYER: &str = "all data will be lost when the container is removed. Mount a volume at the data directory";
     const REMOTE: &str = "acknowledged records are durable only if the file server honors fsync, and two machines may be able to \
      open the directory at the same time. Use a local disk with ext4 or XFS";
@@ -200,7 +203,7 @@ fn median(mut values: Vec<u64>) -> u64 {
 
 /// Returns the sysfs `queue` directory of the block device that holds `dir`. For a partition, returns that of the whole
 /// disk.
-fn queue_of(dir: &Path) -> Option<PathBuf> {
+fn sysfs_queue_dir(dir: &Path) -> Option<PathBuf> {
     let device = fs::metadata(dir).ok()?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let block = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
@@ -228,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_that_forgets_is_told() {
-        assert!(volatile_file_system(Path::new("/proc")).is_none());
-        assert!(what_is_lost(0xef53).is_none(), "ext4");
+    fn volatile_and_remote_file_systems_cause_a_warning() {
+        assert!(file_system_warning(Path::new("/proc")).is_none());
+        assert!(durability_risk(0xef53).is_none(), "ext4");
         for magic in [0x0102_1994, 0x794c_7630, 0x6969, 0x0102_1997, 0x6573_5546] {
-            assert!(what_is_lost(magic).is_some());
+            assert!(durability_risk(magic).is_some());
         }
     }
 

@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 use model::ShardId;
 use model::placement::Placement;
 
-use super::config::{NodeConfig, Recorded};
-use super::device::volatile_file_system;
-use super::files::{BEGUN, LogDir, SUPERBLOCK, make_dir, make_file};
-use super::owner::{LOCK, Ownership, wait_for_writers};
+use super::config::{NodeConfig, Superblock};
+use super::device::file_system_warning;
+use super::files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, create_private_dir, create_private_file};
+use super::owner::{DirectoryLock, LOCK, wait_for_writers};
 use super::report::{StartError, count};
 use crate::format::FORMAT;
 
@@ -29,17 +29,17 @@ use crate::format::FORMAT;
 #[derive(Debug)]
 pub(super) struct DataDirectory {
     pub(super) dir: PathBuf,
-    pub(super) recorded: Recorded,
+    pub(super) superblock: Superblock,
     /// Warnings for the operator about ignored settings and durability risks.
-    pub(super) notices: Vec<String>,
-    owned: Ownership,
-    made: Made,
+    pub(super) warnings: Vec<String>,
+    lock: DirectoryLock,
+    created: CreatedPaths,
     format: u32,
 }
 
 /// Records which parts `open` created, so that they can be removed if startup fails.
 #[derive(Debug, Clone, Copy, Default)]
-struct Made {
+struct CreatedPaths {
     dir: bool,
     superblock: bool,
 }
@@ -48,31 +48,31 @@ impl DataDirectory {
     /// Opens the data directory of `config`, and creates it if it does not exist.
     pub(super) fn open(config: &NodeConfig) -> Result<Self, StartError> {
         let dir = config.dir.clone();
-        let mut made = Made { dir: !dir.exists(), superblock: false };
-        make_dir(&dir).map_err(StartError::io("create directory", &dir))?;
-        let owned = Ownership::take(&dir)?;
+        let mut created = CreatedPaths { dir: !dir.exists(), superblock: false };
+        create_private_dir(&dir).map_err(StartError::io("create directory", &dir))?;
+        let lock = DirectoryLock::acquire(&dir)?;
         let file = dir.join(SUPERBLOCK);
-        let mut notices: Vec<String> = volatile_file_system(&dir).into_iter().collect();
-        let (recorded, format) = match fs::read(&file) {
+        let mut warnings: Vec<String> = file_system_warning(&dir).into_iter().collect();
+        let (superblock, format) = match fs::read(&file) {
             Ok(bytes) => {
-                let (recorded, format) = parse(&bytes).map_err(|unfit| unfit.of(&dir))?;
-                let refuse = |reason| StartError::Directory { dir: dir.clone(), reason };
-                compare(config, &recorded, &mut notices).map_err(refuse)?;
-                (recorded, format)
+                let (superblock, format) = parse(&bytes).map_err(|error| error.into_start_error(&dir))?;
+                let reject = |reason| StartError::Directory { dir: dir.clone(), reason };
+                check_settings(config, &superblock, &mut warnings).map_err(reject)?;
+                (superblock, format)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 check_is_new(&dir)?;
-                made.superblock = true;
-                let recorded = new_record(config)?;
-                if let Err(refusal) = create(&recorded, &dir) {
-                    Self { dir, recorded, notices, owned, made, format: FORMAT }.undo();
-                    return Err(refusal);
+                created.superblock = true;
+                let superblock = new_superblock(config)?;
+                if let Err(error) = create(&superblock, &dir) {
+                    Self { dir, superblock, warnings, lock, created, format: FORMAT }.remove_created();
+                    return Err(error);
                 }
-                (recorded, FORMAT)
+                (superblock, FORMAT)
             }
             Err(error) => return Err(StartError::io("read", &file)(error)),
         };
-        let directory = Self { dir, recorded, notices, owned, made, format };
+        let directory = Self { dir, superblock, warnings, lock, created, format };
         for log in directory.log_dirs() {
             directory.prepare(&log)?;
         }
@@ -93,10 +93,16 @@ impl DataDirectory {
             }
             read => read.map_err(StartError::io("read", &file))?,
         };
-        let owned = Ownership::borrow(dir)?;
-        let (recorded, format) = parse(&bytes).map_err(|unfit| unfit.of(dir))?;
-        let directory =
-            Self { dir: dir.to_owned(), recorded, notices: Vec::new(), owned, made: Made::default(), format };
+        let lock = DirectoryLock::acquire_read_only(dir)?;
+        let (superblock, format) = parse(&bytes).map_err(|error| error.into_start_error(dir))?;
+        let directory = Self {
+            dir: dir.to_owned(),
+            superblock,
+            warnings: Vec::new(),
+            lock,
+            created: CreatedPaths::default(),
+            format,
+        };
         for log in directory.log_dirs() {
             directory.check_presence(&log)?;
         }
@@ -108,7 +114,7 @@ impl DataDirectory {
     /// Call this before writing any data in the new format, so that an older version does not mistake that data for
     /// corruption. Call it only after all logs have recovered, so that an older version can still use the directory if
     /// startup fails.
-    pub(super) fn raise_format(&self) -> Result<(), StartError> {
+    pub(super) fn upgrade_format(&self) -> Result<(), StartError> {
         if self.format == FORMAT {
             return Ok(());
         }
@@ -117,19 +123,19 @@ impl DataDirectory {
             new_format = FORMAT,
             "upgrading the data directory format; older versions will no longer be able to open it"
         );
-        write_superblock(&self.dir, &self.recorded)
+        write_superblock(&self.dir, &self.superblock)
     }
 
     /// Records a clean shutdown.
-    pub(super) fn leave(&self) -> io::Result<()> {
-        self.owned.leave()
+    pub(super) fn mark_clean_shutdown(&self) -> io::Result<()> {
+        self.lock.mark_clean_shutdown()
     }
 
     /// Removes the files that `open` created, so that a failed first start does not fix any parameters. No shard may be
     /// running.
-    pub(super) fn undo(self) {
+    pub(super) fn remove_created(self) {
         // Only empty directories are removed. Anything that remains is harmless.
-        if self.made.superblock {
+        if self.created.superblock {
             let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
             let _ = fs::remove_file(self.dir.join(SUPERBLOCK_TMP));
             for log in self.log_dirs() {
@@ -137,14 +143,14 @@ impl DataDirectory {
             }
             let _ = fs::remove_dir(self.dir.join("log"));
         }
-        if self.made.dir {
+        if self.created.dir {
             let _ = fs::remove_file(self.dir.join(LOCK));
             let _ = fs::remove_dir(&self.dir);
         }
     }
 
     fn log_dirs(&self) -> impl Iterator<Item = LogDir> + '_ {
-        (0..self.recorded.placement.shards_count).map(|shard| self.log_dir(ShardId(shard)))
+        (0..self.superblock.placement.shards_count).map(|shard| self.log_dir(ShardId(shard)))
     }
 
     pub(super) fn log_dir(&self, shard: ShardId) -> LogDir {
@@ -153,18 +159,18 @@ impl DataDirectory {
 
     /// Returns the maximum number of segments per shard, given the limit `log_bytes_max` for all shards.
     pub(super) fn segments_max(&self, log_bytes_max: Option<u64>) -> Result<u64, StartError> {
-        let shards_count = u64::from(self.recorded.placement.shards_count);
+        let shards_count = u64::from(self.superblock.placement.shards_count);
         let log_bytes_max = match log_bytes_max {
             Some(bytes) => bytes,
             None => {
-                let (free, taken) = self.room().map_err(StartError::io("check free space in", &self.dir))?;
+                let (free, used) = self.disk_usage().map_err(StartError::io("check free space in", &self.dir))?;
                 // Never set the limit below the space that the logs already use.
-                ((free + taken) / 2).max(taken)
+                ((free + used) / 2).max(used)
             }
         };
-        let segments_max = log_bytes_max / shards_count / self.recorded.segment_bytes;
+        let segments_max = log_bytes_max / shards_count / self.superblock.segment_bytes;
         if segments_max < SEGMENTS_MIN {
-            let needed_mib = (SEGMENTS_MIN * shards_count * self.recorded.segment_bytes) >> 20;
+            let needed_mib = (SEGMENTS_MIN * shards_count * self.superblock.segment_bytes) >> 20;
             return Err(StartError::Settings(format!(
                 "the log size limit of {} MiB is too small for {}: at least {needed_mib} MiB are required. Free \
                  disk space or raise --log-bytes-max, or create a new data directory with lower --shards or \
@@ -177,9 +183,9 @@ impl DataDirectory {
     }
 
     /// Returns a warning if a log exists and the file system has no space for another segment.
-    pub(super) fn shortage(&self) -> Option<String> {
-        let (free, taken) = self.room().ok()?;
-        (taken > 0 && free < self.recorded.segment_bytes).then(|| {
+    pub(super) fn low_space_warning(&self) -> Option<String> {
+        let (free, used) = self.disk_usage().ok()?;
+        (used > 0 && free < self.superblock.segment_bytes).then(|| {
             format!(
                 "only {} MiB are free on the file system of {}, which is less than one segment. Appends will be \
                  rejected once the existing segments are full; reads, trims and deletions will still work. Free \
@@ -191,15 +197,15 @@ impl DataDirectory {
     }
 
     /// Returns the free bytes on the file system and the bytes used by the logs.
-    fn room(&self) -> io::Result<(u64, u64)> {
+    fn disk_usage(&self) -> io::Result<(u64, u64)> {
         let space = rustix::fs::statvfs(&self.dir)?;
-        let mut taken = 0;
-        for shard in 0..self.recorded.placement.shards_count {
+        let mut used = 0;
+        for shard in 0..self.superblock.placement.shards_count {
             for entry in fs::read_dir(self.log_dir(ShardId(shard)).path())? {
-                taken += entry?.metadata()?.len();
+                used += entry?.metadata()?.len();
             }
         }
-        Ok((space.f_bavail * space.f_frsize, taken))
+        Ok((space.f_bavail * space.f_frsize, used))
     }
 
     /// Validates a shard's directory, and removes the temporary files left by a crash.
@@ -220,15 +226,17 @@ impl DataDirectory {
     /// created before the superblock, and a log that has had a segment always has at least one.
     fn check_presence(&self, log: &LogDir) -> Result<(), StartError> {
         let name = log.path().strip_prefix(&self.dir).unwrap_or(log.path()).display().to_string();
-        let refuse = |what: String| Err(StartError::Damaged { dir: self.dir.clone(), reason: what });
+        let reject = |reason: String| Err(StartError::Corrupt { dir: self.dir.clone(), reason: reason });
         if !self.dir.join("log").is_dir() {
-            return refuse(format!("the log directory is missing. {MISSING}"));
+            return reject(format!("the log directory is missing. {RESTORE_HINT}"));
         }
         if !log.path().is_dir() {
-            return refuse(format!("directory {name} is missing. {MISSING}"));
+            return reject(format!("directory {name} is missing. {RESTORE_HINT}"));
         }
-        if log.has_begun() && !log.has_segments().map_err(StartError::io("list", log.path()))? {
-            return refuse(format!("directory {name} has no segment files, although this log was in use. {MISSING}"));
+        if log.has_marker() && !log.has_segments().map_err(StartError::io("list", log.path()))? {
+            return reject(format!(
+                "directory {name} has no segment files, although this log was in use. {RESTORE_HINT}"
+            ));
         }
         Ok(())
     }
@@ -240,11 +248,11 @@ impl DataDirectory {
 /// # Errors
 ///
 /// See [`StartError`].
-pub fn record_directory(config: &NodeConfig) -> Result<(Recorded, bool), StartError> {
+pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartError> {
     let directory = DataDirectory::open(config)?;
     let is_unused = !has_log(&directory.dir).map_err(StartError::io("list", &directory.dir))?;
-    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
-    Ok((directory.recorded, is_unused))
+    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
+    Ok((directory.superblock, is_unused))
 }
 
 /// Changes the number of groups of a data directory to match the cluster that it joins. Its log must never have been
@@ -254,20 +262,20 @@ pub fn record_directory(config: &NodeConfig) -> Result<(Recorded, bool), StartEr
 /// # Errors
 ///
 /// See [`StartError`].
-pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Recorded, StartError> {
+pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
     let directory = DataDirectory::open(config)?;
     let shards_count =
-        config.shards.unwrap_or_else(|| fit_shards(directory.recorded.placement.shards_count, groups_count));
+        config.shards.unwrap_or_else(|| fit_shards(directory.superblock.placement.shards_count, groups_count));
     let placement = Placement { groups_count, shards_count };
     check_placement(placement)?;
-    let recorded = Recorded { placement, ..directory.recorded };
-    write_superblock(&directory.dir, &recorded)?;
+    let superblock = Superblock { placement, ..directory.superblock };
+    write_superblock(&directory.dir, &superblock)?;
     for log in directory.log_dirs().skip(shards_count.into()) {
         // This removes only empty directories, and one that stays does no harm.
         let _ = fs::remove_dir(log.path());
     }
-    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
-    Ok(recorded)
+    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
+    Ok(superblock)
 }
 
 fn check_placement(Placement { groups_count, shards_count }: Placement) -> Result<(), StartError> {
@@ -281,20 +289,20 @@ fn check_placement(Placement { groups_count, shards_count }: Placement) -> Resul
 /// Rejects a directory that has no superblock but contains a log or a marker of one.
 fn check_is_new(dir: &Path) -> Result<(), StartError> {
     if has_log(dir).map_err(StartError::io("list", dir))? {
-        let reason = format!("{SUPERBLOCK} is missing, although the directory has held a log. {MISSING}");
-        return Err(StartError::Damaged { dir: dir.to_owned(), reason });
+        let reason = format!("{SUPERBLOCK} is missing, although the directory has held a log. {RESTORE_HINT}");
+        return Err(StartError::Corrupt { dir: dir.to_owned(), reason });
     }
     Ok(())
 }
 
 /// Returns the superblock of a new data directory.
-fn new_record(config: &NodeConfig) -> Result<Recorded, StartError> {
+fn new_superblock(config: &NodeConfig) -> Result<Superblock, StartError> {
     let shards_count = config.shards.unwrap_or_else(|| {
         config.groups_count.map_or(config.shards_default, |groups| fit_shards(config.shards_default, groups))
     });
     let placement = Placement { groups_count: groups_count(config, shards_count), shards_count };
     check_placement(placement)?;
-    Ok(Recorded {
+    Ok(Superblock {
         directory_id: random_id().map_err(StartError::io("read", Path::new(RANDOM)))?,
         placement,
         segment_bytes: config.segment_bytes,
@@ -311,21 +319,23 @@ fn groups_count(config: &NodeConfig, shards_count: u16) -> u32 {
 }
 
 /// Creates the log directories and the superblock of a new data directory.
-fn create(recorded: &Recorded, dir: &Path) -> Result<(), StartError> {
+fn create(superblock: &Superblock, dir: &Path) -> Result<(), StartError> {
     // Create the log directories first, so that an existing superblock implies that they existed.
-    for shard in 0..recorded.placement.shards_count {
+    for shard in 0..superblock.placement.shards_count {
         let log = LogDir::new(dir, ShardId(shard));
-        make_dir(log.path()).and_then(|()| log.sync()).map_err(StartError::io("create directory", log.path()))?;
+        create_private_dir(log.path())
+            .and_then(|()| log.sync())
+            .map_err(StartError::io("create directory", log.path()))?;
     }
     sync_dir(&dir.join("log")).map_err(StartError::io("sync", &dir.join("log")))?;
-    write_superblock(dir, recorded)
+    write_superblock(dir, superblock)
 }
 
 /// Atomically creates or replaces the superblock file.
-fn write_superblock(dir: &Path, recorded: &Recorded) -> Result<(), StartError> {
+fn write_superblock(dir: &Path, superblock: &Superblock) -> Result<(), StartError> {
     let (file, tmp) = (dir.join(SUPERBLOCK), dir.join(SUPERBLOCK_TMP));
-    let written = make_file(&tmp).and_then(|mut new| {
-        new.write_all(render(recorded, Some(env!("CARGO_PKG_VERSION"))).as_bytes())?;
+    let written = create_private_file(&tmp).and_then(|mut new| {
+        new.write_all(render(superblock, Some(env!("CARGO_PKG_VERSION"))).as_bytes())?;
         new.sync_all()?;
         fs::rename(&tmp, &file)?;
         sync_dir(dir)?;
@@ -355,7 +365,7 @@ pub fn check_has_no_log(dir: &Path) -> Result<(), StartError> {
 /// first start can leave them.
 fn has_log(dir: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
-        if entry?.path().extension().is_some_and(|extension| extension == BEGUN) {
+        if entry?.path().extension().is_some_and(|extension| extension == MARKER_EXTENSION) {
             return Ok(true);
         }
     }
@@ -374,29 +384,32 @@ fn has_log(dir: &Path) -> io::Result<bool> {
 
 /// Compares the settings with the superblock. Rejects a different number of shards, which would route streams to the
 /// wrong shard, and adds a warning for each ignored setting.
-fn compare(config: &NodeConfig, recorded: &Recorded, notices: &mut Vec<String>) -> Result<(), String> {
-    let Placement { groups_count, shards_count } = recorded.placement;
-    if let Some(asked) = config.shards.filter(|asked| *asked != shards_count) {
+fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut Vec<String>) -> Result<(), String> {
+    let Placement { groups_count, shards_count } = superblock.placement;
+    if let Some(requested) = config.shards.filter(|requested| *requested != shards_count) {
         return Err(format!(
-            "it was created with {}, but --shards is {asked}. The number of shards cannot be changed: set \
+            "it was created with {}, but --shards is {requested}. The number of shards cannot be changed: set \
              --shards to {shards_count} or omit it",
             count(shards_count.into(), "shard")
         ));
     }
     if self::groups_count(config, shards_count) != groups_count {
         let groups = count(groups_count.into(), "group");
-        notices.push(format!("the data directory was created with {groups}; the configured number of groups is ignored"));
+        warnings
+            .push(format!("the data directory was created with {groups}; the configured number of groups is ignored"));
     }
-    if config.segment_bytes != recorded.segment_bytes {
-        notices
-            .push(format!("the data directory was created with segments of {} bytes; --segment-bytes is ignored", recorded.segment_bytes));
+    if config.segment_bytes != superblock.segment_bytes {
+        warnings.push(format!(
+            "the data directory was created with segments of {} bytes; --segment-bytes is ignored",
+            superblock.segment_bytes
+        ));
     }
     Ok(())
 }
 
 /// Renders the superblock file as `version` writes it. `None` renders format 1, which recorded no version.
-fn render(recorded: &Recorded, version: Option<&str>) -> String {
-    let Placement { groups_count, shards_count } = recorded.placement;
+fn render(superblock: &Superblock, version: Option<&str>) -> String {
+    let Placement { groups_count, shards_count } = superblock.placement;
     let format = version.map_or_else(|| "1".to_owned(), |version| format!("{FORMAT}\nversion = \"{version}\""));
     let mut text = format!(
         "# Written once, when this data directory was made. Changing it makes the log unreadable.\n\
@@ -405,7 +418,7 @@ fn render(recorded: &Recorded, version: Option<&str>) -> String {
          shards_count = {shards_count}\n\
          groups_count = {groups_count}\n\
          segment_bytes = {}\n",
-        recorded.directory_id, recorded.segment_bytes,
+        superblock.directory_id, superblock.segment_bytes,
     );
     let checksum = crc32c::crc32c(text.as_bytes());
     writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("writing to a String cannot fail");
@@ -414,61 +427,61 @@ fn render(recorded: &Recorded, version: Option<&str>) -> String {
 
 /// The reason why the superblock file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
-enum Unfit {
+enum SuperblockError {
     /// The file is corrupt.
-    Damaged,
+    Corrupt,
     /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
-    Format(u64, Option<String>),
+    NewerFormat(u64, Option<String>),
 }
 
-impl Unfit {
-    fn of(self, dir: &Path) -> StartError {
+impl SuperblockError {
+    fn into_start_error(self, dir: &Path) -> StartError {
         let dir = dir.to_owned();
         match self {
-            Self::Damaged => {
-                let reason = format!("{SUPERBLOCK} is corrupt. {MISSING}");
-                StartError::Damaged { dir, reason }
+            Self::Corrupt => {
+                let reason = format!("{SUPERBLOCK} is corrupt. {RESTORE_HINT}");
+                StartError::Corrupt { dir, reason }
             }
-            Self::Format(format, version) => {
+            Self::NewerFormat(format, version) => {
                 let version =
                     version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
                 let reason = format!(
                     "it uses format {format}, but this version of Millrace supports only formats up to \
                      {FORMAT}. Nothing was modified. Run {version} or a newer one"
                 );
-                StartError::Later { dir, reason }
+                StartError::NewerFormat { dir, reason }
             }
         }
     }
 }
 
 /// Parses the superblock file, and returns its parameters and format version.
-fn parse(bytes: &[u8]) -> Result<(Recorded, u32), Unfit> {
-    let text = std::str::from_utf8(bytes).map_err(|_| Unfit::Damaged)?;
+fn parse(bytes: &[u8]) -> Result<(Superblock, u32), SuperblockError> {
+    let text = std::str::from_utf8(bytes).map_err(|_| SuperblockError::Corrupt)?;
     let value = |key: &str| {
         let found = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix('='));
-        found.map(|value| value.trim().trim_matches('"')).ok_or(Unfit::Damaged)
+        found.map(|value| value.trim().trim_matches('"')).ok_or(SuperblockError::Corrupt)
     };
-    let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| Unfit::Damaged);
+    let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| SuperblockError::Corrupt);
     let format = number("format")?;
     let version = value("version").ok();
     let known = u32::try_from(format).ok().filter(|format| (1..=FORMAT).contains(format));
     let Some(format) = known else {
-        let later = Unfit::Format(format, version.map(str::to_owned));
-        return Err(if format > 0 && has_its_checksum(text) { later } else { Unfit::Damaged });
+        let newer = SuperblockError::NewerFormat(format, version.map(str::to_owned));
+        return Err(if format > 0 && has_valid_checksum(text) { newer } else { SuperblockError::Corrupt });
     };
-    let directory_id = u128::from_str_radix(value("directory_id")?, 16).map_err(|_| Unfit::Damaged)?;
+    let directory_id = u128::from_str_radix(value("directory_id")?, 16).map_err(|_| SuperblockError::Corrupt)?;
     let placement = Placement {
-        groups_count: u32::try_from(number("groups_count")?).map_err(|_| Unfit::Damaged)?,
-        shards_count: u16::try_from(number("shards_count")?).map_err(|_| Unfit::Damaged)?,
+        groups_count: u32::try_from(number("groups_count")?).map_err(|_| SuperblockError::Corrupt)?,
+        shards_count: u16::try_from(number("shards_count")?).map_err(|_| SuperblockError::Corrupt)?,
     };
-    let recorded = Recorded { directory_id, placement, segment_bytes: number("segment_bytes")? };
-    if render(&recorded, version) == text { Ok((recorded, format)) } else { Err(Unfit::Damaged) }
+    let superblock = Superblock { directory_id, placement, segment_bytes: number("segment_bytes")? };
+    if render(&superblock, version) == text { Ok((superblock, format)) } else { Err(SuperblockError::Corrupt) }
 }
 
 /// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
 /// another version may not write one.
-fn has_its_checksum(text: &str) -> bool {
+fn has_valid_checksum(text: &str) -> bool {
     let Some(at) = text.rfind(CHECKSUM) else { return true };
     let (covered, line) = text.split_at(at);
     line == format!("{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
@@ -485,7 +498,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// The advice appended to errors about missing or corrupt files.
-const MISSING: &str = "Acknowledged records may be affected, so nothing was modified. Check that all volumes of the data directory \
+const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all volumes of the data directory \
  are mounted, or restore it from a backup (see docs/guides/restore.md). If the directory never held data, you \
  can remove it";
 /// Name of the superblock file while it is being written.
@@ -511,7 +524,7 @@ mod tests {
     fn the_default_shard_count_adapts_to_the_groups_and_applies_only_to_a_new_directory() {
         let dir = tempfile::tempdir().unwrap();
         let large = NodeConfig { shards: None, shards_default: 64, groups_count: Some(30), ..config(dir.path()) };
-        let shards_count = |config: &NodeConfig| record_directory(config).unwrap().0.placement.shards_count;
+        let shards_count = |config: &NodeConfig| init_directory(config).unwrap().0.placement.shards_count;
         assert_eq!(shards_count(&large), 30);
         assert_eq!(shards_count(&NodeConfig { shards_default: 2, ..large.clone() }), 30);
         assert!(regroup_directory(&NodeConfig { shards: Some(30), ..large.clone() }, 8).is_err());
@@ -521,134 +534,138 @@ mod tests {
     }
 
     #[test]
-    fn what_was_recorded_is_found_again() {
+    fn the_superblock_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
-        let made = DataDirectory::open(&config(dir.path())).unwrap().recorded;
-        assert_eq!(made.placement, Placement { groups_count: 16, shards_count: 2 });
-        let again = DataDirectory::open(&NodeConfig { shards: None, ..config(dir.path()) }).unwrap();
-        assert_eq!((again.recorded, again.notices.len()), (made, 0));
-        assert!(again.log_dir(ShardId(1)).path().is_dir());
+        let created = DataDirectory::open(&config(dir.path())).unwrap().superblock;
+        assert_eq!(created.placement, Placement { groups_count: 16, shards_count: 2 });
+        let reopened = DataDirectory::open(&NodeConfig { shards: None, ..config(dir.path()) }).unwrap();
+        assert_eq!((reopened.superblock, reopened.warnings.len()), (created, 0));
+        assert!(reopened.log_dir(ShardId(1)).path().is_dir());
     }
 
     #[test]
     fn a_directory_has_one_owner() {
         let dir = tempfile::tempdir().unwrap();
         let owner = DataDirectory::open(&config(dir.path())).unwrap();
-        let refusal = DataDirectory::open(&config(dir.path())).unwrap_err().to_string();
-        assert!(refusal.ends_with(&format!("is in use by process {}", std::process::id())), "{refusal}");
+        let error = DataDirectory::open(&config(dir.path())).unwrap_err().to_string();
+        assert!(error.ends_with(&format!("is in use by process {}", std::process::id())), "{error}");
         drop(owner);
         DataDirectory::open(&config(dir.path())).unwrap();
     }
 
     #[test]
-    fn the_lock_tells_who_uses_a_directory_and_how_the_last_one_ended() {
+    fn the_lock_shows_the_owner_and_whether_it_shut_down_cleanly() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         assert_eq!(directory_user(&config.dir).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let us = std::process::id();
+        let pid = std::process::id();
         let owner = DataDirectory::open(&config).unwrap();
-        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::Process(us));
+        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::Process(pid));
         drop(owner);
-        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::NobodyAfter(us));
-        DataDirectory::open(&config).unwrap().leave().unwrap();
-        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::Nobody);
+        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::UncleanShutdown(pid));
+        DataDirectory::open(&config).unwrap().mark_clean_shutdown().unwrap();
+        assert_eq!(directory_user(&config.dir).unwrap(), DirectoryUser::Unused);
     }
 
     #[test]
-    fn another_number_of_shards_is_refused_and_other_sizes_are_noted() {
+    fn a_different_shard_count_is_rejected_and_other_differences_cause_warnings() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(&config(dir.path())).unwrap());
-        let refusal = DataDirectory::open(&NodeConfig { shards: Some(3), ..config(dir.path()) }).unwrap_err();
-        assert!(refusal.to_string().contains("created with 2 shards"), "{refusal}");
+        let error = DataDirectory::open(&NodeConfig { shards: Some(3), ..config(dir.path()) }).unwrap_err();
+        assert!(error.to_string().contains("created with 2 shards"), "{error}");
         let other = NodeConfig { segment_bytes: 16 << 20, groups_per_shard: 1, ..config(dir.path()) };
-        assert_eq!(DataDirectory::open(&other).unwrap().notices.len(), 2);
+        assert_eq!(DataDirectory::open(&other).unwrap().warnings.len(), 2);
     }
 
     #[test]
-    fn a_superblock_that_is_damaged_is_told_from_one_of_another_version() {
-        let recorded = Recorded {
+    fn a_corrupt_superblock_is_distinguished_from_a_newer_format() {
+        let superblock = Superblock {
             directory_id: 7,
             placement: Placement { groups_count: 8, shards_count: 1 },
             segment_bytes: 1 << 27,
         };
         for (version, format) in [(None, 1), (Some("0.2.0"), 2)] {
-            let text = render(&recorded, version);
-            assert_eq!(parse(text.as_bytes()), Ok((recorded, format)));
+            let text = render(&superblock, version);
+            assert_eq!(parse(text.as_bytes()), Ok((superblock, format)));
             for at in 0..text.len() {
                 for bits in [1, 0x80] {
-                    let mut damaged = text.clone().into_bytes();
-                    damaged[at] ^= bits;
-                    assert_eq!(parse(&damaged), Err(Unfit::Damaged), "{}", damaged.escape_ascii());
+                    let mut corrupt = text.clone().into_bytes();
+                    corrupt[at] ^= bits;
+                    assert_eq!(parse(&corrupt), Err(SuperblockError::Corrupt), "{}", corrupt.escape_ascii());
                 }
-                assert_eq!(parse(&text.as_bytes()[..at]), Err(Unfit::Damaged));
+                assert_eq!(parse(&text.as_bytes()[..at]), Err(SuperblockError::Corrupt));
             }
-            assert_eq!(parse(later(&text).as_bytes()), Err(Unfit::Format(3, version.map(str::to_owned))));
+            assert_eq!(
+                parse(with_newer_format(&text).as_bytes()),
+                Err(SuperblockError::NewerFormat(3, version.map(str::to_owned)))
+            );
         }
     }
 
     /// Returns the file as a newer version might write it.
-    fn later(text: &str) -> String {
-        let later = text.replace("format = 1", "format = 3").replace("format = 2", "format = 3");
-        let covered = &later[..later.rfind(CHECKSUM).unwrap()];
+    fn with_newer_format(text: &str) -> String {
+        let newer = text.replace("format = 1", "format = 3").replace("format = 2", "format = 3");
+        let covered = &newer[..newer.rfind(CHECKSUM).unwrap()];
         format!("{covered}{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
     }
 
     #[test]
-    fn a_directory_of_a_later_format_is_refused_with_the_version_that_reads_it() {
+    fn the_error_for_a_newer_format_names_the_required_version() {
         let dir = tempfile::tempdir().unwrap();
-        let recorded = DataDirectory::open(&config(dir.path())).unwrap().recorded;
-        fs::write(dir.path().join("data").join(SUPERBLOCK), later(&render(&recorded, Some("7.1.0")))).unwrap();
-        let refusal = DataDirectory::open(&config(dir.path())).unwrap_err();
-        assert!(matches!(refusal, StartError::Later { .. }), "{refusal}");
-        assert!(refusal.to_string().contains("Run version 7.1.0"), "{refusal}");
+        let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock;
+        fs::write(dir.path().join("data").join(SUPERBLOCK), with_newer_format(&render(&superblock, Some("7.1.0"))))
+            .unwrap();
+        let error = DataDirectory::open(&config(dir.path())).unwrap_err();
+        assert!(matches!(error, StartError::NewerFormat { .. }), "{error}");
+        assert!(error.to_string().contains("Run version 7.1.0"), "{error}");
     }
 
     #[test]
-    fn a_directory_of_format_1_keeps_it_until_its_logs_were_found_whole() {
+    fn format_1_is_upgraded_only_after_recovery() {
         let dir = tempfile::tempdir().unwrap();
-        let recorded = DataDirectory::open(&config(dir.path())).unwrap().recorded;
+        let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock;
         let file = dir.path().join("data").join(SUPERBLOCK);
-        fs::write(&file, render(&recorded, None)).unwrap();
+        fs::write(&file, render(&superblock, None)).unwrap();
         let format = || parse(&fs::read(&file).unwrap()).unwrap();
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        assert_eq!(format(), (recorded, 1));
-        directory.raise_format().unwrap();
-        assert_eq!(format(), (recorded, FORMAT));
+        assert_eq!(format(), (superblock, 1));
+        directory.upgrade_format().unwrap();
+        assert_eq!(format(), (superblock, FORMAT));
     }
 
     #[test]
-    fn a_damaged_superblock_is_damage_and_says_which_file_it_is() {
+    fn the_error_for_a_corrupt_superblock_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(&config(dir.path())).unwrap());
         let file = dir.path().join("data").join(SUPERBLOCK);
         let mut bytes = fs::read(&file).unwrap();
         bytes[70] ^= 0x80;
         fs::write(&file, bytes).unwrap();
-        for refusal in [
+        for error in [
             DataDirectory::open(&config(dir.path())).unwrap_err(),
             DataDirectory::open_existing(&dir.path().join("data")).unwrap_err(),
         ] {
-            assert!(matches!(refusal, StartError::Damaged { .. }), "{refusal}");
-            assert!(refusal.to_string().contains("millrace.toml is corrupt"), "{refusal}");
+            assert!(matches!(error, StartError::Corrupt { .. }), "{error}");
+            assert!(error.to_string().contains("millrace.toml is corrupt"), "{error}");
         }
     }
 
     #[test]
-    fn a_log_without_its_superblock_is_refused_and_gets_no_other() {
+    fn a_missing_superblock_is_an_error_and_is_not_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
         fs::write(directory.log_dir(ShardId(1)).segment(SegmentNo(1)), b"").unwrap();
-        directory.log_dir(ShardId(1)).note_begun().unwrap();
+        directory.log_dir(ShardId(1)).create_marker().unwrap();
         drop(directory);
         fs::remove_file(data.join(SUPERBLOCK)).unwrap();
         let check = || {
-            for refusal in [
+            for error in [
                 DataDirectory::open(&config(dir.path())).unwrap_err(),
                 DataDirectory::open_existing(&data).unwrap_err(),
             ] {
-                assert!(matches!(refusal, StartError::Damaged { .. }), "{refusal}");
-                assert!(refusal.to_string().contains("millrace.toml is missing"), "{refusal}");
+                assert!(matches!(error, StartError::Corrupt { .. }), "{error}");
+                assert!(error.to_string().contains("millrace.toml is missing"), "{error}");
             }
             assert!(!data.join(SUPERBLOCK).exists());
         };
@@ -659,55 +676,55 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_was_killed_before_there_was_a_superblock_is_made_up_for() {
+    fn an_interrupted_first_start_is_completed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/log/00")).unwrap();
         DataDirectory::open(&config(dir.path())).unwrap();
     }
 
     #[test]
-    fn what_is_missing_of_a_log_is_no_empty_log() {
-        let refusal = |damage: &dyn Fn(&Path)| {
+    fn a_missing_log_is_not_treated_as_empty() {
+        let error = |remove_files: &dyn Fn(&Path)| {
             let dir = tempfile::tempdir().unwrap();
             let directory = DataDirectory::open(&config(dir.path())).unwrap();
             let log = directory.log_dir(ShardId(1));
             fs::write(log.segment(SegmentNo(1)), b"").unwrap();
-            log.note_begun().unwrap();
+            log.create_marker().unwrap();
             drop(directory);
             drop(DataDirectory::open(&config(dir.path())).unwrap());
-            damage(&dir.path().join("data"));
-            let refused = DataDirectory::open_existing(&dir.path().join("data")).unwrap_err().to_string();
-            assert_eq!(refused, DataDirectory::open(&config(dir.path())).unwrap_err().to_string());
-            refused
+            remove_files(&dir.path().join("data"));
+            let message = DataDirectory::open_existing(&dir.path().join("data")).unwrap_err().to_string();
+            assert_eq!(message, DataDirectory::open(&config(dir.path())).unwrap_err().to_string());
+            message
         };
-        let all = refusal(&|dir| fs::remove_dir_all(dir.join("log")).unwrap());
+        let all = error(&|dir| fs::remove_dir_all(dir.join("log")).unwrap());
         assert!(all.contains("the log directory is missing"), "{all}");
-        let one = refusal(&|dir| fs::remove_dir_all(dir.join("log/00")).unwrap());
+        let one = error(&|dir| fs::remove_dir_all(dir.join("log/00")).unwrap());
         assert!(one.contains("directory log/00 is missing"), "{one}");
-        let segments = refusal(&|dir| fs::remove_file(dir.join("log/01/0000000000000001.seg")).unwrap());
+        let segments = error(&|dir| fs::remove_file(dir.join("log/01/0000000000000001.seg")).unwrap());
         assert!(segments.contains("log/01 has no segment"), "{segments}");
     }
 
     #[test]
-    fn a_refused_start_leaves_nothing_that_was_not_there() {
+    fn a_failed_start_removes_only_the_files_that_it_created() {
         let dir = tempfile::tempdir().unwrap();
-        DataDirectory::open(&config(dir.path())).unwrap().undo();
+        DataDirectory::open(&config(dir.path())).unwrap().remove_created();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         fs::create_dir(dir.path().join("data")).unwrap();
         fs::write(dir.path().join("data/mine"), b"").unwrap();
-        DataDirectory::open(&config(dir.path())).unwrap().undo();
+        DataDirectory::open(&config(dir.path())).unwrap().remove_created();
         assert!(dir.path().join("data/mine").exists() && !dir.path().join("data/log").exists());
         drop(DataDirectory::open(&config(dir.path())).unwrap());
-        DataDirectory::open(&config(dir.path())).unwrap().undo();
+        DataDirectory::open(&config(dir.path())).unwrap().remove_created();
         assert!(dir.path().join("data").join(SUPERBLOCK).exists(), "an existing superblock is kept");
     }
 
     #[test]
-    fn nobody_else_may_look_into_a_new_directory() {
+    fn a_new_directory_is_accessible_only_to_its_owner() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        directory.log_dir(ShardId(0)).note_begun().unwrap();
+        directory.log_dir(ShardId(0)).create_marker().unwrap();
         let mut left = vec![directory.dir.clone()];
         while let Some(path) = left.pop() {
             let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -717,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_files_are_removed_and_the_log_has_its_bound() {
+    fn temporary_files_are_removed_and_the_log_size_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(&config(dir.path())).unwrap();
         let leftover = directory.log_dir(ShardId(0)).checkpoint_tmp(CheckpointCopy::First);

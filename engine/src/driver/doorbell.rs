@@ -41,7 +41,7 @@ impl Doorbell {
     }
 
     /// Registers the task to wake, starting with the next [`Doorbell::announce_sleep`].
-    pub(super) fn sleeper(&self, task: &Waker) {
+    pub(super) fn register_waker(&self, task: &Waker) {
         match &mut *self.task.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(known) => known.clone_from(task),
             none => *none = Some(task.clone()),
@@ -65,7 +65,7 @@ impl Doorbell {
     }
 
     /// Clears the sleeping flag.
-    pub(super) fn awake(&self) {
+    pub(super) fn cancel_sleep(&self) {
         self.sleeping.store(false, Ordering::Relaxed);
     }
 
@@ -81,22 +81,23 @@ impl Doorbell {
 
 /// Blocks until a doorbell rings or the timeout elapses. Returns immediately if `has_input` reports input that arrived
 /// before sleep was announced.
-pub(super) fn sleep_on(bells: &[&Doorbell], for_us: Option<u64>, has_news: impl FnOnce() -> bool) {
-    bells.iter().for_each(|bell| bell.announce_sleep());
-    if !has_news() {
-        wait_for(bells, for_us);
+pub(super) fn sleep_on(doorbells: &[&Doorbell], timeout_us: Option<u64>, has_input: impl FnOnce() -> bool) {
+    doorbells.iter().for_each(|bell| bell.announce_sleep());
+    if !has_input() {
+        wait_for(doorbells, timeout_us);
     }
-    bells.iter().for_each(|bell| bell.awake());
+    doorbells.iter().for_each(|bell| bell.cancel_sleep());
 }
 
 /// Blocks until a doorbell is readable or the timeout elapses. Sleep must have been announced on all of them.
-pub(super) fn wait_for(bells: &[&Doorbell], for_us: Option<u64>) {
-    let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let timeout = for_us.map(|us| Timespec { tv_sec: whole(us / 1_000_000), tv_nsec: whole(us % 1_000_000 * 1000) });
-    let mut fds: SmallVec<[PollFd<'_>; 2]> = bells.iter().map(|bell| PollFd::new(*bell, PollFlags::IN)).collect();
+pub(super) fn wait_for(doorbells: &[&Doorbell], timeout_us: Option<u64>) {
+    let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let timeout =
+        timeout_us.map(|us| Timespec { tv_sec: to_i64(us / 1_000_000), tv_nsec: to_i64(us % 1_000_000 * 1000) });
+    let mut fds: SmallVec<[PollFd<'_>; 2]> = doorbells.iter().map(|bell| PollFd::new(*bell, PollFlags::IN)).collect();
     match poll(&mut fds, timeout.as_ref()) {
         Ok(0) | Err(Errno::INTR) => {}
-        Ok(_) => bells.iter().for_each(|bell| bell.clear()),
+        Ok(_) => doorbells.iter().for_each(|bell| bell.clear()),
         Err(errno) => panic!("cannot poll the doorbell eventfd: {errno}"),
     }
 }

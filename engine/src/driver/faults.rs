@@ -41,7 +41,7 @@ use rustix::io::Errno;
 
 /// A point at which faults can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Point {
+pub(super) enum FaultPoint {
     Write,
     Sync,
     Read,
@@ -58,7 +58,7 @@ pub(super) enum Point {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FaultKind {
     Fail(Errno),
     Short,
     Cut,
@@ -67,10 +67,10 @@ enum Kind {
 }
 
 #[derive(Debug)]
-struct Rule {
+struct FaultRule {
     text: String,
-    point: Point,
-    kind: Kind,
+    point: FaultPoint,
+    kind: FaultKind,
     /// Number of the first affected operation, counted from 1. `last` is the last one.
     first: u64,
     last: u64,
@@ -83,7 +83,7 @@ struct Rule {
     hit: AtomicU64,
 }
 
-static PLAN: OnceLock<Vec<Rule>> = OnceLock::new();
+static PLAN: OnceLock<Vec<FaultRule>> = OnceLock::new();
 
 /// Activates a fault plan. Call this once, before the node starts.
 ///
@@ -91,81 +91,81 @@ static PLAN: OnceLock<Vec<Rule>> = OnceLock::new();
 ///
 /// If the plan does not follow the grammar in the module documentation, or a plan is already active.
 pub fn install(plan: &str) -> Result<(), String> {
-    let rules: Vec<Rule> = plan.split(',').filter(|rule| !rule.is_empty()).map(parse).collect::<Result<_, _>>()?;
+    let rules: Vec<FaultRule> = plan.split(',').filter(|rule| !rule.is_empty()).map(parse).collect::<Result<_, _>>()?;
     PLAN.set(rules).map_err(|_| "a fault plan is already installed".to_owned())
 }
 
 /// Sleeps for any injected delay, and then returns `result` with any injected failure applied.
-pub(super) fn blocking(point: Point, result: io::Result<usize>) -> io::Result<usize> {
+pub(super) fn inject_blocking(point: FaultPoint, result: io::Result<usize>) -> io::Result<usize> {
     thread::sleep(delay(point));
-    ended(point, result)
+    inject_result(point, result)
 }
 
 /// Returns whether this node is partitioned from its peers.
 #[must_use]
-pub fn is_cut() -> bool {
-    rules(Point::Peers).any(|rule| rule.kind == Kind::Cut && rule.hits())
+pub fn is_partitioned() -> bool {
+    rules(FaultPoint::Peers).any(|rule| rule.kind == FaultKind::Cut && rule.hits())
 }
 
 /// Returns the injected offset of the wall clock.
-pub(super) fn clock_ahead() -> Duration {
-    delay(Point::Clock)
+pub(super) fn clock_offset() -> Duration {
+    delay(FaultPoint::Clock)
 }
 
 /// Like [`inject_blocking`], for operations that transfer no bytes.
-pub(super) fn check(point: Point) -> io::Result<()> {
-    blocking(point, Ok(0)).map(drop)
+pub(super) fn check(point: FaultPoint) -> io::Result<()> {
+    inject_blocking(point, Ok(0)).map(drop)
 }
 
 /// Returns `result` with any injected failure applied.
-pub(super) fn ended(point: Point, result: io::Result<usize>) -> io::Result<usize> {
+pub(super) fn inject_result(point: FaultPoint, result: io::Result<usize>) -> io::Result<usize> {
     let mut result = result;
     for rule in rules(point) {
         match rule.kind {
-            Kind::Fail(errno) if rule.hits() => result = Err(errno.into()),
-            Kind::Short if rule.hits() => result = result.map(|moved| moved / 2),
-            Kind::Fail(_) | Kind::Short | Kind::Cut | Kind::Slow(_) => {}
+            FaultKind::Fail(errno) if rule.hits() => result = Err(errno.into()),
+            FaultKind::Short if rule.hits() => result = result.map(|moved| moved / 2),
+            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) => {}
         }
     }
     result
 }
 
-fn delay(point: Point) -> Duration {
+fn delay(point: FaultPoint) -> Duration {
     rules(point)
         .map(|rule| match rule.kind {
-            Kind::Slow(delay) if rule.hits() => delay,
-            Kind::Fail(_) | Kind::Short | Kind::Cut | Kind::Slow(_) => Duration::ZERO,
+            FaultKind::Slow(delay) if rule.hits() => delay,
+            FaultKind::Fail(_) | FaultKind::Short | FaultKind::Cut | FaultKind::Slow(_) => Duration::ZERO,
         })
         .sum()
 }
 
-fn rules(point: Point) -> impl Iterator<Item = &'static Rule> {
+fn rules(point: FaultPoint) -> impl Iterator<Item = &'static FaultRule> {
     PLAN.get().into_iter().flatten().filter(move |rule| rule.point == point)
 }
 
 /// io_uring completions that are being delayed.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct DelayedCompletions {
     entries: Vec<(Instant, Entry)>,
     /// Signalled when a delayed completion is due.
     doorbell: OwnedFd,
     /// True once completions are no longer delayed.
-    is_over: bool,
+    is_closed: bool,
 }
 
-impl Held {
+impl DelayedCompletions {
     pub(super) const fn new(doorbell: OwnedFd) -> Self {
-        Self { entries: Vec::new(), doorbell, is_over: false }
+        Self { entries: Vec::new(), doorbell, is_closed: false }
     }
 
     /// Returns the next completion that is due. `point` maps a completion to its fault point.
-    pub(super) fn next(&mut self, ring: &mut IoUring, point: impl Fn(&Entry) -> Point) -> Option<Entry> {
+    pub(super) fn next(&mut self, ring: &mut IoUring, point: impl Fn(&Entry) -> FaultPoint) -> Option<Entry> {
         loop {
             if let Some(at) = self.entries.iter().position(|(due, _)| *due <= Instant::now()) {
                 return Some(self.entries.remove(at).1);
             }
             let entry = ring.completion().next()?;
-            let delay = if self.is_over { Duration::ZERO } else { delay(point(&entry)) };
+            let delay = if self.is_closed { Duration::ZERO } else { delay(point(&entry)) };
             if delay.is_zero() {
                 return Some(entry);
             }
@@ -183,13 +183,13 @@ impl Held {
     }
 
     /// Stops delaying because the ring is being dropped, and returns one of the delayed completions.
-    pub(super) fn let_go(&mut self) -> Option<Entry> {
-        self.is_over = true;
+    pub(super) fn release_next(&mut self) -> Option<Entry> {
+        self.is_closed = true;
         self.entries.pop().map(|(_, entry)| entry)
     }
 }
 
-impl Rule {
+impl FaultRule {
     /// Counts an operation, and returns whether the fault applies to it.
     fn hits(&self) -> bool {
         let number = self.seen.fetch_add(1, Ordering::Relaxed) + 1;
@@ -204,40 +204,40 @@ impl Rule {
     }
 }
 
-fn parse(text: &str) -> Result<Rule, String> {
-    let wrong = |part: &str| format!("invalid MILLRACE_FAULTS rule `{text}`: cannot parse `{part}`");
+fn parse(text: &str) -> Result<FaultRule, String> {
+    let invalid = |part: &str| format!("invalid MILLRACE_FAULTS rule `{text}`: cannot parse `{part}`");
     let mut parts = text.split(':');
     let point = match parts.next().unwrap_or_default() {
-        "write" => Point::Write,
-        "sync" => Point::Sync,
-        "read" => Point::Read,
-        "image" => Point::Image,
-        "resync" => Point::Resync,
-        "open" => Point::Open,
-        "create" => Point::Create,
-        "prepare" => Point::Prepare,
-        "checkpoint" => Point::Checkpoint,
-        "table" => Point::Table,
-        "rename" => Point::Rename,
-        "peers" => Point::Peers,
-        "clock" => Point::Clock,
-        other => return Err(wrong(other)),
+        "write" => FaultPoint::Write,
+        "sync" => FaultPoint::Sync,
+        "read" => FaultPoint::Read,
+        "image" => FaultPoint::Image,
+        "resync" => FaultPoint::Resync,
+        "open" => FaultPoint::Open,
+        "create" => FaultPoint::Create,
+        "prepare" => FaultPoint::Prepare,
+        "checkpoint" => FaultPoint::Checkpoint,
+        "table" => FaultPoint::Table,
+        "rename" => FaultPoint::Rename,
+        "peers" => FaultPoint::Peers,
+        "clock" => FaultPoint::Clock,
+        other => return Err(invalid(other)),
     };
     let kind = parts.next().unwrap_or_default();
-    let number = |value: &str| value.parse::<u64>().map_err(|_| wrong(value));
+    let number = |value: &str| value.parse::<u64>().map_err(|_| invalid(value));
     let kind = match kind.split_once('=') {
-        None if kind == "eio" => Kind::Fail(Errno::IO),
-        None if kind == "enospc" => Kind::Fail(Errno::NOSPC),
-        None if kind == "emfile" => Kind::Fail(Errno::MFILE),
-        None if kind == "enfile" => Kind::Fail(Errno::NFILE),
-        None if kind == "enomem" => Kind::Fail(Errno::NOMEM),
-        None if kind == "short" => Kind::Short,
-        None if kind == "cut" => Kind::Cut,
-        Some(("slow", ms)) => Kind::Slow(Duration::from_millis(number(ms)?)),
-        Some(("ahead", seconds)) => Kind::Slow(Duration::from_secs(number(seconds)?)),
-        None | Some(_) => return Err(wrong(kind)),
+        None if kind == "eio" => FaultKind::Fail(Errno::IO),
+        None if kind == "enospc" => FaultKind::Fail(Errno::NOSPC),
+        None if kind == "emfile" => FaultKind::Fail(Errno::MFILE),
+        None if kind == "enfile" => FaultKind::Fail(Errno::NFILE),
+        None if kind == "enomem" => FaultKind::Fail(Errno::NOMEM),
+        None if kind == "short" => FaultKind::Short,
+        None if kind == "cut" => FaultKind::Cut,
+        Some(("slow", ms)) => FaultKind::Slow(Duration::from_millis(number(ms)?)),
+        Some(("ahead", seconds)) => FaultKind::Slow(Duration::from_secs(number(seconds)?)),
+        None | Some(_) => return Err(invalid(kind)),
     };
-    let mut rule = Rule {
+    let mut rule = FaultRule {
         text: text.to_owned(),
         point,
         kind,
@@ -256,7 +256,7 @@ fn parse(text: &str) -> Result<Rule, String> {
             Some(("p", n)) => rule.percent = number(n)?,
             Some(("seed", n)) => rule.seed = number(n)?,
             Some(("while", file)) => rule.while_exists = Some(file.into()),
-            None | Some(_) => return Err(wrong(when)),
+            None | Some(_) => return Err(invalid(when)),
         }
     }
     Ok(rule)
@@ -291,12 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_named() {
+    fn a_parse_error_names_the_invalid_part() {
         for (rule, part) in
             [("rite:eio", "`rite`"), ("write:oops", "`oops`"), ("write:eio:at=x", "`x`"), ("write:eio:on=1", "`on=1`")]
         {
-            let refusal = parse(rule).unwrap_err();
-            assert!(refusal.contains(part), "{refusal}");
+            let error = parse(rule).unwrap_err();
+            assert!(error.contains(part), "{error}");
         }
     }
 }

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use table::TableId;
 
 #[cfg(feature = "faults")]
-use super::faults::{self, Point};
+use super::faults::{self, FaultPoint};
 use crate::log::SegmentNo;
 use crate::shard::CheckpointCopy;
 
@@ -24,18 +24,18 @@ use crate::shard::CheckpointCopy;
 #[derive(Debug, Clone)]
 pub(super) struct LogDir {
     path: PathBuf,
-    begun: PathBuf,
+    marker: PathBuf,
 }
 
 impl LogDir {
     pub(super) fn new(data_dir: &Path, shard: ShardId) -> Self {
         let name = format!("{:02}", shard.0);
-        Self { path: data_dir.join("log").join(&name), begun: data_dir.join(format!("log-{name}.{BEGUN}")) }
+        Self { path: data_dir.join("log").join(&name), marker: data_dir.join(format!("log-{name}.{MARKER_EXTENSION}")) }
     }
 
     /// Returns a log directory that is not part of a data directory's `log` tree.
     pub(super) fn at(path: PathBuf) -> Self {
-        Self { begun: path.join(BEGUN), path }
+        Self { marker: path.join(MARKER_EXTENSION), path }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -43,17 +43,17 @@ impl LogDir {
     }
 
     /// Returns whether the log has ever had a segment.
-    pub(super) fn has_begun(&self) -> bool {
-        self.begun.exists()
+    pub(super) fn has_marker(&self) -> bool {
+        self.marker.exists()
     }
 
     /// Durably records that the log has a segment.
-    pub(super) fn note_begun(&self) -> io::Result<()> {
-        if self.has_begun() {
+    pub(super) fn create_marker(&self) -> io::Result<()> {
+        if self.has_marker() {
             return Ok(());
         }
-        make_file(&self.begun)?.sync_all()?;
-        self.begun.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        create_private_file(&self.marker)?.sync_all()?;
+        self.marker.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 
     /// Returns whether the directory contains a segment file.
@@ -124,14 +124,14 @@ impl LogDir {
 
     /// Replaces the other checkpoint copy with a duplicate of `used`. If there is no space, removes the other copy
     /// instead, because an older checkpoint may refer to segments that have been recycled.
-    pub(super) fn mend_checkpoint(&self, used: CheckpointCopy) -> io::Result<()> {
+    pub(super) fn repair_checkpoint(&self, used: CheckpointCopy) -> io::Result<()> {
         let (tmp, other) = (self.checkpoint_tmp(used.other()), self.checkpoint(used.other()));
         let copied = fs::copy(self.checkpoint(used), &tmp).and_then(|_| File::open(&tmp)?.sync_all());
         match copied {
             Ok(()) => fs::rename(&tmp, &other)?,
             Err(error) if is_out_of_space(&error) => {
                 for path in [&tmp, &other] {
-                    remove_if_there(path)?;
+                    remove_if_exists(path)?;
                 }
             }
             Err(error) => return Err(error),
@@ -140,15 +140,15 @@ impl LogDir {
     }
 
     /// Atomically and durably replaces the table list.
-    pub(super) fn relist_tables(&self, list: &[u8]) -> io::Result<()> {
-        fs::rename(self.write_tables(list)?, self.tables())?;
+    pub(super) fn replace_table_list(&self, list: &[u8]) -> io::Result<()> {
+        fs::rename(self.write_table_list(list)?, self.tables())?;
         self.sync()
     }
 
     /// Writes a table list to a temporary file, and returns the file's path.
-    pub(super) fn write_tables(&self, list: &[u8]) -> io::Result<PathBuf> {
+    pub(super) fn write_table_list(&self, list: &[u8]) -> io::Result<PathBuf> {
         let tmp = self.tables_tmp();
-        let file = make_file(&tmp)?;
+        let file = create_private_file(&tmp)?;
         file.write_all_at(list, 0)?;
         file.sync_all()?;
         Ok(tmp)
@@ -162,34 +162,34 @@ impl LogDir {
 
 /// The access mode of a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum For {
+pub(super) enum OpenMode {
     /// Read only.
-    Reads,
+    Read,
     /// Read and write.
-    Writes,
+    ReadWrite,
     /// Read and write, creating the file if it does not exist.
-    Making,
+    Create,
 }
 
 /// Opens a log file, with `O_DIRECT` if `direct` is set.
-pub(super) fn open_log_file(path: &Path, direct: bool, what_for: For) -> io::Result<File> {
+pub(super) fn open_log_file(path: &Path, direct: bool, mode: OpenMode) -> io::Result<File> {
     let flags = if direct { OFlags::DIRECT } else { OFlags::empty() };
     let file = OpenOptions::new()
         .read(true)
-        .write(what_for != For::Reads)
-        .create(what_for == For::Making)
+        .write(mode != OpenMode::Read)
+        .create(mode == OpenMode::Create)
         .truncate(false)
         .mode(FILE_MODE)
         .custom_flags(flags.bits().cast_signed())
         .open(path)?;
-    if what_for != For::Reads {
-        mark_as_written(&file);
+    if mode != OpenMode::Read {
+        lock_for_writing(&file);
     }
     Ok(file)
 }
 
 /// Removes a file. A missing file is not an error.
-pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -197,25 +197,25 @@ pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and its parents, accessible only to the owner.
-pub(super) fn make_dir(dir: &Path) -> io::Result<()> {
+pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)
 }
 
 /// Creates a file that is accessible only to the owner, or truncates the existing file.
-pub(super) fn make_file(path: &Path) -> io::Result<File> {
+pub(super) fn create_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(FILE_MODE).open(path)
 }
 
 /// Takes a shared lock that marks the file as being written. The lock lasts while the file is open or the kernel still
 /// has I/O in flight for it.
-fn mark_as_written(file: &File) {
+fn lock_for_writing(file: &File) {
     // If the file system does not support this lock, the data directory's lock has to suffice.
     let _ = flock(file, FlockOperation::NonBlockingLockShared);
 }
 
 /// Returns whether the system is out of file descriptors or memory. Such an error is transient and unrelated to the
 /// file.
-pub(super) fn is_shortage(error: &io::Error) -> bool {
+pub(super) fn is_resource_exhausted(error: &io::Error) -> bool {
     has_errno(error, &[Errno::MFILE, Errno::NFILE, Errno::NOMEM])
 }
 
@@ -237,7 +237,7 @@ pub(super) struct SegmentFile {
 
 /// A file to read from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ReadFrom {
+pub(super) enum ReadSource {
     /// A log segment.
     Segment(SegmentNo),
     /// An index table.
@@ -256,7 +256,7 @@ pub(super) struct SegmentFiles {
     /// descriptor.
     to_write: BTreeMap<SegmentNo, Arc<SegmentFile>>,
     /// Files cached for reads, each with the value of `uses` at its last use.
-    open: BTreeMap<ReadFrom, (u64, Arc<SegmentFile>)>,
+    open: BTreeMap<ReadSource, (u64, Arc<SegmentFile>)>,
     uses: u64,
 }
 
@@ -266,7 +266,7 @@ impl SegmentFiles {
         let mut files = Self { dir, direct, to_write: BTreeMap::new(), open: BTreeMap::new(), uses: 0 };
         for segment in to_write {
             let path = files.dir.segment(*segment);
-            let file = open_log_file(&path, direct, For::Writes)?;
+            let file = open_log_file(&path, direct, OpenMode::ReadWrite)?;
             files.add(*segment, SegmentFile { file, path });
         }
         Ok(files)
@@ -291,15 +291,15 @@ impl SegmentFiles {
     pub(super) fn for_write(&mut self, segment: SegmentNo) -> Arc<SegmentFile> {
         while let Some(first) = self.to_write.first_entry().filter(|first| *first.key() < segment) {
             let (written, file) = first.remove_entry();
-            self.keep(ReadFrom::Segment(written), file);
+            self.cache_file(ReadSource::Segment(written), file);
         }
         Arc::clone(self.to_write.get(&segment).expect("a segment is opened during preparation, before it is written"))
     }
 
     /// Returns a segment or table file for reading. If the system is out of file descriptors, evicts cached files and
     /// retries.
-    pub(super) fn for_read(&mut self, from: ReadFrom) -> io::Result<Arc<SegmentFile>> {
-        if let ReadFrom::Segment(segment) = from
+    pub(super) fn for_read(&mut self, from: ReadSource) -> io::Result<Arc<SegmentFile>> {
+        if let ReadSource::Segment(segment) = from
             && let Some(file) = self.to_write.get(&segment)
         {
             return Ok(Arc::clone(file));
@@ -310,42 +310,42 @@ impl SegmentFiles {
             return Ok(Arc::clone(file));
         }
         let path = match from {
-            ReadFrom::Segment(segment) => self.dir.segment(segment),
-            ReadFrom::Table(table) => self.dir.table(table),
+            ReadSource::Segment(segment) => self.dir.segment(segment),
+            ReadSource::Table(table) => self.dir.table(table),
         };
         let mut opened = self.open_to_read(&path);
-        while opened.as_ref().is_err_and(is_shortage) && self.close_idle() {
+        while opened.as_ref().is_err_and(is_resource_exhausted) && self.evict_lru() {
             opened = self.open_to_read(&path);
         }
-        let told = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        let file = opened.map_err(|error| if is_shortage(&error) { error } else { told(error) })?;
+        let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let file = opened.map_err(|error| if is_resource_exhausted(&error) { error } else { with_path(error) })?;
         let file = Arc::new(SegmentFile { file, path });
-        self.keep(from, Arc::clone(&file));
+        self.cache_file(from, Arc::clone(&file));
         Ok(file)
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<File> {
         #[cfg(feature = "faults")]
-        faults::check(Point::Open)?;
-        open_log_file(path, self.direct, For::Reads)
+        faults::check(FaultPoint::Open)?;
+        open_log_file(path, self.direct, OpenMode::Read)
     }
 
-    fn keep(&mut self, from: ReadFrom, file: Arc<SegmentFile>) {
+    fn cache_file(&mut self, from: ReadSource, file: Arc<SegmentFile>) {
         if self.open.len() == FILES_OPEN_MAX {
-            self.close_idle();
+            self.evict_lru();
         }
         self.uses += 1;
         self.open.insert(from, (self.uses, file));
     }
 
     /// Evicts the least recently used file. Returns false if the cache is empty.
-    pub(super) fn close_idle(&mut self) -> bool {
+    pub(super) fn evict_lru(&mut self) -> bool {
         let idle = self.open.iter().min_by_key(|(_, (used, _))| *used).map(|(from, _)| *from);
         idle.is_some_and(|from| self.open.remove(&from).is_some())
     }
 
     /// Evicts a file that is about to be removed, or renamed for recycling.
-    pub(super) fn forget(&mut self, file: ReadFrom) {
+    pub(super) fn evict(&mut self, file: ReadSource) {
         self.open.remove(&file);
     }
 }
@@ -353,7 +353,7 @@ impl SegmentFiles {
 /// Name of the superblock file, which holds the fixed parameters of a data directory.
 pub(super) const SUPERBLOCK: &str = "millrace.toml";
 /// Extension of the marker files that record that a log has had a segment.
-pub(super) const BEGUN: &str = "begun";
+pub(super) const MARKER_EXTENSION: &str = "begun";
 const DIR_MODE: u32 = 0o700;
 pub(super) const FILE_MODE: u32 = 0o600;
 /// Maximum number of files that a shard caches for reads.
@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_segments_are_read_back() {
+    fn segment_file_names_round_trip() {
         let dir = LogDir::new(Path::new("/data"), ShardId(3));
         let path = dir.segment(SegmentNo(0xabc));
         assert_eq!(path, Path::new("/data/log/03/0000000000000abc.seg"));
@@ -385,11 +385,11 @@ mod tests {
         }
         let mut files = SegmentFiles::open(log, false, &segments[..3]).unwrap();
         for segment in &segments[3..] {
-            files.for_read(ReadFrom::Segment(*segment)).unwrap();
+            files.for_read(ReadSource::Segment(*segment)).unwrap();
         }
         assert_eq!((files.to_write.len(), files.open.len()), (3, FILES_OPEN_MAX));
         files.for_write(SegmentNo(2));
         assert_eq!(files.to_write.keys().copied().collect::<Vec<_>>(), [SegmentNo(2), SegmentNo(3)]);
-        assert!(files.open.contains_key(&ReadFrom::Segment(SegmentNo(1))) && files.open.len() == FILES_OPEN_MAX);
+        assert!(files.open.contains_key(&ReadSource::Segment(SegmentNo(1))) && files.open.len() == FILES_OPEN_MAX);
     }
 }

@@ -21,11 +21,11 @@ use ::glommio::timer::Timer;
 use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use rustix::fd::{AsFd, OwnedFd};
 
-use super::carry::{Carrier, Machine, Rest};
+use super::carry::{EventLoop, IdleAction, StateMachine};
 use super::device::DurabilityOp;
 use super::doorbell::Doorbell;
 use super::ring::LogRing;
-use super::seat::Seat;
+use super::seat::ShardContext;
 
 /// Creates an executor for a shard.
 pub(super) fn executor() -> Result<LocalExecutor, String> {
@@ -52,27 +52,28 @@ pub(super) fn probe() -> Result<(), String> {
 }
 
 /// Runs a started shard until it is stopped. `doorbell` is a duplicate of the shard's doorbell descriptor.
-pub(super) fn run<M: Machine>(
+pub(super) fn run<M: StateMachine>(
     executor: &LocalExecutor,
-    carrier: &mut Carrier<M, LogRing>,
-    seat: &Seat,
+    event_loop: &mut EventLoop<M, LogRing>,
+    context: &ShardContext,
     doorbell: OwnedFd,
 ) {
     executor.run(async {
         let fd = PollableFd::new(doorbell).expect("this runs on an executor");
         let mut state = PollState::new();
         loop {
-            while !carrier.stopped() && carrier.burst() > 0 {}
-            match carrier.rest() {
-                Rest::None => {}
-                Rest::Stop => return,
-                Rest::Until(at_us) => {
-                    let left = |at_us: u64| Duration::from_micros(at_us.saturating_sub(seat.shared.clock.mono_us()));
-                    let watch = if carrier.is_waiting_for_device() { WATCH_BUSY } else { WATCH_IDLE };
-                    if wait(&fd, &mut state, at_us.map_or(watch, left).min(watch)).await {
-                        seat.inbox().doorbell.clear();
+            while !event_loop.is_stopped() && event_loop.run_burst() > 0 {}
+            match event_loop.prepare_sleep() {
+                IdleAction::Continue => {}
+                IdleAction::Stop => return,
+                IdleAction::SleepUntil(at_us) => {
+                    let remaining =
+                        |at_us: u64| Duration::from_micros(at_us.saturating_sub(context.shared.clock.mono_us()));
+                    let watchdog = if event_loop.is_waiting_for_device() { WATCHDOG_BUSY } else { WATCHDOG_IDLE };
+                    if wait(&fd, &mut state, at_us.map_or(watchdog, remaining).min(watchdog)).await {
+                        context.inbox().doorbell.clear();
                     }
-                    carrier.woken();
+                    event_loop.on_wake();
                 }
             }
         }
@@ -81,8 +82,8 @@ pub(super) fn run<M: Machine>(
 
 /// Waits until the descriptor is readable or the timeout elapses, and returns whether it is readable. The descriptor
 /// stays registered after a timeout.
-async fn wait(fd: &PollableFd<OwnedFd>, state: &mut PollState, at_most: Duration) -> bool {
-    let mut timer = pin!(Timer::new(at_most));
+async fn wait(fd: &PollableFd<OwnedFd>, state: &mut PollState, timeout: Duration) -> bool {
+    let mut timer = pin!(Timer::new(timeout));
     poll_fn(|context| {
         if let Poll::Ready(polled) = fd.poll_readable(context, state) {
             polled.expect("the doorbell eventfd can be polled");
@@ -99,5 +100,5 @@ const IO_MEMORY_BYTES: usize = 64 << 10;
 /// The executor's own rings carry only one descriptor and one timer.
 const RING_DEPTH: usize = 32;
 /// Watchdog timeouts. See the module documentation.
-const WATCH_BUSY: Duration = Duration::from_millis(10);
-const WATCH_IDLE: Duration = Duration::from_secs(1);
+const WATCHDOG_BUSY: Duration = Duration::from_millis(10);
+const WATCHDOG_IDLE: Duration = Duration::from_secs(1);

@@ -10,13 +10,13 @@ static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
 
 /// Registers a function that flushes the diagnostic log before this crate exits the process. The function must return
 /// quickly and cannot prevent the exit. Only the first registration takes effect.
-pub fn before_exit(last_words: fn()) {
-    let _ = BEFORE_EXIT.set(last_words);
+pub fn before_exit(hook: fn()) {
+    let _ = BEFORE_EXIT.set(hook);
 }
 
-fn end_process(status: i32) -> ! {
-    if let Some(last_words) = BEFORE_EXIT.get() {
-        last_words();
+fn exit_process(status: i32) -> ! {
+    if let Some(hook) = BEFORE_EXIT.get() {
+        hook();
     }
     std::process::exit(status);
 }
@@ -24,9 +24,9 @@ fn end_process(status: i32) -> ! {
 /// A guard that exits the process if its thread panics. Every thread that works for a shard holds one. The panic
 /// message has already been logged when the guard runs.
 #[derive(Debug)]
-pub(super) struct StopOnPanic;
+pub(super) struct ExitOnPanic;
 
-impl Drop for StopOnPanic {
+impl Drop for ExitOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let name = std::thread::current().name().unwrap_or("unnamed").to_owned();
@@ -35,17 +35,17 @@ impl Drop for StopOnPanic {
                 thread = %name,
                 "shard thread panicked; exiting to protect the log. This is a bug: restart the server and report the panic message"
             );
-            end_process(EXIT_PANIC);
+            exit_process(EXIT_PANIC);
         }
     }
 }
 
 /// Exits the process because the log device has failed.
-pub(super) fn stop_on_device_failure(reason: &str) -> ! {
+pub(super) fn exit_on_device_failure(reason: &str) -> ! {
     tracing::error!(
         status = EXIT_DEVICE,
         error = %reason,
         "cannot write the log; exiting. Check the disk and the kernel log before restarting"
     );
-    end_process(EXIT_DEVICE);
+    exit_process(EXIT_DEVICE);
 }

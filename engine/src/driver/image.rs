@@ -20,8 +20,8 @@ use memmap2::Mmap;
 use table::{TableId, TableInfo};
 
 #[cfg(feature = "faults")]
-use super::faults::{self, Point};
-use super::files::{LogDir, is_shortage};
+use super::faults::{self, FaultPoint};
+use super::files::{LogDir, is_resource_exhausted};
 use super::report::StartError;
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, LogImage};
@@ -34,9 +34,9 @@ pub(super) struct DiskImage {
     list: Option<ImageFile>,
     tables: BTreeMap<TableId, ImageFile>,
     /// The first read error outside the checkpoints.
-    unreadable: RefCell<Option<StartError>>,
+    read_error: RefCell<Option<StartError>>,
     /// The first read error in a checkpoint copy. It is not fatal if the other copy is usable.
-    unreadable_copy: RefCell<Option<StartError>>,
+    checkpoint_read_error: RefCell<Option<StartError>>,
 }
 
 impl DiskImage {
@@ -60,30 +60,34 @@ impl DiskImage {
                     entry.path().display(),
                     image.map.len(),
                 );
-                return Err(StartError::Damaged { dir: log.path().to_owned(), reason });
+                return Err(StartError::Corrupt { dir: log.path().to_owned(), reason });
             }
             segments.insert(segment, image);
         }
         let mut checkpoints = [None, None];
-        for (place, copy) in checkpoints.iter_mut().zip(CheckpointCopy::ALL) {
+        for (slot, copy) in checkpoints.iter_mut().zip(CheckpointCopy::ALL) {
             let path = log.checkpoint(copy);
-            *place = if path.exists() { Some(ImageFile::open(path)?) } else { None };
+            *slot = if path.exists() { Some(ImageFile::open(path)?) } else { None };
         }
         let list = log.tables();
         let list = if list.exists() { Some(ImageFile::open(list)?) } else { None };
-        let (unreadable, unreadable_copy) = (RefCell::new(None), RefCell::new(None));
-        Ok(Self { segments, checkpoints, list, tables, unreadable, unreadable_copy })
+        let (read_error, checkpoint_read_error) = (RefCell::new(None), RefCell::new(None));
+        Ok(Self { segments, checkpoints, list, tables, read_error, checkpoint_read_error })
     }
 
     /// Returns the first read error. If there is one, the result of recovery must be discarded. An error in a
     /// checkpoint copy counts only if `recovery_failed`.
-    pub(super) fn into_unreadable(self, came_to_nothing: bool) -> Option<StartError> {
-        let copy = self.unreadable_copy.into_inner().filter(|_| came_to_nothing);
-        self.unreadable.into_inner().or(copy)
+    pub(super) fn into_read_error(self, recovery_failed: bool) -> Option<StartError> {
+        let copy = self.checkpoint_read_error.into_inner().filter(|_| recovery_failed);
+        self.read_error.into_inner().or(copy)
     }
 
     /// Returns the bytes in `range`, up to the first unreadable byte. Stores the error in `read_error`.
-    fn show<'a>(file: &'a ImageFile, range: Range<u64>, unreadable: &RefCell<Option<StartError>>) -> &'a [u8] {
+    fn readable_slice<'a>(
+        file: &'a ImageFile,
+        range: Range<u64>,
+        read_error: &RefCell<Option<StartError>>,
+    ) -> &'a [u8] {
         let mut end = range.end.min(file.map.len() as u64);
         if range.start >= end {
             return &[];
@@ -91,15 +95,15 @@ impl DiskImage {
         if let Err((at, source)) = file.read(range.start..end) {
             end = at.max(range.start);
             let path = file.path.clone();
-            let error = if is_shortage(&source) {
-                StartError::Io { what: "read".to_owned(), path, source }
+            let error = if is_resource_exhausted(&source) {
+                StartError::Io { operation: "read".to_owned(), path, source }
             } else {
                 StartError::Unreadable { path, offset: at, source }
             };
-            unreadable.borrow_mut().get_or_insert(error);
+            read_error.borrow_mut().get_or_insert(error);
         }
-        let in_memory = |offset| usize::try_from(offset).expect("the file is mapped");
-        &file.map[in_memory(range.start)..in_memory(end)]
+        let to_usize = |offset| usize::try_from(offset).expect("the file is mapped");
+        &file.map[to_usize(range.start)..to_usize(end)]
     }
 }
 
@@ -109,34 +113,34 @@ impl LogImage for DiskImage {
     }
 
     fn bytes(&self, segment: SegmentNo) -> &[u8] {
-        self.part(segment, 0..u64::MAX)
+        self.range_bytes(segment, 0..u64::MAX)
     }
 
     fn len(&self, segment: SegmentNo) -> u64 {
         self.segments[&segment].map.len() as u64
     }
 
-    fn part(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
-        Self::show(&self.segments[&segment], range, &self.unreadable)
+    fn range_bytes(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
+        Self::readable_slice(&self.segments[&segment], range, &self.read_error)
     }
 
     fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]> {
         let file = self.checkpoints[copy as usize].as_ref()?;
-        Some(Self::show(file, 0..u64::MAX, &self.unreadable_copy))
+        Some(Self::readable_slice(file, 0..u64::MAX, &self.checkpoint_read_error))
     }
 
-    fn checkpoint_head(&self, copy: CheckpointCopy) -> Option<&[u8]> {
+    fn checkpoint_prefix(&self, copy: CheckpointCopy) -> Option<&[u8]> {
         let file = self.checkpoints[copy as usize].as_ref()?;
-        Some(Self::show(file, 0..HEAD_BYTES, &self.unreadable_copy))
+        Some(Self::readable_slice(file, 0..HEAD_BYTES, &self.checkpoint_read_error))
     }
 
     fn tables(&self) -> Option<&[u8]> {
-        self.list.as_ref().map(|file| Self::show(file, 0..u64::MAX, &self.unreadable))
+        self.list.as_ref().map(|file| Self::readable_slice(file, 0..u64::MAX, &self.read_error))
     }
 
     fn table_tail(&self, info: &TableInfo) -> &[u8] {
         let tail = info.tail_offset()..info.image_bytes();
-        self.tables.get(&info.id).map_or(&[], |file| Self::show(file, tail, &self.unreadable))
+        self.tables.get(&info.id).map_or(&[], |file| Self::readable_slice(file, tail, &self.read_error))
     }
 }
 
@@ -180,8 +184,8 @@ impl ImageFile {
             *done = read_all(&file, whole.clone(), &mut memory).is_ok();
             if !*done {
                 // Errors outside the requested range do not matter, so retry with only that range.
-                let asked = whole.start.max(range.start / PAGE_BYTES * PAGE_BYTES)..whole.end.min(range.end);
-                read_all(&file, asked, &mut memory)?;
+                let requested = whole.start.max(range.start / PAGE_BYTES * PAGE_BYTES)..whole.end.min(range.end);
+                read_all(&file, requested, &mut memory)?;
             }
         }
         Ok(())
@@ -191,10 +195,10 @@ impl ImageFile {
 fn read_all(file: &File, range: Range<u64>, memory: &mut [u8]) -> Result<(), (u64, io::Error)> {
     let mut at = range.start;
     while at < range.end {
-        let room = usize::try_from(range.end - at).map_or(memory.len(), |left| left.min(memory.len()));
-        let read = file.read_at(&mut memory[..room], at);
+        let len = usize::try_from(range.end - at).map_or(memory.len(), |left| left.min(memory.len()));
+        let read = file.read_at(&mut memory[..len], at);
         #[cfg(feature = "faults")]
-        let read = faults::blocking(Point::Image, read);
+        let read = faults::inject_blocking(FaultPoint::Image, read);
         match read {
             Ok(0) => return Err((at, io::ErrorKind::UnexpectedEof.into())),
             Ok(bytes) => at += bytes as u64,
@@ -226,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_image_shows_segments_and_checkpoint_and_nothing_else() {
+    fn the_image_contains_only_finished_segments_and_checkpoints() {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), ShardId(0));
         fs::create_dir_all(log.path()).unwrap();
@@ -244,17 +248,17 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_lost_bytes_is_named() {
+    fn the_error_for_a_truncated_segment_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), ShardId(0));
         fs::create_dir_all(log.path()).unwrap();
         fs::write(log.segment(SegmentNo(1)), [0; 100]).unwrap();
-        let refusal = DiskImage::open(&log, 8192).unwrap_err().to_string();
-        assert!(refusal.contains("0000000000000001.seg has 100 bytes"), "{refusal}");
+        let error = DiskImage::open(&log, 8192).unwrap_err().to_string();
+        assert!(error.contains("0000000000000001.seg has 100 bytes"), "{error}");
     }
 
     #[test]
-    fn what_the_disk_does_not_give_back_is_named_with_its_offset_and_only_when_asked_for() {
+    fn an_unreadable_range_is_reported_with_its_offset_only_when_accessed() {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), ShardId(0));
         fs::create_dir_all(log.path()).unwrap();
@@ -263,11 +267,15 @@ mod tests {
         let image = DiskImage::open(&log, len).unwrap();
         // Mapped pages beyond the end of the file raise the same signal as unreadable pages.
         File::options().write(true).open(log.segment(SegmentNo(1))).unwrap().set_len(40_960).unwrap();
-        assert_eq!(image.part(SegmentNo(1), 36_864..40_960), [7; 4096]);
-        assert!(image.unreadable.borrow().is_none());
-        assert_eq!(image.part(SegmentNo(1), 4096..len).len(), 36_864, "the slice ends at the first unreadable byte");
-        assert_eq!(image.part(SegmentNo(1), 45_056..len).len(), 0);
-        let refusal = image.into_unreadable(true).unwrap().to_string();
-        assert!(refusal.contains("0000000000000001.seg at offset 40960: "), "{refusal}");
+        assert_eq!(image.range_bytes(SegmentNo(1), 36_864..40_960), [7; 4096]);
+        assert!(image.read_error.borrow().is_none());
+        assert_eq!(
+            image.range_bytes(SegmentNo(1), 4096..len).len(),
+            36_864,
+            "the slice ends at the first unreadable byte"
+        );
+        assert_eq!(image.range_bytes(SegmentNo(1), 45_056..len).len(), 0);
+        let error = image.into_read_error(true).unwrap().to_string();
+        assert!(error.contains("0000000000000001.seg at offset 40960: "), "{error}");
     }
 }

@@ -14,93 +14,93 @@ use std::task::Waker;
 
 use model::ShardId;
 
-use super::carry::{Carrier, Machine, Rest};
+use super::carry::{EventLoop, IdleAction, StateMachine};
 use super::files::SegmentFiles;
-use super::guard::StopOnPanic;
+use super::guard::ExitOnPanic;
 use super::housekeeper::Housekeeper;
 use super::report::StartError;
 use super::ring::LogRing;
-use super::seat::{Room, Seat};
+use super::seat::{ShardContext, ShardSetup};
 use super::threads::HelperThreads;
 use super::transfer::Device;
 
 /// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostedRest {
+pub enum HostedIdleAction {
     /// New input has arrived, so call [`RunningShard::run_burst`] again.
-    None,
+    Continue,
     /// Sleep until the eventfd is readable, or until this time on the node's clock, in microseconds.
-    Until(Option<u64>),
+    SleepUntil(Option<u64>),
     /// The node is stopping. Do not call the shard again.
     Stop,
 }
 
 /// A recovered shard that has not yet started on its worker's thread.
 pub struct HostedShard {
-    seat: Seat,
+    context: ShardContext,
     /// Builds the parts that must be created on that thread.
-    build: Box<Build>,
+    build: Box<BuildEventLoop>,
 }
 
-type Build = dyn FnOnce() -> std::result::Result<Box<dyn Run>, StartError> + Send;
+type BuildEventLoop = dyn FnOnce() -> std::result::Result<Box<dyn DynEventLoop>, StartError> + Send;
 
 /// A shard that runs on the thread that started it.
 pub struct RunningShard {
-    seat: Seat,
-    run: Box<dyn Run>,
+    context: ShardContext,
+    event_loop: Box<dyn DynEventLoop>,
 }
 
 impl Debug for HostedShard {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "HostedShard({})", self.seat.shard.0)
+        write!(f, "HostedShard({})", self.context.shard.0)
     }
 }
 
 impl Debug for RunningShard {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "RunningShard({})", self.seat.shard.0)
+        write!(f, "RunningShard({})", self.context.shard.0)
     }
 }
 
 /// An [`EventLoop`] with its state machine and device types erased.
-trait Run {
-    fn burst(&mut self) -> usize;
-    fn holds_write(&self) -> bool;
-    fn rest(&mut self) -> Rest;
-    fn woken(&self);
+trait DynEventLoop {
+    fn run_burst(&mut self) -> usize;
+    fn has_deferred_write(&self) -> bool;
+    fn prepare_sleep(&mut self) -> IdleAction;
+    fn on_wake(&self);
 }
 
-impl<M: Machine, D: Device> Run for Carrier<M, D> {
-    fn burst(&mut self) -> usize {
-        Self::burst(self)
+impl<M: StateMachine, D: Device> DynEventLoop for EventLoop<M, D> {
+    fn run_burst(&mut self) -> usize {
+        Self::run_burst(self)
     }
 
-    fn holds_write(&self) -> bool {
-        Self::holds_write(self)
+    fn has_deferred_write(&self) -> bool {
+        Self::has_deferred_write(self)
     }
 
-    fn rest(&mut self) -> Rest {
-        Self::rest(self)
+    fn prepare_sleep(&mut self) -> IdleAction {
+        Self::prepare_sleep(self)
     }
 
-    fn woken(&self) {
-        Self::woken(self);
+    fn on_wake(&self) {
+        Self::on_wake(self);
     }
 }
 
 impl HostedShard {
-    pub(super) fn new<M: Machine + Send + 'static>(
-        room: Room,
+    pub(super) fn new<M: StateMachine + Send + 'static>(
+        setup: ShardSetup,
         machine: M,
         files: SegmentFiles,
         has_ring: bool,
     ) -> Self {
-        let seat = room.seat.clone();
-        Self { seat, build: Box::new(move || build(room, machine, files, has_ring)) }
+        let context = setup.context.clone();
+        Self { context, build: Box::new(move || build(setup, machine, files, has_ring)) }
     }
 
     pub(super) const fn shard(&self) -> ShardId {
-        self.seat.shard
+        self.context.shard
     }
 
     /// Starts the shard on the calling thread.
@@ -108,84 +108,86 @@ impl HostedShard {
     /// # Errors
     ///
     /// If its helper threads or its io_uring cannot be created.
-    pub fn begin(self) -> std::result::Result<RunningShard, StartError> {
-        let _guard = StopOnPanic;
-        Ok(RunningShard { seat: self.seat, run: (self.build)()? })
+    pub fn start(self) -> std::result::Result<RunningShard, StartError> {
+        let _guard = ExitOnPanic;
+        Ok(RunningShard { context: self.context, event_loop: (self.build)()? })
     }
 }
 
 impl RunningShard {
     /// Processes one burst and returns the number of events in it.
-    pub fn burst(&mut self) -> usize {
-        let _guard = StopOnPanic;
-        self.run.burst()
+    pub fn run_burst(&mut self) -> usize {
+        let _guard = ExitOnPanic;
+        self.event_loop.run_burst()
     }
 
     /// Returns whether the last burst deferred its write, so that the worker can send to peers first.
     #[must_use]
-    pub fn holds_write(&self) -> bool {
-        self.run.holds_write()
+    pub fn has_deferred_write(&self) -> bool {
+        self.event_loop.has_deferred_write()
     }
 
     /// Prepares to sleep after a burst with little or no work. Unless this returns [`HostedIdleAction::Continue`], call
     /// [`RunningShard::on_wake`] after sleeping.
     ///
     /// New input wakes `task`. I/O completions make the eventfd readable instead.
-    pub fn rest(&mut self, task: &Waker) -> HostedRest {
-        let _guard = StopOnPanic;
-        self.seat.inbox().doorbell.sleeper(task);
-        match self.run.rest() {
-            Rest::None => HostedRest::None,
-            Rest::Until(at_us) => HostedRest::Until(at_us),
-            Rest::Stop => HostedRest::Stop,
+    pub fn prepare_sleep(&mut self, task: &Waker) -> HostedIdleAction {
+        let _guard = ExitOnPanic;
+        self.context.inbox().doorbell.register_waker(task);
+        match self.event_loop.prepare_sleep() {
+            IdleAction::Continue => HostedIdleAction::Continue,
+            IdleAction::SleepUntil(at_us) => HostedIdleAction::SleepUntil(at_us),
+            IdleAction::Stop => HostedIdleAction::Stop,
         }
     }
 
     /// Reports that the task has woken up. `is_readable` is true if the eventfd was readable.
-    pub fn woken(&mut self, rang: bool) {
-        if rang {
-            self.seat.inbox().doorbell.clear();
+    pub fn on_wake(&mut self, is_readable: bool) {
+        if is_readable {
+            self.context.inbox().doorbell.clear();
         }
-        self.run.woken();
+        self.event_loop.on_wake();
     }
 
     /// Returns the non-blocking eventfd that becomes readable when I/O completes during sleep.
     #[must_use]
     pub fn eventfd(&self) -> BorrowedFd<'_> {
-        self.seat.inbox().doorbell.as_fd()
+        self.context.inbox().doorbell.as_fd()
     }
 
     /// Returns the current time in microseconds, on the clock of [`HostedIdleAction::SleepUntil`].
     #[must_use]
     pub fn now_us(&self) -> u64 {
-        self.seat.shared.clock.mono_us()
+        self.context.shared.clock.mono_us()
     }
 }
 
-fn build<M: Machine + 'static>(
-    room: Room,
+fn build<M: StateMachine + 'static>(
+    setup: ShardSetup,
     machine: M,
     files: SegmentFiles,
     has_ring: bool,
-) -> std::result::Result<Box<dyn Run>, StartError> {
-    let Room { seat, log, config, direct } = room;
+) -> std::result::Result<Box<dyn DynEventLoop>, StartError> {
+    let ShardSetup { context, log, config, direct } = setup;
     let failed = || StartError::io("start background I/O for", log.path());
-    let inbox = Arc::clone(seat.inbox());
+    let inbox = Arc::clone(context.inbox());
     let housekeeper =
         Housekeeper::start(log.clone(), config.segment_bytes, direct, Arc::clone(&inbox)).map_err(failed())?;
-    let durability = seat.shared.durability;
+    let durability = context.shared.durability;
     if has_ring {
         let ring = LogRing::new(inbox.doorbell.as_fd(), durability).map_err(failed())?;
-        return Ok(started(Carrier::new(machine, ring, files, housekeeper, seat)));
+        return Ok(start_event_loop(EventLoop::new(machine, ring, files, housekeeper, context)));
     }
     let helpers = HelperThreads::start(inbox, durability).map_err(failed())?;
-    Ok(started(Carrier::new(machine, helpers, files, housekeeper, seat)))
+    Ok(start_event_loop(EventLoop::new(machine, helpers, files, housekeeper, context)))
 }
 
-fn started<M: Machine + 'static, D: Device + 'static>(mut carrier: Carrier<M, D>) -> Box<dyn Run> {
-    carrier.write_here_for(LONE_REQUESTS_MAX);
-    carrier.start();
-    Box::new(carrier)
+fn start_event_loop<M: StateMachine + 'static, D: Device + 'static>(
+    mut event_loop: EventLoop<M, D>,
+) -> Box<dyn DynEventLoop> {
+    event_loop.set_blocking_write_requests_max(LONE_REQUESTS_MAX);
+    event_loop.start();
+    Box::new(event_loop)
 }
 
 /// A worker blocks on a write only for a single request, because no other client is then waiting for the worker.

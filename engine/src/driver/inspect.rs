@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use model::Routes;
-use replication::{ReplicaId, Voters};
+use replication::{ReplicaConfig, ReplicaId};
 
-use super::config::{NodeConfig, Recorded};
+use super::config::{NodeConfig, Superblock};
 use super::directory::DataDirectory;
 use super::image::DiskImage;
 use super::report::StartError;
@@ -15,7 +15,7 @@ use crate::shard::{ShardConfig, ShardReport, inspect};
 #[derive(Debug)]
 pub struct Inspection {
     /// The parameters that were fixed when the directory was created.
-    pub recorded: Recorded,
+    pub superblock: Superblock,
     /// A report on each shard's log.
     pub shards: Vec<ShardReport>,
 }
@@ -28,22 +28,24 @@ pub struct Inspection {
 pub fn inspect_directory(dir: &Path, nodes: &[ReplicaId]) -> Result<Inspection, StartError> {
     let directory = DataDirectory::open_existing(dir)?;
     let mut config = NodeConfig::new(dir.to_owned());
-    let recorded = directory.recorded;
+    let superblock = directory.superblock;
     if !nodes.is_empty() {
         // Other replicas hold the data that is corrupt here, so corruption does not prevent startup.
-        config.voters = Voters { has_lost: true, ..Voters::of(recorded.replica_id(), nodes.to_vec()) };
+        config.voters =
+            ReplicaConfig { has_lost_state: true, ..ReplicaConfig::new(superblock.replica_id(), nodes.to_vec()) };
     }
     let mut shards = Vec::new();
-    let routes = Routes::of_one_node(recorded.placement);
+    let routes = Routes::for_single_node(superblock.placement);
     for shard in routes.shards() {
-        let image = DiskImage::open(&directory.log_dir(shard), recorded.segment_bytes)?;
+        let image = DiskImage::open(&directory.log_dir(shard), superblock.segment_bytes)?;
         // Do not report segments that exist only in the tier as missing.
-        let config = ShardConfig { has_tier: true, ..config.shard(shard, routes.clone(), &recorded, u64::MAX) };
+        let config =
+            ShardConfig { has_tier: true, ..config.shard_config(shard, routes.clone(), &superblock, u64::MAX) };
         let report = inspect(&config, &image);
-        if let Some(unreadable) = image.into_unreadable(report.recovery.is_err()) {
+        if let Some(unreadable) = image.into_read_error(report.recovery.is_err()) {
             return Err(unreadable);
         }
         shards.push(report);
     }
-    Ok(Inspection { recorded, shards })
+    Ok(Inspection { superblock, shards })
 }

@@ -10,19 +10,20 @@ use model::GroupId;
 
 /// A handle that opens the journals of storage classes.
 #[derive(Clone)]
-pub struct JournalDesk {
+pub struct JournalHandle {
     groups: Vec<GroupId>,
-    open: Arc<Open>,
+    open: Arc<OpenJournal>,
 }
 
 /// Takes over the journal of a class, and restores its files into the empty directory that the callback creates.
 /// Returns `None` if there is no journal. Blocks. The error text is logged.
-type Open =
-    dyn Fn(GroupId, Begin, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String> + Send + Sync;
+type OpenJournal = dyn Fn(GroupId, CreateJournal, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String>
+    + Send
+    + Sync;
 
 /// Controls whether opening a journal creates it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begin {
+pub enum CreateJournal {
     /// Create the journal if it does not exist.
     IfMissing,
     /// Open only an existing journal.
@@ -30,19 +31,19 @@ pub enum Begin {
 }
 
 /// An open journal. Dropping it closes the journal.
-pub struct Journal(Box<dyn Fn(Vec<FileChange>, Done) + Send>);
+pub struct Journal(Box<dyn Fn(Vec<FileChange>, CommitCallback) + Send>);
 
 /// Completion callback for a set of changes.
 ///
 /// `Ok` means that the changes are durable, and that no other node owned the journal when they were submitted. An error
 /// means that the outcome is unknown, and that no later change becomes durable.
-pub type Done = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub type CommitCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 /// A change to a file. Changes become durable in submission order, except for [`FileChange::Put`].
 #[derive(Debug)]
 pub enum FileChange {
     /// Creates a file.
-    Make {
+    Create {
         /// The path of the file.
         path: PathBuf,
         /// The length of the file in bytes.
@@ -65,12 +66,12 @@ pub enum FileChange {
     Remove(PathBuf),
 }
 
-impl JournalDesk {
+impl JournalHandle {
     /// Returns a handle that opens the journals of these class groups by calling `open`.
     #[must_use]
     pub fn new(
         groups: Vec<GroupId>,
-        open: impl Fn(GroupId, Begin, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String>
+        open: impl Fn(GroupId, CreateJournal, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String>
         + Send
         + Sync
         + 'static,
@@ -85,14 +86,14 @@ impl JournalDesk {
     pub(super) fn open(
         &self,
         group: GroupId,
-        begin: Begin,
+        create: CreateJournal,
         dir: &dyn Fn() -> Result<PathBuf, String>,
     ) -> Result<Option<Journal>, String> {
-        (self.open)(group, begin, dir)
+        (self.open)(group, create, dir)
     }
 }
 
-impl Debug for JournalDesk {
+impl Debug for JournalHandle {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
         f.write_str("JournalHandle")
     }
@@ -101,11 +102,11 @@ impl Debug for JournalDesk {
 impl Journal {
     /// Returns a journal that passes changes to `submit`. That function runs on the shard's thread and must not block.
     #[must_use]
-    pub fn new(take: impl Fn(Vec<FileChange>, Done) + Send + 'static) -> Self {
-        Self(Box::new(take))
+    pub fn new(submit: impl Fn(Vec<FileChange>, CommitCallback) + Send + 'static) -> Self {
+        Self(Box::new(submit))
     }
 
-    pub(super) fn change(&self, changes: Vec<FileChange>, done: Done) {
+    pub(super) fn commit(&self, changes: Vec<FileChange>, done: CommitCallback) {
         (self.0)(changes, done);
     }
 }

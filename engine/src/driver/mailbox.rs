@@ -25,41 +25,41 @@ use replication::ReplicaId;
 
 use super::clock::Clock;
 use super::doorbell::Doorbell;
-use super::peers::{Heard, PeerLanes};
+use super::peers::{PeerInbox, PeerLanes};
 use super::throttle::Throttle;
 use super::transfer::Completion;
-use crate::event::{Event, GroupMessage, Mail, Op, Reply, ReplyTo, Request};
+use crate::event::{Event, GroupEnvelope, GroupMessage, Op, Reply, ReplyTo, Request};
 
 /// A message from a shard to a worker.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum ShardResponse {
     /// The reply to the request with this token.
     Reply(u64, Reply),
     /// The follow with this token is cancelled and gets no further reply.
-    FollowOver(u64),
+    FollowCancelled(u64),
 }
 
 /// The two queues between one worker and one shard.
 #[derive(Debug, Default)]
 pub(super) struct Lane {
     requests: SegQueue<Request>,
-    answers: SegQueue<Answer>,
+    responses: SegQueue<ShardResponse>,
 }
 
 impl Lane {
     /// Returns the memory of a full lane in bytes.
     pub(super) const fn bytes(outstanding_max: usize) -> usize {
-        outstanding_max * (size_of::<Request>() + 2 * size_of::<Answer>() + 3 * size_of::<usize>())
+        outstanding_max * (size_of::<Request>() + 2 * size_of::<ShardResponse>() + 3 * size_of::<usize>())
     }
 
     /// Removes and returns the next request.
-    pub(super) fn take(&self) -> Option<Request> {
+    pub(super) fn pop_request(&self) -> Option<Request> {
         self.requests.pop()
     }
 
     /// Queues a response for the worker.
-    pub(super) fn put(&self, answer: Answer) {
-        self.answers.push(answer);
+    pub(super) fn push_response(&self, response: ShardResponse) {
+        self.responses.push(response);
     }
 }
 
@@ -74,11 +74,11 @@ pub(super) struct Inbox {
     /// the message and retries.
     pub(super) messages: ArrayQueue<(GroupId, GroupMessage)>,
     /// Messages from other nodes.
-    pub(super) heard: Heard,
+    pub(super) peer_messages: PeerInbox,
     /// Results from the housekeeper. The queue never fills because the number of submitted jobs is bounded.
     pub(super) completions: ArrayQueue<Completion>,
     /// Results of tier jobs, bounded by the number of waiting readers plus one chunk.
-    pub(super) tiered: SegQueue<Event>,
+    pub(super) tier_events: SegQueue<Event>,
     /// Set when the process starts a graceful shutdown. The shard receives one `Drain` event.
     pub(super) drain: AtomicBool,
     /// Set when the shard's thread must exit.
@@ -91,23 +91,23 @@ impl Inbox {
             doorbell: Doorbell::new()?,
             lanes,
             messages: ArrayQueue::new(MESSAGES_MAX),
-            heard: Heard::new(),
+            peer_messages: PeerInbox::new(),
             completions: ArrayQueue::new(COMPLETIONS_MAX),
-            tiered: SegQueue::new(),
+            tier_events: SegQueue::new(),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
         })
     }
 
     /// Returns whether there is any input. The `drain` flag counts as input only until the caller has delivered it.
-    pub(super) fn has_any(&self, drain_told: bool) -> bool {
+    pub(super) fn has_input(&self, is_drain_delivered: bool) -> bool {
         self.lanes.iter().any(|lane| !lane.requests.is_empty())
             || !self.completions.is_empty()
-            || !self.tiered.is_empty()
+            || !self.tier_events.is_empty()
             || !self.messages.is_empty()
-            || !self.heard.is_empty()
+            || !self.peer_messages.is_empty()
             || self.stop.load(Ordering::Acquire)
-            || (!drain_told && self.drain.load(Ordering::Acquire))
+            || (!is_drain_delivered && self.drain.load(Ordering::Acquire))
     }
 
     /// Returns whether any worker has queued a request.
@@ -117,12 +117,15 @@ impl Inbox {
 
     /// Queues a completion and wakes the shard.
     pub(super) fn complete(&self, completion: Completion) {
-        assert!(self.completions.push(completion).is_ok(), "the number of submitted jobs never exceeds the completion queue's capacity");
+        assert!(
+            self.completions.push(completion).is_ok(),
+            "the number of submitted jobs never exceeds the completion queue's capacity"
+        );
         self.doorbell.ring();
     }
 
     /// Sets the `drain` or `stop` flag and wakes the shard.
-    pub(super) fn raise(&self, flag: &AtomicBool) {
+    pub(super) fn set_flag(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::Release);
         self.doorbell.ring();
     }
@@ -145,8 +148,8 @@ impl Inbox {
 /// Other tasks on the same thread may send requests during that sleep, because `send` and `flush` do not touch the
 /// sleeping flag.
 #[derive(Debug)]
-pub struct FrontPort {
-    front: u16,
+pub struct WorkerPort {
+    worker: u16,
     clock: Clock,
     throttle: Throttle,
     doorbell: Arc<Doorbell>,
@@ -168,9 +171,9 @@ struct PortLane {
     dirty: bool,
 }
 
-impl FrontPort {
+impl WorkerPort {
     pub(super) fn new(
-        front: u16,
+        worker: u16,
         (clock, throttle): (Clock, Throttle),
         doorbell: Arc<Doorbell>,
         shards: &[Arc<Inbox>],
@@ -180,7 +183,7 @@ impl FrontPort {
         let lanes = shards
             .iter()
             .map(|shard| PortLane {
-                lane: Arc::clone(&shard.lanes[usize::from(front)]),
+                lane: Arc::clone(&shard.lanes[usize::from(worker)]),
                 shard: Arc::clone(shard),
                 outstanding_max,
                 outstanding: 0,
@@ -188,13 +191,13 @@ impl FrontPort {
                 dirty: false,
             })
             .collect();
-        Self { front, clock, throttle, doorbell, lanes, peers }
+        Self { worker, clock, throttle, doorbell, lanes, peers }
     }
 
     /// Returns the index of this worker.
     #[must_use]
-    pub const fn front(&self) -> u16 {
-        self.front
+    pub const fn worker(&self) -> u16 {
+        self.worker
     }
 
     /// Queues a request. The shard sees it no later than the next [`WorkerPort::flush`].
@@ -208,7 +211,7 @@ impl FrontPort {
     /// reply ([`Op::EndSession`], [`Op::CancelFollow`]) are never rejected.
     #[expect(clippy::result_large_err, reason = "the rejected operation is returned for a retry without a copy")]
     pub fn send(&mut self, shard: ShardId, token: u64, arrived_us: u64, op: Op) -> Result<(), Op> {
-        self.send_for(None, shard, token, arrived_us, op)
+        self.send_forwarded(None, shard, token, arrived_us, op)
     }
 
     /// Like [`WorkerPort::send`], for a request that the node `forwarded_by` has forwarded.
@@ -217,15 +220,15 @@ impl FrontPort {
     ///
     /// See [`WorkerPort::send`].
     #[expect(clippy::result_large_err, reason = "see WorkerPort::send")]
-    pub fn send_for(
+    pub fn send_forwarded(
         &mut self,
-        through: Option<ReplicaId>,
+        forwarded_by: Option<ReplicaId>,
         shard: ShardId,
         token: u64,
         arrived_us: u64,
         op: Op,
     ) -> Result<(), Op> {
-        let request = Request { reply_to: ReplyTo { front: self.front, token }, arrived_us, through, op };
+        let request = Request { reply_to: ReplyTo { worker: self.worker, token }, arrived_us, forwarded_by, op };
         let lane = &mut self.lanes[usize::from(shard.0)];
         match &request.op {
             Op::CancelFollow(follow) => {
@@ -242,7 +245,7 @@ impl FrontPort {
                 Ok(())
             }
             Op::Follow(_) => {
-                lane.send_answered(request)?;
+                lane.send_counted(request)?;
                 lane.follows.insert(token, false);
                 Ok(())
             }
@@ -267,9 +270,9 @@ impl FrontPort {
             | Op::AppliedIndex { .. }
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
-            | Op::Lead(_)
-            | Op::Recall { .. }
-            | Op::OfClass { .. } => lane.send_answered(request),
+            | Op::Leadership(_)
+            | Op::ResolveForwarded { .. }
+            | Op::Class { .. } => lane.send_counted(request),
         }
     }
 
@@ -284,14 +287,14 @@ impl FrontPort {
 
     /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most [`DRAIN_MAX`] per
     /// shard so that the worker stays responsive.
-    pub fn drain(&mut self, mut answered: impl FnMut(u64, Reply)) -> usize {
+    pub fn drain(&mut self, mut on_reply: impl FnMut(u64, Reply)) -> usize {
         let mut count = 0;
         for lane in &mut self.lanes {
             for _ in 0..DRAIN_MAX {
-                let Some(answer) = lane.lane.answers.pop() else { break };
+                let Some(response) = lane.lane.responses.pop() else { break };
                 count += 1;
-                if let Some((token, reply)) = lane.close(answer) {
-                    answered(token, reply);
+                if let Some((token, reply)) = lane.on_response(response) {
+                    on_reply(token, reply);
                 }
             }
         }
@@ -300,8 +303,8 @@ impl FrontPort {
 
     /// Returns the next message that a shard has queued for this worker to send to a peer.
     #[must_use]
-    pub fn take_mail(&self) -> Option<(ReplicaId, Mail)> {
-        self.peers.as_ref()?.take(self.front)
+    pub fn take_peer_message(&self) -> Option<(ReplicaId, GroupEnvelope)> {
+        self.peers.as_ref()?.take(self.worker)
     }
 
     /// Delivers a peer's message to a shard.
@@ -313,9 +316,9 @@ impl FrontPort {
     /// # Panics
     ///
     /// If the shard does not exist.
-    pub fn deliver(&self, shard: ShardId, from: ReplicaId, mail: Mail) -> Result<(), Mail> {
+    pub fn deliver(&self, shard: ShardId, from: ReplicaId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         let inbox = &self.lanes[usize::from(shard.0)].shard;
-        inbox.heard.push(mail.frames_bytes(), (from, mail)).map_err(|(_, mail)| mail)?;
+        inbox.peer_messages.push(envelope.frames_bytes(), (from, envelope)).map_err(|(_, envelope)| envelope)?;
         inbox.doorbell.ring();
         Ok(())
     }
@@ -326,10 +329,10 @@ impl FrontPort {
     pub fn prepare_sleep(&mut self) -> bool {
         self.flush();
         self.doorbell.announce_sleep();
-        let has_mail = self.peers.as_ref().is_some_and(|peers| !peers.is_empty(self.front));
-        let waiting = has_mail || self.lanes.iter().any(|lane| !lane.lane.answers.is_empty());
+        let has_peer_messages = self.peers.as_ref().is_some_and(|peers| !peers.is_empty(self.worker));
+        let waiting = has_peer_messages || self.lanes.iter().any(|lane| !lane.lane.responses.is_empty());
         if waiting {
-            self.doorbell.awake();
+            self.doorbell.cancel_sleep();
         }
         !waiting
     }
@@ -338,19 +341,19 @@ impl FrontPort {
     /// eventfd, which needs no system call from the same thread. Call [`WorkerPort::on_task_wake`] when the task runs
     /// again.
     #[must_use]
-    pub fn prepare_sleep_of(&mut self, task: &Waker) -> bool {
-        self.doorbell.sleeper(task);
+    pub fn prepare_task_sleep(&mut self, task: &Waker) -> bool {
+        self.doorbell.register_waker(task);
         self.prepare_sleep()
     }
 
     /// Reports that the task is running again. Drain the port afterwards.
-    pub fn awake_task(&self) {
-        self.doorbell.awake();
+    pub fn on_task_wake(&self) {
+        self.doorbell.cancel_sleep();
     }
 
     /// Reports that the worker thread has woken up, and resets the eventfd. Drain the port afterwards.
-    pub fn awake(&self) {
-        self.doorbell.awake();
+    pub fn on_wake(&self) {
+        self.doorbell.cancel_sleep();
         self.doorbell.clear();
     }
 
@@ -379,7 +382,7 @@ impl FrontPort {
     ///
     /// If the shard does not exist.
     #[must_use]
-    pub fn places(&self, shard: ShardId) -> usize {
+    pub fn free_slots(&self, shard: ShardId) -> usize {
         let lane = &self.lanes[usize::from(shard.0)];
         lane.outstanding_max - lane.outstanding
     }
@@ -393,7 +396,7 @@ impl FrontPort {
 
 impl PortLane {
     #[expect(clippy::result_large_err, reason = "see WorkerPort::send")]
-    fn send_answered(&mut self, request: Request) -> Result<(), Op> {
+    fn send_counted(&mut self, request: Request) -> Result<(), Op> {
         if self.outstanding == self.outstanding_max {
             return Err(request.op);
         }
@@ -409,9 +412,9 @@ impl PortLane {
     }
 
     /// Updates the outstanding count for a response, and returns the reply if it is one.
-    fn close(&mut self, answer: Answer) -> Option<(u64, Reply)> {
-        match answer {
-            Answer::Reply(token, reply) => {
+    fn on_response(&mut self, response: ShardResponse) -> Option<(u64, Reply)> {
+        match response {
+            ShardResponse::Reply(token, reply) => {
                 // A cancelled follow stays outstanding until the cancellation is confirmed.
                 let cancelled = self.follows.get(&token) == Some(&true);
                 if !cancelled {
@@ -420,7 +423,7 @@ impl PortLane {
                 }
                 Some((token, reply))
             }
-            Answer::FollowOver(token) => {
+            ShardResponse::FollowCancelled(token) => {
                 assert_eq!(self.follows.remove(&token), Some(true), "a cancellation is confirmed exactly once");
                 self.outstanding = self.outstanding.checked_sub(1).expect("an outstanding follow is counted");
                 None

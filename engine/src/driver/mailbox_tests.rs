@@ -10,11 +10,11 @@ use super::*;
 use crate::event::{Follow, ReadLimits, SessionId, Target};
 
 /// Returns a worker port and the inboxes of its shards.
-fn port(shards_count: usize, outstanding_max: usize) -> (FrontPort, Vec<Arc<Inbox>>) {
+fn port(shards_count: usize, outstanding_max: usize) -> (WorkerPort, Vec<Arc<Inbox>>) {
     let inboxes: Vec<_> = (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::default()]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
     let clock = Clock::start();
-    (FrontPort::new(0, (clock, Throttle::new(clock)), doorbell, &inboxes, outstanding_max, None), inboxes)
+    (WorkerPort::new(0, (clock, Throttle::new(clock)), doorbell, &inboxes, outstanding_max, None), inboxes)
 }
 
 fn target() -> Target {
@@ -24,11 +24,11 @@ fn target() -> Target {
         basin: BasinName::try_from("basin-of-tests").unwrap(),
         stream: StreamName::try_from("stream").unwrap(),
         incarnation: None,
-        ticket: model::claim::Ticket::default(),
+        create_token: model::claim::CreateToken::default(),
     }
 }
 
-fn ask() -> Op {
+fn get_config() -> Op {
     Op::GetStreamConfig { target: target() }
 }
 
@@ -43,51 +43,51 @@ fn sleep(doorbell: &Doorbell) {
 }
 
 /// Runs a fake shard that replies to every request, `burst_max` at a time, until the stop flag is set.
-fn echo(inbox: &Inbox, front: &Doorbell, burst_max: usize) {
+fn echo(inbox: &Inbox, worker: &Doorbell, burst_max: usize) {
     loop {
         let mut count = 0;
-        while let Some(request) = inbox.lanes[0].take() {
-            inbox.lanes[0].put(Answer::Reply(request.reply_to.token, Reply::Done));
+        while let Some(request) = inbox.lanes[0].pop_request() {
+            inbox.lanes[0].push_response(ShardResponse::Reply(request.reply_to.token, Reply::Done));
             count += 1;
             if count == burst_max {
                 break;
             }
         }
         if count > 0 {
-            front.ring();
+            worker.ring();
             continue;
         }
         if inbox.stop.load(Ordering::Acquire) {
             return;
         }
         inbox.doorbell.announce_sleep();
-        if !inbox.has_any(true) {
+        if !inbox.has_input(true) {
             sleep(&inbox.doorbell);
             inbox.doorbell.clear();
         }
-        inbox.doorbell.awake();
+        inbox.doorbell.cancel_sleep();
     }
 }
 
 #[test]
-fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
+fn contended_lanes_lose_no_wakeup_and_preserve_order() {
     const REQUESTS: u64 = 60_000;
     // A low limit makes both sides sleep often. A high limit makes them race.
     for outstanding_max in [1, 3, 256] {
         let (mut port, inboxes) = port(2, outstanding_max);
-        let front = Arc::clone(&port.doorbell);
+        let worker = Arc::clone(&port.doorbell);
         thread::scope(|scope| {
             for inbox in &inboxes {
-                let front = Arc::clone(&front);
-                scope.spawn(move || echo(inbox, &front, 64));
+                let worker = Arc::clone(&worker);
+                scope.spawn(move || echo(inbox, &worker, 64));
             }
             let mut sent = [0; 2];
-            let mut answered = [0; 2];
-            while answered.iter().sum::<u64>() < REQUESTS {
+            let mut replied = [0; 2];
+            while replied.iter().sum::<u64>() < REQUESTS {
                 for (shard, sent) in (0u16..).zip(&mut sent) {
                     // The token encodes the shard and a sequence number.
                     while *sent < REQUESTS / 2
-                        && port.send(ShardId(shard), *sent * 2 + u64::from(shard), 0, ask()).is_ok()
+                        && port.send(ShardId(shard), *sent * 2 + u64::from(shard), 0, get_config()).is_ok()
                     {
                         *sent += 1;
                     }
@@ -95,16 +95,16 @@ fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
                 port.flush();
                 let drained = port.drain(|token, _| {
                     let shard = usize::try_from(token % 2).unwrap();
-                    assert_eq!(token / 2, answered[shard], "replies arrive in order");
-                    answered[shard] += 1;
+                    assert_eq!(token / 2, replied[shard], "replies arrive in order");
+                    replied[shard] += 1;
                 });
                 if drained == 0 && port.prepare_sleep() {
-                    sleep(&front);
-                    port.awake();
+                    sleep(&worker);
+                    port.on_wake();
                 }
             }
             for inbox in &inboxes {
-                inbox.raise(&inbox.stop);
+                inbox.set_flag(&inbox.stop);
             }
         });
         assert_eq!(port.outstanding(), 0);
@@ -112,54 +112,54 @@ fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
 }
 
 #[test]
-fn a_full_lane_gives_the_op_back_and_an_answer_makes_room() {
+fn a_full_lane_rejects_requests_until_a_reply_arrives() {
     let (mut port, inboxes) = port(1, 2);
     for token in 0..2 {
-        port.send(ShardId(0), token, 0, ask()).unwrap();
+        port.send(ShardId(0), token, 0, get_config()).unwrap();
     }
-    assert!(matches!(port.send(ShardId(0), 2, 0, ask()), Err(Op::GetStreamConfig { .. })));
+    assert!(matches!(port.send(ShardId(0), 2, 0, get_config()), Err(Op::GetStreamConfig { .. })));
     // The shard has dequeued the requests, but they are still outstanding.
-    while inboxes[0].lanes[0].take().is_some() {}
-    assert!(port.send(ShardId(0), 2, 0, ask()).is_err());
-    inboxes[0].lanes[0].put(Answer::Reply(0, Reply::Done));
+    while inboxes[0].lanes[0].pop_request().is_some() {}
+    assert!(port.send(ShardId(0), 2, 0, get_config()).is_err());
+    inboxes[0].lanes[0].push_response(ShardResponse::Reply(0, Reply::Done));
     assert_eq!(port.drain(|token, _| assert_eq!(token, 0)), 1);
-    port.send(ShardId(0), 2, 0, ask()).unwrap();
+    port.send(ShardId(0), 2, 0, get_config()).unwrap();
 }
 
 #[test]
-fn a_cancelled_follow_is_open_until_that_is_confirmed() {
+fn a_cancelled_follow_is_outstanding_until_confirmed() {
     let (mut port, inboxes) = port(1, 1);
     let lane = &inboxes[0].lanes[0];
     port.send(ShardId(0), 7, 0, follow()).unwrap();
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
     // The cancellation is sent although the lane is full, and only once.
-    assert!(matches!(lane.take().unwrap().op, Op::Follow(_)));
+    assert!(matches!(lane.pop_request().unwrap().op, Op::Follow(_)));
     port.flush();
-    assert!(matches!(lane.take().unwrap().op, Op::CancelFollow(7)));
+    assert!(matches!(lane.pop_request().unwrap().op, Op::CancelFollow(7)));
     port.flush();
-    assert!(lane.take().is_none());
+    assert!(lane.pop_request().is_none());
     // A reply that was already in flight is delivered, but the request stays outstanding.
-    lane.put(Answer::Reply(7, Reply::Done));
+    lane.push_response(ShardResponse::Reply(7, Reply::Done));
     assert_eq!(port.drain(|token, _| assert_eq!(token, 7)), 1);
     assert_eq!(port.outstanding(), 1);
-    lane.put(Answer::FollowOver(7));
+    lane.push_response(ShardResponse::FollowCancelled(7));
     assert_eq!(port.drain(|_, _| panic!("a confirmation is not a reply")), 1);
     assert_eq!(port.outstanding(), 0);
     // Nothing to cancel any more.
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
-    assert!(lane.take().is_none());
+    assert!(lane.pop_request().is_none());
 }
 
 #[test]
-fn ops_without_an_answer_are_never_refused() {
+fn operations_without_a_reply_are_never_rejected() {
     let (mut port, inboxes) = port(1, 1);
-    port.send(ShardId(0), 1, 0, ask()).unwrap();
+    port.send(ShardId(0), 1, 0, get_config()).unwrap();
     for number in 0..10 {
-        port.send(ShardId(0), 0, 0, Op::EndSession(SessionId { front: 0, number })).unwrap();
+        port.send(ShardId(0), 0, 0, Op::EndSession(SessionId { worker: 0, number })).unwrap();
     }
     let mut ended = Vec::new();
-    while let Some(request) = inboxes[0].lanes[0].take() {
+    while let Some(request) = inboxes[0].lanes[0].pop_request() {
         if let Op::EndSession(session) = request.op {
             ended.push(session.number);
         }

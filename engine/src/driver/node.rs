@@ -13,37 +13,37 @@ use table::TableId;
 
 use super::affinity::Affinity;
 use super::basins::BasinDirectory;
-use super::carry::{Carrier, Machine};
-use super::class::{self, ClassRoom};
+use super::carry::{EventLoop, StateMachine};
+use super::class::{self, ClassShardSetup};
 use super::clock::Clock;
 use super::config::{Driver, NodeConfig};
 use super::device::{DeviceProbe, probe_device};
 use super::directory::DataDirectory;
 use super::doorbell::Doorbell;
 use super::files::{LogDir, SegmentFiles, is_out_of_space};
-use super::guard::StopOnPanic;
+use super::guard::ExitOnPanic;
 use super::housekeeper::Housekeeper;
 use super::image::DiskImage;
 use super::inline::HostedShard;
-use super::mailbox::{FrontPort, Inbox, Lane};
+use super::mailbox::{Inbox, Lane, WorkerPort};
 use super::peers::{Leaders, PeerLanes};
 use super::report::{DriverKind, NodeReport, StartError};
 use super::ring::LogRing;
-use super::seat::{Board, Room, Seat, Shared};
+use super::seat::{PublishedStats, ShardContext, ShardSetup, SharedState};
 use super::threads::HelperThreads;
 use super::throttle::Throttle;
 use super::tokens::TokenDirectory;
 use super::{glommio, threads};
 use crate::log::SegmentNo;
-use crate::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig, ShardStats};
+use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats};
 
 /// The running shards of a process. Dropping the node stops them.
 #[derive(Debug)]
 pub struct Node {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     report: NodeReport,
     /// The port of each worker, or `None` once it has been taken.
-    ports: Mutex<Vec<Option<FrontPort>>>,
+    ports: Mutex<Vec<Option<WorkerPort>>>,
     threads: Vec<JoinHandle<()>>,
     /// With the inline driver, the shards that their workers have not taken yet.
     hosted: Mutex<Vec<HostedShard>>,
@@ -62,47 +62,52 @@ impl Node {
     }
 
     /// Like [`Node::start`], for any state machine.
-    pub(super) fn start_machines<M: Machine + Send + 'static>(
+    pub(super) fn start_machines<M: StateMachine + Send + 'static>(
         config: &NodeConfig,
         recover: Recover<M>,
     ) -> Result<Self, StartError> {
         config.check()?;
-        let (driver, driver_reason) = choose(config.driver)?;
+        let (driver, driver_reason) = choose_driver(config.driver)?;
         let directory = DataDirectory::open(config)?;
         let probed = probe_device(&directory.dir).map_err(StartError::io("write a test file in", &directory.dir));
-        let fits = probed.and_then(|device| Ok((device, directory.segments_max(config.log_bytes_max)?)));
-        let (device, segments_max) = match fits {
-            Ok(fits) => fits,
-            Err(refusal) => {
-                directory.undo();
-                return Err(refusal);
+        let checked = probed.and_then(|device| Ok((device, directory.segments_max(config.log_bytes_max)?)));
+        let (device, segments_max) = match checked {
+            Ok(checked) => checked,
+            Err(error) => {
+                directory.remove_created();
+                return Err(error);
             }
         };
-        let mut notices = directory.notices.clone();
-        notices.extend(directory.shortage());
+        let mut warnings = directory.warnings.clone();
+        warnings.extend(directory.low_space_warning());
         // Log the warnings first, because they may explain a startup failure.
-        notices.iter().for_each(|notice| tracing::warn!(detail = %notice, "data directory warning"));
-        let shared = share(config, &directory, device)?;
-        let mut rooms = Vec::new();
-        for shard in 0..directory.recorded.placement.shards_count {
-            let seat = Seat { shard: ShardId(shard), shared: Arc::clone(&shared) };
-            let room = Room {
-                log: directory.log_dir(seat.shard),
-                config: config.shard(seat.shard, seat.shared.routes.clone(), &directory.recorded, segments_max),
+        warnings.iter().for_each(|warning| tracing::warn!(detail = %warning, "data directory warning"));
+        let shared = create_shared_state(config, &directory, device)?;
+        let mut setups = Vec::new();
+        for shard in 0..directory.superblock.placement.shards_count {
+            let context = ShardContext { shard: ShardId(shard), shared: Arc::clone(&shared) };
+            let setup = ShardSetup {
+                log: directory.log_dir(context.shard),
+                config: config.shard_config(
+                    context.shard,
+                    context.shared.routes.clone(),
+                    &directory.superblock,
+                    segments_max,
+                ),
                 direct: device.direct,
-                seat,
+                context,
             };
-            rooms.push(room);
+            setups.push(setup);
         }
-        let recovery_began = Instant::now();
+        let recovery_started = Instant::now();
         let (mut threads, hosted, recovered) = match driver {
             DriverKind::Glommio | DriverKind::Threads => {
-                let (threads, recovered) = start_threads(rooms, driver, recover, || directory.raise_format())?;
+                let (threads, recovered) = start_threads(setups, driver, recover, || directory.upgrade_format())?;
                 (threads, Vec::new(), recovered)
             }
             DriverKind::Inline => {
-                let (hosted, recovered) = recover_all(rooms, recover)?;
-                directory.raise_format()?;
+                let (hosted, recovered) = recover_all(setups, recover)?;
+                directory.upgrade_format()?;
                 (Vec::new(), hosted, recovered)
             }
         };
@@ -113,19 +118,19 @@ impl Node {
             durability: shared.durability,
             device,
             dir: directory.dir.clone(),
-            directory_id: directory.recorded.directory_id,
-            placement: directory.recorded.placement,
-            segment_bytes: directory.recorded.segment_bytes,
+            directory_id: directory.superblock.directory_id,
+            placement: directory.superblock.placement,
+            segment_bytes: directory.superblock.segment_bytes,
             segments_max,
             recovered,
-            recovery_took: recovery_began.elapsed(),
-            memory: config.memory(directory.recorded.placement.shards_count),
+            recovery_duration: recovery_started.elapsed(),
+            memory: config.memory_budget(directory.superblock.placement.shards_count),
         };
-        let port = |front| {
-            let doorbell = Arc::clone(&shared.fronts[usize::from(front)]);
+        let port = |worker| {
+            let doorbell = Arc::clone(&shared.workers[usize::from(worker)]);
             let (outstanding_max, peers) = (config.lane_outstanding_max(), shared.peers.clone());
-            Some(FrontPort::new(
-                front,
+            Some(WorkerPort::new(
+                worker,
                 (shared.clock, shared.throttle.clone()),
                 doorbell,
                 &shared.inboxes,
@@ -133,7 +138,7 @@ impl Node {
                 peers,
             ))
         };
-        let ports = Mutex::new((0..config.fronts).map(port).collect());
+        let ports = Mutex::new((0..config.workers).map(port).collect());
         Ok(Self { shared, report, ports, threads, hosted: Mutex::new(hosted), directory })
     }
 
@@ -143,19 +148,19 @@ impl Node {
     ///
     /// If the port has already been taken, or the worker does not exist.
     #[must_use]
-    pub fn front_port(&self, front: u16) -> FrontPort {
+    pub fn take_worker_port(&self, worker: u16) -> WorkerPort {
         let mut ports = self.ports.lock().unwrap_or_else(PoisonError::into_inner);
-        ports[usize::from(front)].take().expect("a port is taken only once")
+        ports[usize::from(worker)].take().expect("a port is taken only once")
     }
 
     /// Takes the shards that run on the thread of `worker`. The result is empty unless the driver is
     /// [`DriverKind::Inline`]. The worker must run them for as long as the node receives requests.
     #[must_use]
-    pub fn hosted_shards(&self, front: u16) -> Vec<HostedShard> {
-        let fronts_count = self.shared.fronts.len();
+    pub fn take_hosted_shards(&self, worker: u16) -> Vec<HostedShard> {
+        let workers_count = self.shared.workers.len();
         let mut hosted = self.hosted.lock().unwrap_or_else(PoisonError::into_inner);
         let (ours, others) =
-            hosted.drain(..).partition(|h| usize::from(h.shard().0) % fronts_count == usize::from(front));
+            hosted.drain(..).partition(|h| usize::from(h.shard().0) % workers_count == usize::from(worker));
         *hosted = others;
         ours
     }
@@ -200,27 +205,28 @@ impl Node {
     #[must_use]
     pub fn stats(&self) -> Vec<ShardStats> {
         let now_us = self.shared.clock.mono_us();
-        let aged = |stats: ShardStats| {
-            let lag_us = stats.tier_lacks_since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
+        let with_tier_lag = |stats: ShardStats| {
+            let lag_us = stats.tier_pending_since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
             ShardStats { tier_lag_seconds: lag_us.div_ceil(1_000_000), ..stats }
         };
         let shards_count = self.report.placement.shards_count.into();
-        self.shared.boards.iter().take(shards_count).map(Board::stats).map(aged).collect()
+        self.shared.published_stats.iter().take(shards_count).map(PublishedStats::stats).map(with_tier_lag).collect()
     }
 
     /// Returns the name and statistics of each storage-class shard that this node currently serves.
     #[must_use]
     pub fn class_stats(&self) -> Vec<(&'static str, ShardStats)> {
-        let of = |(group, shard): &(GroupId, ShardId)| {
-            Some((group.class_name()?, self.shared.boards[usize::from(shard.0)].stats()))
+        let named_stats = |(group, shard): &(GroupId, ShardId)| {
+            Some((group.class_name()?, self.shared.published_stats[usize::from(shard.0)].stats()))
         };
-        self.shared.routes.classes().iter().filter_map(of).filter(|(_, stats)| stats.has_tier).collect()
+        self.shared.routes.classes().iter().filter_map(named_stats).filter(|(_, stats)| stats.has_tier).collect()
     }
 
     /// Returns the names of the storage-class shards that this node owns but cannot open.
     #[must_use]
     pub fn unavailable_classes(&self) -> Vec<&'static str> {
-        let is_unavailable = |shard: ShardId| self.shared.boards[usize::from(shard.0)].stats().is_class_unavailable;
+        let is_unavailable =
+            |shard: ShardId| self.shared.published_stats[usize::from(shard.0)].stats().is_class_unavailable;
         let classes = self.shared.routes.classes().iter().filter(|(_, shard)| is_unavailable(*shard));
         classes.filter_map(|(group, _)| group.class_name()).collect()
     }
@@ -228,16 +234,16 @@ impl Node {
     /// Makes the shards reject new appends, and waits until all accepted requests are durable and have replies. Returns
     /// false if that takes longer than `timeout`. Workers must keep draining their ports meanwhile.
     #[must_use]
-    pub fn drain(&self, patience: Duration) -> bool {
+    pub fn drain(&self, timeout: Duration) -> bool {
         for inbox in self.shared.inboxes.iter() {
-            inbox.raise(&inbox.drain);
+            inbox.set_flag(&inbox.drain);
         }
         let start = Instant::now();
-        while !self.shared.boards.iter().all(Board::drained) {
-            if start.elapsed() > patience {
+        while !self.shared.published_stats.iter().all(PublishedStats::is_drained) {
+            if start.elapsed() > timeout {
                 return false;
             }
-            thread::sleep(DRAIN_LOOK);
+            thread::sleep(DRAIN_POLL_INTERVAL);
         }
         true
     }
@@ -252,14 +258,14 @@ impl Node {
     /// # Errors
     ///
     /// If the clean shutdown cannot be recorded. Durable data is not affected.
-    pub fn leave(mut self) -> std::io::Result<()> {
-        self.end_threads();
-        self.directory.leave()
+    pub fn shut_down(mut self) -> std::io::Result<()> {
+        self.stop_threads();
+        self.directory.mark_clean_shutdown()
     }
 
-    fn end_threads(&mut self) {
+    fn stop_threads(&mut self) {
         for inbox in self.shared.inboxes.iter() {
-            inbox.raise(&inbox.stop);
+            inbox.set_flag(&inbox.stop);
         }
         for thread in self.threads.drain(..) {
             // A panic in the thread has already exited the process.
@@ -270,13 +276,13 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.end_threads();
+        self.stop_threads();
     }
 }
 
 /// Returns the driver to use, and the reason for the startup report.
-fn choose(asked: Driver) -> Result<(DriverKind, String), StartError> {
-    match asked {
+fn choose_driver(requested: Driver) -> Result<(DriverKind, String), StartError> {
+    match requested {
         Driver::Threads => Ok((DriverKind::Threads, "selected with --driver".to_owned())),
         Driver::Glommio => match glommio::probe() {
             Ok(()) => Ok((DriverKind::Glommio, "selected with --driver".to_owned())),
@@ -296,20 +302,24 @@ fn choose(asked: Driver) -> Result<(DriverKind, String), StartError> {
 }
 
 /// Creates the queues and other state that the node's threads share.
-fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) -> Result<Arc<Shared>, StartError> {
-    let shards = 0..usize::from(directory.recorded.placement.shards_count) + config.classes().len();
+fn create_shared_state(
+    config: &NodeConfig,
+    directory: &DataDirectory,
+    device: DeviceProbe,
+) -> Result<Arc<SharedState>, StartError> {
+    let shards = 0..usize::from(directory.superblock.placement.shards_count) + config.class_groups().len();
     let failed = || StartError::io("create an eventfd for", &directory.dir);
-    let lanes = || (0..config.fronts).map(|_| Arc::new(Lane::default())).collect();
+    let lanes = || (0..config.workers).map(|_| Arc::new(Lane::default())).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
-    let fronts = (0..config.fronts).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
-    let routes = Routes::of_one_node(directory.recorded.placement).with_classes(config.classes());
-    let peers = PeerLanes::new(&config.voters, &routes, config.fronts).map(Arc::new);
+    let workers = (0..config.workers).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
+    let routes = Routes::for_single_node(directory.superblock.placement).with_classes(config.class_groups());
+    let peers = PeerLanes::new(&config.voters, &routes, config.workers).map(Arc::new);
     let clock = Clock::start();
-    Ok(Arc::new(Shared {
+    Ok(Arc::new(SharedState {
         clock,
         throttle: Throttle::new(clock),
         durability: device.durability(),
-        write_here_bytes_max: config.write_here_bytes_max,
+        blocking_write_bytes_max: config.blocking_write_bytes_max,
         pin_threads: config.pin_threads,
         routes,
         peers,
@@ -317,22 +327,26 @@ fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) ->
         basins: Arc::default(),
         tokens: Arc::default(),
         inboxes: inboxes.collect::<Result<_, StartError>>()?,
-        fronts: fronts.collect::<Result<_, StartError>>()?,
-        boards: shards.map(|_| Board::default()).collect(),
+        workers: workers.collect::<Result<_, StartError>>()?,
+        published_stats: shards.map(|_| PublishedStats::default()).collect(),
     }))
 }
 
 /// Starts a thread for each storage-class shard.
-fn start_classes(config: &NodeConfig, shared: &Arc<Shared>, dir: &Path) -> Result<Vec<JoinHandle<()>>, StartError> {
+fn start_classes(
+    config: &NodeConfig,
+    shared: &Arc<SharedState>,
+    dir: &Path,
+) -> Result<Vec<JoinHandle<()>>, StartError> {
     let Some(journals) = &config.journals else { return Ok(Vec::new()) };
     let start = |&(group, shard): &(GroupId, ShardId)| {
-        let seat = Seat { shard, shared: Arc::clone(shared) };
+        let context = ShardContext { shard, shared: Arc::clone(shared) };
         let dir = dir.join(format!("{}.tmp", group.class_name().expect("the group belongs to a storage class")));
         let failed = StartError::io("start a thread for", &dir);
-        class::start(ClassRoom {
-            seat,
+        class::start(ClassShardSetup {
+            context,
             group,
-            config: config.class(group),
+            config: config.class_config(group),
             journals: journals.clone(),
             dir: dir.clone(),
         })
@@ -342,91 +356,93 @@ fn start_classes(config: &NodeConfig, shared: &Arc<Shared>, dir: &Path) -> Resul
 }
 
 /// A function that recovers a state machine from its log.
-type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, Recovered), RecoveryError>;
+type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, RecoverySummary), RecoveryError>;
 
 /// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered and
 /// `after_recovery` has succeeded.
-fn start_threads<M: Machine + 'static>(
-    rooms: Vec<Room>,
+fn start_threads<M: StateMachine + 'static>(
+    setups: Vec<ShardSetup>,
     driver: DriverKind,
     recover: Recover<M>,
-    settle: impl FnOnce() -> Result<(), StartError>,
-) -> Result<(Vec<JoinHandle<()>>, Vec<Recovered>), StartError> {
+    after_recovery: impl FnOnce() -> Result<(), StartError>,
+) -> Result<(Vec<JoinHandle<()>>, Vec<RecoverySummary>), StartError> {
     let mut threads = Vec::new();
-    let mut gates = Vec::new();
-    for room in rooms {
+    let mut handshakes = Vec::new();
+    for setup in setups {
         let (to_node, from_shard) = bounded(1);
         let (to_shard, from_node) = bounded(1);
-        let gate = Gate { to_node, from_node };
-        let name = format!("shard-{}", room.seat.shard.0);
-        let path = room.log.path().to_owned();
+        let handshake = StartupHandshake { to_node, from_node };
+        let name = format!("shard-{}", setup.context.shard.0);
+        let path = setup.log.path().to_owned();
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let _guard = StopOnPanic;
-            if let Err(error) = live(room, driver, recover, &gate) {
-                let _ = gate.to_node.send(Err(error));
+            let _guard = ExitOnPanic;
+            if let Err(error) = run_shard_thread(setup, driver, recover, &handshake) {
+                let _ = handshake.to_node.send(Err(error));
             }
         });
         threads.push(thread.map_err(StartError::io("start a thread for", &path))?);
-        gates.push((to_shard, from_shard));
+        handshakes.push((to_shard, from_shard));
     }
-    let answer = |from_shard: &Receiver<_>| from_shard.recv().expect("a shard thread reports its startup result");
+    let receive_result =
+        |from_shard: &Receiver<_>| from_shard.recv().expect("a shard thread reports its startup result");
     // A shard thread exits if its channel is dropped before the start signal.
-    let recovered = gates.iter().map(|(_, from_shard)| answer(from_shard)).collect::<Result<_, _>>()?;
-    settle()?;
-    for (to_shard, _) in &gates {
+    let recovered = handshakes.iter().map(|(_, from_shard)| receive_result(from_shard)).collect::<Result<_, _>>()?;
+    after_recovery()?;
+    for (to_shard, _) in &handshakes {
         to_shard.send(()).expect("the shard thread waits for the start signal");
     }
-    for (_, from_shard) in &gates {
-        answer(from_shard)?;
+    for (_, from_shard) in &handshakes {
+        receive_result(from_shard)?;
     }
     Ok((threads, recovered))
 }
 
 /// Recovers all shards in parallel, on temporary threads, for the inline driver.
-fn recover_all<M: Machine + Send + 'static>(
-    rooms: Vec<Room>,
+fn recover_all<M: StateMachine + Send + 'static>(
+    setups: Vec<ShardSetup>,
     recover: Recover<M>,
-) -> Result<(Vec<HostedShard>, Vec<Recovered>), StartError> {
+) -> Result<(Vec<HostedShard>, Vec<RecoverySummary>), StartError> {
     let has_ring = LogRing::probe().is_ok();
-    let recovered: Vec<Result<(Room, M, Recovered), StartError>> = thread::scope(|scope| {
-        let threads: Vec<_> = rooms.into_iter().map(|room| scope.spawn(move || recover_one(room, recover))).collect();
+    let recovered: Vec<Result<(ShardSetup, M, RecoverySummary), StartError>> = thread::scope(|scope| {
+        let threads: Vec<_> =
+            setups.into_iter().map(|setup| scope.spawn(move || recover_shard(setup, recover))).collect();
         threads.into_iter().map(|thread| thread.join().expect("a panic during recovery exits the process")).collect()
     });
     let mut hosted = Vec::new();
     let mut reports = Vec::new();
-    for one in recovered {
-        let (room, machine, report) = one?;
-        let files = files_of(&room, &report)?;
-        hosted.push(HostedShard::new(room, machine, files, has_ring));
+    for result in recovered {
+        let (setup, machine, report) = result?;
+        let files = open_segment_files(&setup, &report)?;
+        hosted.push(HostedShard::new(setup, machine, files, has_ring));
         reports.push(report);
     }
     Ok((hosted, reports))
 }
 
-fn recover_one<M>(room: Room, recover: Recover<M>) -> Result<(Room, M, Recovered), StartError> {
-    let _guard = StopOnPanic;
-    let image = DiskImage::open(&room.log, room.config.segment_bytes)?;
-    let shard = room.seat.shard;
-    let recovered = recover(room.config.clone(), &image).map_err(|error| match error.lacks_tier {
+fn recover_shard<M>(setup: ShardSetup, recover: Recover<M>) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
+    let _guard = ExitOnPanic;
+    let image = DiskImage::open(&setup.log, setup.config.segment_bytes)?;
+    let shard = setup.context.shard;
+    let recovered = recover(setup.config.clone(), &image).map_err(|error| match error.is_tier_missing {
         true => StartError::Settings(error.text),
         false => StartError::Recovery { shard, error },
     });
-    if let Some(unreadable) = image.into_unreadable(recovered.is_err()) {
+    if let Some(unreadable) = image.into_read_error(recovered.is_err()) {
         return Err(unreadable);
     }
     let (machine, report) = recovered?;
-    make_durable(&room.log, &report.replayed)?;
-    if let Some(used) = report.mend {
-        let path = room.log.checkpoint(used.other());
-        room.log.mend_checkpoint(used).map_err(StartError::io("repair the checkpoint copy", &path))?;
+    make_durable(&setup.log, &report.replayed)?;
+    if let Some(used) = report.checkpoint_repair_source {
+        let path = setup.log.checkpoint(used.other());
+        setup.log.repair_checkpoint(used).map_err(StartError::io("repair the checkpoint copy", &path))?;
     }
-    if let Some(list) = &report.relist {
-        let path = room.log.tables();
-        room.log.relist_tables(list).map_err(StartError::io("rewrite the table list", &path))?;
+    if let Some(list) = &report.new_table_list {
+        let path = setup.log.tables();
+        setup.log.replace_table_list(list).map_err(StartError::io("rewrite the table list", &path))?;
     }
-    remove_leftovers(&room.log, &report.tables);
-    remember(&room.log)?;
-    Ok((room, machine, report))
+    remove_orphan_tables(&setup.log, &report.tables);
+    ensure_marker(&setup.log)?;
+    Ok((setup, machine, report))
 }
 
 /// Syncs the replayed segments and the log directory. A killed process can leave extents and new files in the page
@@ -436,7 +452,7 @@ fn make_durable(log: &LogDir, replayed: &[SegmentNo]) -> Result<(), StartError> 
         let path = log.segment(*segment);
         let synced = File::open(&path).and_then(|file| file.sync_data());
         #[cfg(feature = "faults")]
-        let synced = synced.and_then(|()| super::faults::check(super::faults::Point::Resync));
+        let synced = synced.and_then(|()| super::faults::check(super::faults::FaultPoint::Resync));
         synced.map_err(StartError::io("sync", &path))?;
     }
     log.sync().map_err(StartError::io("sync", log.path()))
@@ -444,7 +460,7 @@ fn make_durable(log: &LogDir, replayed: &[SegmentNo]) -> Result<(), StartError> 
 
 /// Removes tables that are not in the table list. A file that cannot be removed is harmless, and the next start tries
 /// again.
-fn remove_leftovers(log: &LogDir, tables: &[TableId]) {
+fn remove_orphan_tables(log: &LogDir, tables: &[TableId]) {
     for entry in fs::read_dir(log.path()).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let Some((name, id)) = name.to_str().and_then(|name| Some((name, LogDir::table_id(name)?))) else { continue };
@@ -456,8 +472,8 @@ fn remove_leftovers(log: &LogDir, tables: &[TableId]) {
 
 /// Creates the marker file for a log that has segments. The marker is absent if an older version created the log, or a
 /// crash preceded its creation.
-fn remember(log: &LogDir) -> Result<(), StartError> {
-    match log.has_segments().and_then(|has| if has { log.note_begun() } else { Ok(()) }) {
+fn ensure_marker(log: &LogDir) -> Result<(), StartError> {
+    match log.has_segments().and_then(|has| if has { log.create_marker() } else { Ok(()) }) {
         // If the disk is full, the next start creates the marker.
         Err(error) if !is_out_of_space(&error) => Err(StartError::io("create the marker file for", log.path())(error)),
         Ok(()) | Err(_) => Ok(()),
@@ -465,54 +481,63 @@ fn remember(log: &LogDir) -> Result<(), StartError> {
 }
 
 /// Opens the segments that the shard's log writer uses first.
-fn files_of(room: &Room, recovered: &Recovered) -> Result<SegmentFiles, StartError> {
-    let failed = StartError::io("open segments for writing in", room.log.path());
-    SegmentFiles::open(room.log.clone(), room.direct, &recovered.to_write).map_err(failed)
+fn open_segment_files(setup: &ShardSetup, recovered: &RecoverySummary) -> Result<SegmentFiles, StartError> {
+    let failed = StartError::io("open segments for writing in", setup.log.path());
+    SegmentFiles::open(setup.log.clone(), setup.direct, &recovered.writable_segments).map_err(failed)
 }
 
 /// A shard thread's channels for the startup handshake: recovered, start signal, started.
-struct Gate {
-    to_node: Sender<Result<Recovered, StartError>>,
+struct StartupHandshake {
+    to_node: Sender<Result<RecoverySummary, StartError>>,
     from_node: Receiver<()>,
 }
 
 /// The main function of a shard's thread.
-fn live<M: Machine>(room: Room, driver: DriverKind, recover: Recover<M>, gate: &Gate) -> Result<(), StartError> {
-    let (room, machine, recovered) = recover_one(room, recover)?;
-    let files = files_of(&room, &recovered)?;
-    let Room { seat, log, config, direct } = room;
+fn run_shard_thread<M: StateMachine>(
+    setup: ShardSetup,
+    driver: DriverKind,
+    recover: Recover<M>,
+    handshake: &StartupHandshake,
+) -> Result<(), StartError> {
+    let (setup, machine, recovered) = recover_shard(setup, recover)?;
+    let files = open_segment_files(&setup, &recovered)?;
+    let ShardSetup { context, log, config, direct } = setup;
     let segment_bytes = config.segment_bytes;
-    if gate.to_node.send(Ok(recovered.clone())).is_err() || gate.from_node.recv().is_err() {
+    if handshake.to_node.send(Ok(recovered.clone())).is_err() || handshake.from_node.recv().is_err() {
         // Another shard failed to start.
         return Ok(());
     }
     let started = || {
-        if let Some(affinity) = seat.shared.pin_threads.then(Affinity::current).flatten() {
-            affinity.pin(seat.shared.fronts.len() + usize::from(seat.shard.0));
+        if let Some(affinity) = context.shared.pin_threads.then(Affinity::current).flatten() {
+            affinity.pin(context.shared.workers.len() + usize::from(context.shard.0));
         }
-        gate.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
+        handshake.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
     };
     let io_failed = || StartError::io("start background I/O for", log.path());
-    let inbox = seat.inbox();
+    let inbox = context.inbox();
     let housekeeper = Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox)).map_err(io_failed())?;
-    let durability = seat.shared.durability;
+    let durability = context.shared.durability;
     match driver {
         DriverKind::Glommio => {
-            let executor = glommio::executor().map_err(|reason| StartError::Driver(format!("cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \
-             --driver inline")))?;
+            let executor = glommio::executor().map_err(|reason| {
+                StartError::Driver(format!(
+                    "cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \
+             --driver inline"
+                ))
+            })?;
             let ring = LogRing::new(inbox.doorbell.as_fd(), durability).map_err(io_failed())?;
             let doorbell = inbox.doorbell.as_fd().try_clone_to_owned().map_err(io_failed())?;
-            let mut carrier = Carrier::new(machine, ring, files, housekeeper, seat.clone());
-            carrier.start();
+            let mut event_loop = EventLoop::new(machine, ring, files, housekeeper, context.clone());
+            event_loop.start();
             started();
-            glommio::run(&executor, &mut carrier, &seat, doorbell);
+            glommio::run(&executor, &mut event_loop, &context, doorbell);
         }
         DriverKind::Threads => {
             let helpers = HelperThreads::start(Arc::clone(inbox), durability).map_err(io_failed())?;
-            let mut carrier = Carrier::new(machine, helpers, files, housekeeper, seat.clone());
-            carrier.start();
+            let mut event_loop = EventLoop::new(machine, helpers, files, housekeeper, context.clone());
+            event_loop.start();
             started();
-            threads::run(&mut carrier, &seat);
+            threads::run(&mut event_loop, &context);
         }
         DriverKind::Inline => unreachable!("a hosted shard has no thread of its own"),
     }
@@ -524,4 +549,4 @@ fn live<M: Machine>(room: Room, driver: DriverKind, recover: Recover<M>, gate: &
 mod tests;
 
 /// Interval at which a drain checks for completion.
-const DRAIN_LOOK: Duration = Duration::from_millis(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -11,9 +11,9 @@ use model::{BasinId, BasinName, Batch, Failure, GroupId, NamePrefix, Slot, Strea
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::*;
-use crate::driver::HostedRest;
-use crate::driver::clerk::Clerk;
-use crate::event::{Append, Follow, Op, ReadLimits, Reply, StorageOf, StreamSpec, Target};
+use crate::driver::HostedIdleAction;
+use crate::driver::clerk::TestMachine;
+use crate::event::{Append, Follow, Op, ReadLimits, Reply, StreamSpec, Target, UsageScope};
 
 const DRIVERS: [Driver; 3] = [Driver::Inline, Driver::Glommio, Driver::Threads];
 
@@ -24,15 +24,15 @@ fn config(dir: &Path, driver: Driver) -> NodeConfig {
 }
 
 /// A node with a thread for each hosted shard, in place of workers. Dropping it stops the node.
-struct Running {
+struct RunningNode {
     node: Option<Node>,
     hosts: Vec<JoinHandle<()>>,
 }
 
-impl Running {
+impl RunningNode {
     fn new(node: Node) -> Self {
-        let fronts = u16::try_from(node.shared.fronts.len()).unwrap();
-        let hosted = (0..fronts).flat_map(|front| node.hosted_shards(front));
+        let workers = u16::try_from(node.shared.workers.len()).unwrap();
+        let hosted = (0..workers).flat_map(|worker| node.take_hosted_shards(worker));
         let host = |shard: HostedShard| {
             thread::Builder::new().name("shard-hosted".to_owned()).spawn(|| run_hosted(shard)).unwrap()
         };
@@ -41,7 +41,7 @@ impl Running {
     }
 }
 
-impl std::ops::Deref for Running {
+impl std::ops::Deref for RunningNode {
     type Target = Node;
 
     fn deref(&self) -> &Node {
@@ -49,7 +49,7 @@ impl std::ops::Deref for Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningNode {
     fn drop(&mut self) {
         drop(self.node.take());
         for host in self.hosts.drain(..) {
@@ -59,9 +59,9 @@ impl Drop for Running {
 }
 
 /// A waker for a thread that sleeps on an eventfd.
-struct Bell(OwnedFd);
+struct EventfdWaker(OwnedFd);
 
-impl Wake for Bell {
+impl Wake for EventfdWaker {
     fn wake(self: Arc<Self>) {
         rustix::io::write(&self.0, &1_u64.to_ne_bytes()).unwrap();
     }
@@ -69,28 +69,30 @@ impl Wake for Bell {
 
 /// Runs a hosted shard as a worker would.
 fn run_hosted(shard: HostedShard) {
-    let mut shard = shard.begin().unwrap();
-    let bell = Arc::new(Bell(eventfd(0, EventfdFlags::NONBLOCK).unwrap()));
+    let mut shard = shard.start().unwrap();
+    let bell = Arc::new(EventfdWaker(eventfd(0, EventfdFlags::NONBLOCK).unwrap()));
     let waker = Waker::from(Arc::clone(&bell));
     loop {
-        while shard.burst() > 0 {}
-        let timeout = match shard.rest(&waker) {
-            HostedRest::None => continue,
-            HostedRest::Stop => return,
-            HostedRest::Until(at_us) => at_us.map(|at_us| Duration::from_micros(at_us.saturating_sub(shard.now_us()))),
+        while shard.run_burst() > 0 {}
+        let timeout = match shard.prepare_sleep(&waker) {
+            HostedIdleAction::Continue => continue,
+            HostedIdleAction::Stop => return,
+            HostedIdleAction::SleepUntil(at_us) => {
+                at_us.map(|at_us| Duration::from_micros(at_us.saturating_sub(shard.now_us())))
+            }
         };
         let timeout = timeout.map(|timeout| Timespec::try_from(timeout).unwrap());
-        let (rang, called) = (shard.eventfd(), bell.0.as_fd());
-        let mut fds = [PollFd::new(&rang, PollFlags::IN), PollFd::new(&called, PollFlags::IN)];
+        let (doorbell, waker_fd) = (shard.eventfd(), bell.0.as_fd());
+        let mut fds = [PollFd::new(&doorbell, PollFlags::IN), PollFd::new(&waker_fd, PollFlags::IN)];
         poll(&mut fds, timeout.as_ref()).unwrap();
-        let rang = !fds[0].revents().is_empty();
+        let is_readable = !fds[0].revents().is_empty();
         let _ = rustix::io::read(&bell.0, &mut [0_u8; 8]);
-        shard.woken(rang);
+        shard.on_wake(is_readable);
     }
 }
 
-fn start(config: &NodeConfig) -> Running {
-    Running::new(Node::start_machines(config, Clerk::recover).unwrap_or_else(|error| panic!("{error}")))
+fn start(config: &NodeConfig) -> RunningNode {
+    RunningNode::new(Node::start_machines(config, TestMachine::recover).unwrap_or_else(|error| panic!("{error}")))
 }
 
 fn target() -> Target {
@@ -100,7 +102,7 @@ fn target() -> Target {
         basin: basin(),
         stream: StreamName::try_from("stream").unwrap(),
         incarnation: None,
-        ticket: model::claim::Ticket::default(),
+        create_token: model::claim::CreateToken::default(),
     }
 }
 
@@ -125,52 +127,56 @@ fn batch(bodies: &[&[u8]]) -> Batch {
 }
 
 /// Blocks until replies arrive, and passes them to `on_reply`. Fails the test on a timeout.
-fn answers(port: &mut FrontPort, mut answered: impl FnMut(u64, Reply)) {
+fn wait_for_replies(port: &mut WorkerPort, mut on_reply: impl FnMut(u64, Reply)) {
     loop {
         port.flush();
-        if port.drain(&mut answered) > 0 {
+        if port.drain(&mut on_reply) > 0 {
             return;
         }
         if port.prepare_sleep() {
             let timeout = Timespec { tv_sec: 20, tv_nsec: 0 };
             let fd = port.eventfd();
-            assert_eq!(poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)).unwrap(), 1, "timed out waiting for a reply");
-            port.awake();
+            assert_eq!(
+                poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)).unwrap(),
+                1,
+                "timed out waiting for a reply"
+            );
+            port.on_wake();
         }
     }
 }
 
 /// Sends one request and waits for its reply.
-fn ask(port: &mut FrontPort, shard: u16, token: u64, op: Op) -> Reply {
+fn call(port: &mut WorkerPort, shard: u16, token: u64, op: Op) -> Reply {
     let arrived_us = port.now_us();
     port.send(ShardId(shard), token, arrived_us, op).unwrap();
-    let mut answer = None;
-    answers(port, |got, reply| {
+    let mut received = None;
+    wait_for_replies(port, |got, reply| {
         assert_eq!(got, token);
-        answer = Some(reply);
+        received = Some(reply);
     });
-    answer.expect("one reply arrived")
+    received.expect("one reply arrived")
 }
 
 #[test]
-fn every_effect_is_carried_out_and_every_event_reported() {
+fn every_effect_is_executed_and_every_event_delivered() {
     for driver in DRIVERS {
         let dir = tempfile::tempdir().unwrap();
         let node = start(&config(dir.path(), driver));
-        let mut port = node.front_port(0);
+        let mut port = node.take_worker_port(0);
         for shard in [0, 1] {
             assert!(matches!(
-                ask(&mut port, shard, 1, Op::CheckTail { target: target(), create: None }),
+                call(&mut port, shard, 1, Op::CheckTail { target: target(), create: None }),
                 Reply::Tail(_)
             ));
-            assert!(matches!(ask(&mut port, shard, 2, write(40_000)), Reply::Done));
-            assert!(matches!(ask(&mut port, shard, 3, Op::GetStreamConfig { target: target() }), Reply::Done));
-            assert!(matches!(ask(&mut port, shard, 4, Op::DeleteStream { target: target() }), Reply::Done));
+            assert!(matches!(call(&mut port, shard, 2, write(40_000)), Reply::Done));
+            assert!(matches!(call(&mut port, shard, 3, Op::GetStreamConfig { target: target() }), Reply::Done));
+            assert!(matches!(call(&mut port, shard, 4, Op::DeleteStream { target: target() }), Reply::Done));
         }
         let create = Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None };
-        assert!(matches!(ask(&mut port, 0, 5, create), Reply::Basin(..)));
+        assert!(matches!(call(&mut port, 0, 5, create), Reply::Basin(..)));
         assert!(node.basins().get(&basin()).is_some(), "a change is visible before the reply that follows it");
-        assert!(matches!(ask(&mut port, 0, 6, Op::DeleteBasin { basin: basin() }), Reply::Done));
+        assert!(matches!(call(&mut port, 0, 6, Op::DeleteBasin { basin: basin() }), Reply::Done));
         drop(node);
         let checkpoint = dir.path().join("data/log/01/checkpoint");
         assert_eq!(fs::read(checkpoint).unwrap(), b"checkpoint");
@@ -178,18 +184,18 @@ fn every_effect_is_carried_out_and_every_event_reported() {
 }
 
 #[test]
-fn many_open_requests_on_two_fronts_are_all_answered() {
+fn concurrent_requests_from_two_workers_all_get_replies() {
     const REQUESTS: u64 = 3000;
     for driver in DRIVERS {
         let dir = tempfile::tempdir().unwrap();
-        let node = start(&NodeConfig { fronts: 2, ..config(dir.path(), driver) });
+        let node = start(&NodeConfig { workers: 2, ..config(dir.path(), driver) });
         thread::scope(|scope| {
-            for front in [0, 1] {
-                let mut port = node.front_port(front);
+            for worker in [0, 1] {
+                let mut port = node.take_worker_port(worker);
                 scope.spawn(move || {
-                    let (mut sent, mut answered) = (0, 0);
-                    while answered < REQUESTS {
-                        while sent < REQUESTS && sent - answered < 100 {
+                    let (mut sent, mut replied) = (0, 0);
+                    while replied < REQUESTS {
+                        while sent < REQUESTS && sent - replied < 100 {
                             let shard = ShardId(u16::try_from(sent % 2).unwrap());
                             let op = if sent % 7 == 3 {
                                 Op::CheckTail { target: target(), create: None }
@@ -199,7 +205,7 @@ fn many_open_requests_on_two_fronts_are_all_answered() {
                             port.send(shard, sent, 0, op).unwrap();
                             sent += 1;
                         }
-                        answers(&mut port, |_, _| answered += 1);
+                        wait_for_replies(&mut port, |_, _| replied += 1);
                     }
                 });
             }
@@ -211,20 +217,20 @@ fn many_open_requests_on_two_fronts_are_all_answered() {
 }
 
 #[test]
-fn a_drain_waits_for_what_is_open_and_a_cancelled_follow_is_not() {
+fn a_drain_fails_open_follows_but_not_cancelled_ones() {
     for driver in DRIVERS {
         let dir = tempfile::tempdir().unwrap();
         let node = start(&config(dir.path(), driver));
-        let mut port = node.front_port(0);
+        let mut port = node.take_worker_port(0);
         let follow = || Op::Follow(Follow { target: target(), from_seq_num: 0, limits: ReadLimits::default() });
         port.send(ShardId(0), 1, 0, follow()).unwrap();
         port.send(ShardId(0), 2, 0, follow()).unwrap();
         port.send(ShardId(0), 0, 0, Op::CancelFollow(1)).unwrap();
-        answers(&mut port, |token, reply| panic!("unexpected reply {reply:?} to request {token}"));
+        wait_for_replies(&mut port, |token, reply| panic!("unexpected reply {reply:?} to request {token}"));
         assert_eq!(port.outstanding(), 1);
         assert!(node.drain(Duration::from_secs(20)));
         let mut failures = Vec::new();
-        answers(&mut port, |token, reply| failures.push((token, reply)));
+        wait_for_replies(&mut port, |token, reply| failures.push((token, reply)));
         let [(2, Reply::Failed(Failure::Unavailable(Unavailable::Draining)))] = failures[..] else {
             panic!("{failures:?}")
         };
@@ -232,25 +238,25 @@ fn a_drain_waits_for_what_is_open_and_a_cancelled_follow_is_not() {
 }
 
 #[test]
-fn a_restart_finds_the_segment_and_a_damaged_shard_keeps_all_from_starting() {
+fn a_restart_recovers_the_segment_and_one_corrupt_shard_fails_startup() {
     let dir = tempfile::tempdir().unwrap();
     for (driver, segments) in [(Driver::Auto, 0), (Driver::Threads, 1)] {
         let node = start(&config(dir.path(), driver));
-        let mut port = node.front_port(0);
-        assert!(matches!(ask(&mut port, 0, 1, write(100)), Reply::Done));
-        assert!(matches!(ask(&mut port, 1, 2, write(100)), Reply::Done));
+        let mut port = node.take_worker_port(0);
+        assert!(matches!(call(&mut port, 0, 1, write(100)), Reply::Done));
+        assert!(matches!(call(&mut port, 1, 2, write(100)), Reply::Done));
         println!("{}", node.report());
         assert!(node.report().recovered.iter().all(|recovered| recovered.streams_count == segments));
-        let second = Node::start_machines(&config(dir.path(), driver), Clerk::recover);
+        let second = Node::start_machines(&config(dir.path(), driver), TestMachine::recover);
         assert!(matches!(second, Err(StartError::InUse { process: Some(_), .. })));
     }
     fs::write(dir.path().join("data/log/01/checkpoint"), b"corrupt").unwrap();
-    let refusal = Node::start_machines(&config(dir.path(), Driver::Threads), Clerk::recover).unwrap_err();
-    assert_eq!(refusal.to_string(), "shard 1: the checkpoint is corrupt");
+    let error = Node::start_machines(&config(dir.path(), Driver::Threads), TestMachine::recover).unwrap_err();
+    assert_eq!(error.to_string(), "shard 1: the checkpoint is corrupt");
 }
 
 #[test]
-fn appends_are_found_again_by_the_other_driver() {
+fn a_log_written_with_one_driver_is_recovered_by_another() {
     const STREAMS: u64 = 40;
     let dir = tempfile::tempdir().unwrap();
     let to = |node: &Node, n: u64| {
@@ -259,8 +265,8 @@ fn appends_are_found_again_by_the_other_driver() {
         (node.routes().shard(group).unwrap(), Target { group, stream, ..target() })
     };
     for (round, driver) in [Driver::Inline, Driver::Glommio, Driver::Threads].into_iter().enumerate() {
-        let node = Running::new(Node::start(config(dir.path(), driver)).unwrap());
-        let mut port = node.front_port(0);
+        let node = RunningNode::new(Node::start(config(dir.path(), driver)).unwrap());
+        let mut port = node.take_worker_port(0);
         for n in 0..STREAMS {
             let (shard, target) = to(&node, n);
             let append = Append {
@@ -276,7 +282,7 @@ fn appends_are_found_again_by_the_other_driver() {
         }
         let mut appended = 0;
         while appended < STREAMS {
-            answers(&mut port, |token, reply| {
+            wait_for_replies(&mut port, |token, reply| {
                 let Reply::Appended(ack) = reply else { panic!("{token}: {reply:?}") };
                 assert_eq!(ack.end.seq_num, 2 * round as u64 + 2);
                 appended += 1;
@@ -291,9 +297,9 @@ fn appends_are_found_again_by_the_other_driver() {
 }
 
 /// Runs `test` in a child process with the given scenario, and returns its exit status.
-fn exit_status(test: &str, what: &str) -> Option<i32> {
+fn exit_status(test: &str, scenario: &str) -> Option<i32> {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", test, "--nocapture"]).env(CHILD, what);
+    child.args(["--exact", test, "--nocapture"]).env(CHILD, scenario);
     child.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
     child.status().unwrap().code()
 }
@@ -302,7 +308,7 @@ const CHILD: &str = "MILLRACE_TEST_CHILD";
 
 #[test]
 fn a_failed_device_and_a_panic_end_the_process_each_with_its_own_status() {
-    let Ok(what) = std::env::var(CHILD) else {
+    let Ok(scenario) = std::env::var(CHILD) else {
         let test = "driver::node::tests::a_failed_device_and_a_panic_end_the_process_each_with_its_own_status";
         for driver in ["inline", "glommio", "threads"] {
             assert_eq!(exit_status(test, &format!("{driver} device")), Some(super::super::EXIT_DEVICE), "{driver}");
@@ -311,21 +317,21 @@ fn a_failed_device_and_a_panic_end_the_process_each_with_its_own_status() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let driver = match what.split(' ').next() {
+    let driver = match scenario.split(' ').next() {
         Some("inline") => Driver::Inline,
         Some("glommio") => Driver::Glommio,
         _ => Driver::Threads,
     };
     let node = start(&config(dir.path(), driver));
-    let mut port = node.front_port(0);
-    let op = if what.ends_with("panic") {
+    let mut port = node.take_worker_port(0);
+    let op = if scenario.ends_with("panic") {
         Op::EnsureBasin { basin: basin(), config: BasinConfig::default() }
     } else {
         // A reply to a write implies that the segment is ready.
-        assert!(matches!(ask(&mut port, 0, 1, write(100)), Reply::Done));
-        Op::MeterStorage(StorageOf::BasinsAfter(BasinId(0)))
+        assert!(matches!(call(&mut port, 0, 1, write(100)), Reply::Done));
+        Op::MeterStorage(UsageScope::BasinsAfter(BasinId(0)))
     };
-    let _ = ask(&mut port, 0, 2, op);
+    let _ = call(&mut port, 0, 2, op);
     unreachable!("the process has exited");
 }
 
@@ -334,7 +340,7 @@ fn an_idle_node_uses_no_cpu() {
     for driver in DRIVERS {
         let dir = tempfile::tempdir().unwrap();
         let node = start(&config(dir.path(), driver));
-        assert!(matches!(ask(&mut node.front_port(0), 0, 1, write(100)), Reply::Done));
+        assert!(matches!(call(&mut node.take_worker_port(0), 0, 1, write(100)), Reply::Done));
         thread::sleep(Duration::from_millis(200));
         let before = shard_cpu_ticks();
         thread::sleep(Duration::from_millis(1500));
@@ -361,25 +367,25 @@ fn shard_cpu_ticks() -> std::collections::BTreeMap<String, u64> {
 /// Run manually: `cargo test --release -p millrace-engine -- --ignored --nocapture benchmark_drivers`.
 #[test]
 #[ignore = "benchmark without assertions"]
-fn driver_figures() {
+fn benchmark_drivers() {
     const RUN: Duration = Duration::from_millis(400);
     // Interleave the variants, so that a load spike does not affect only one of them.
     for (open, bytes) in [(1, 100), (4, 100), (16, 100), (64, 100), (256, 100), (1, 65_536), (4, 65_536), (16, 65_536)]
     {
         for round in 0..3 {
-            for (driver, write_here_bytes_max) in
+            for (driver, blocking_write_bytes_max) in
                 [(Driver::Glommio, 0), (Driver::Glommio, 1 << 20), (Driver::Threads, 0), (Driver::Threads, 1 << 20)]
             {
                 let dir = tempfile::Builder::new().tempdir_in(".").unwrap();
                 let one = NodeConfig {
                     shards: Some(1),
                     segment_bytes: 64 << 20,
-                    write_here_bytes_max,
+                    blocking_write_bytes_max,
                     ..config(dir.path(), driver)
                 };
                 let node = start(&one);
-                let mut port = node.front_port(0);
-                let _ = ask(&mut port, 0, 0, write(100));
+                let mut port = node.take_worker_port(0);
+                let _ = call(&mut port, 0, 0, write(100));
                 let (mut latencies_us, start) = (Vec::new(), Instant::now());
                 let mut free = open;
                 while start.elapsed() < RUN {
@@ -388,7 +394,7 @@ fn driver_figures() {
                         port.send(ShardId(0), now_us, now_us, write(bytes)).unwrap();
                     }
                     let mut got = Vec::new();
-                    answers(&mut port, |sent_us, _| got.push(sent_us));
+                    wait_for_replies(&mut port, |sent_us, _| got.push(sent_us));
                     let now_us = port.now_us();
                     free = got.len();
                     latencies_us.extend(got.iter().map(|sent_us| now_us - sent_us));
@@ -396,7 +402,7 @@ fn driver_figures() {
                 latencies_us.sort_unstable();
                 let at = |part: usize| latencies_us[(latencies_us.len() * part / 1000).min(latencies_us.len() - 1)];
                 println!(
-                    "{driver:?} here {write_here_bytes_max:>7} round {round} open {open:>3} x {bytes:>5} B: {:>7.0}/s p50 {:>5} p99 {:>5} us",
+                    "{driver:?} here {blocking_write_bytes_max:>7} round {round} open {open:>3} x {bytes:>5} B: {:>7.0}/s p50 {:>5} p99 {:>5} us",
                     latencies_us.len() as f64 / RUN.as_secs_f64(),
                     at(500),
                     at(990),

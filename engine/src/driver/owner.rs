@@ -22,71 +22,71 @@ use super::report::StartError;
 
 /// The locks of a data directory. No other process can open the directory until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Ownership {
+pub(super) struct DirectoryLock {
     /// The lock file. `None` if the directory is only inspected and has no lock file.
     file: Option<File>,
     _dir: File,
 }
 
-impl Ownership {
+impl DirectoryLock {
     /// Locks a data directory for a server. If it is in use, the error names the owner.
-    pub(super) fn take(dir: &Path) -> Result<Self, StartError> {
+    pub(super) fn acquire(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK);
         let failed = |error| StartError::io("lock", &path)(error);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
         let file = options.open(&path).map_err(failed)?;
-        let owned = Self::lock(dir, Some(file))?;
+        let lock = Self::lock(dir, Some(file))?;
         // The process ID is only informational, so ignore a full file system.
-        match owned.file.as_ref().map_or(Ok(()), sign) {
+        match lock.file.as_ref().map_or(Ok(()), write_pid) {
             Err(error) if !is_out_of_space(&error) => Err(failed(error)),
-            Ok(()) | Err(_) => Ok(owned),
+            Ok(()) | Err(_) => Ok(lock),
         }
     }
 
     /// Locks a directory for inspection, which keeps servers out. Modifies nothing.
-    pub(super) fn borrow(dir: &Path) -> Result<Self, StartError> {
+    pub(super) fn acquire_read_only(dir: &Path) -> Result<Self, StartError> {
         Self::lock(dir, File::open(dir.join(LOCK)).ok())
     }
 
     fn lock(dir: &Path, file: Option<File>) -> Result<Self, StartError> {
         let directory = File::open(dir).map_err(StartError::io("open", dir))?;
         let in_use = |held: &File| {
-            let process = holder(held).or_else(|| number(&dir.join(LOCK)));
+            let process = holder(held).or_else(|| read_pid(&dir.join(LOCK)));
             StartError::InUse { dir: dir.to_owned(), process }
         };
         if let Some(file) = &file {
-            match lock_within(file, LOCK_TIME) {
+            match lock_within(file, LOCK_TIMEOUT) {
                 Ok(true) => {}
                 Ok(false) => return Err(in_use(file)),
                 Err(error) => return Err(StartError::io("lock", &dir.join(LOCK))(error)),
             }
         }
         // Some file systems cannot lock directories.
-        match lock_within(&directory, LOCK_TIME) {
+        match lock_within(&directory, LOCK_TIMEOUT) {
             Ok(false) => Err(in_use(&directory)),
             Ok(true) | Err(_) => Ok(Self { file, _dir: directory }),
         }
     }
 
     /// Records a clean shutdown by emptying the lock file.
-    pub(super) fn leave(&self) -> io::Result<()> {
+    pub(super) fn mark_clean_shutdown(&self) -> io::Result<()> {
         self.file.as_ref().map_or(Ok(()), |file| file.set_len(0))
     }
 }
 
 /// Writes this process's ID to the lock file. Overwrites in place, because the file system may be full.
-fn sign(file: &File) -> io::Result<()> {
-    let number = format!("{}\n", std::process::id());
-    file.write_all_at(number.as_bytes(), 0)?;
-    file.set_len(number.len() as u64)
+fn write_pid(file: &File) -> io::Result<()> {
+    let pid = format!("{}\n", std::process::id());
+    file.write_all_at(pid.as_bytes(), 0)?;
+    file.set_len(pid.len() as u64)
 }
 
 /// Waits until no process has a segment of this log open for writing, and the kernel has finished the I/O of any killed
 /// process.
 pub(super) fn wait_for_writers(dir: &Path, log: &LogDir) -> Result<(), StartError> {
     let list = || StartError::io("list", log.path());
-    let until = Instant::now() + WRITERS_TIME;
+    let until = Instant::now() + WRITERS_TIMEOUT;
     for entry in fs::read_dir(log.path()).map_err(list())? {
         let path = entry.map_err(list())?.path();
         if path.extension().is_none_or(|extension| extension != "seg" && extension != "tmp") {
@@ -109,7 +109,7 @@ fn lock_within(file: &File, time: Duration) -> io::Result<bool> {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(true),
             Err(Errno::WOULDBLOCK) if Instant::now() >= until => return Ok(false),
-            Err(Errno::WOULDBLOCK) => thread::sleep(LOCK_LOOK),
+            Err(Errno::WOULDBLOCK) => thread::sleep(LOCK_POLL_INTERVAL),
             Err(Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -122,11 +122,11 @@ pub enum DirectoryUser {
     /// The process with this ID.
     Process(u32),
     /// A process that is not visible to this one, for example in another PID namespace.
-    Unseen,
+    UnknownProcess,
     /// No process. The last owner shut down cleanly, or there was none.
-    Nobody,
+    Unused,
     /// No process. The last owner had this ID and did not shut down cleanly.
-    NobodyAfter(u32),
+    UncleanShutdown(u32),
 }
 
 /// Returns the process that uses a data directory.
@@ -136,7 +136,7 @@ pub enum DirectoryUser {
 /// If `dir` is not a data directory, or its locks cannot be checked.
 pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
     fs::metadata(dir.join(SUPERBLOCK))?;
-    let number = number(&dir.join(LOCK));
+    let pid = read_pid(&dir.join(LOCK));
     for path in [dir.join(LOCK), dir.to_owned()] {
         let file = match File::open(path) {
             Ok(file) => file,
@@ -144,11 +144,11 @@ pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
             Err(error) => return Err(error),
         };
         if flock(&file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK) {
-            let seen = number.filter(|process| is_owner(*process, Some(dir)).is_ok_and(|is_owner| is_owner));
-            return Ok(holder(&file).or(seen).map_or(DirectoryUser::Unseen, DirectoryUser::Process));
+            let verified_pid = pid.filter(|process| is_owner(*process, Some(dir)).is_ok_and(|is_owner| is_owner));
+            return Ok(holder(&file).or(verified_pid).map_or(DirectoryUser::UnknownProcess, DirectoryUser::Process));
         }
     }
-    Ok(number.map_or(DirectoryUser::Nobody, DirectoryUser::NobodyAfter))
+    Ok(pid.map_or(DirectoryUser::Unused, DirectoryUser::UncleanShutdown))
 }
 
 /// Returns whether `process` holds the locks of the data directory `dir`, or of any data directory if `dir` is `None`.
@@ -161,16 +161,16 @@ pub fn is_owner(process: u32, dir: Option<&Path>) -> io::Result<bool> {
     let wanted = dir.map(|dir| [identity(dir.join(LOCK)), identity(dir.to_owned())]);
     for entry in fs::read_dir(format!("/proc/{process}/fd"))? {
         let descriptor = entry?;
-        let fits = match &wanted {
+        let is_match = match &wanted {
             Some(wanted) => {
-                let is = identity(descriptor.path());
-                is.is_some() && wanted.contains(&is)
+                let actual = identity(descriptor.path());
+                actual.is_some() && wanted.contains(&actual)
             }
             None => fs::read_link(descriptor.path())
                 .is_ok_and(|target| target.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCK))),
         };
         let info = Path::new("/proc").join(process.to_string()).join("fdinfo").join(descriptor.file_name());
-        if fits && fs::read_to_string(info).is_ok_and(|info| info.contains("FLOCK")) {
+        if is_match && fs::read_to_string(info).is_ok_and(|info| info.contains("FLOCK")) {
             return Ok(true);
         }
     }
@@ -181,21 +181,21 @@ pub fn is_owner(process: u32, dir: Option<&Path>) -> io::Result<bool> {
 fn holder(file: &File) -> Option<u32> {
     let file = file.metadata().ok()?;
     let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
-    let place = format!("{major:02x}:{minor:02x}:{}", file.ino());
-    holder_in(&fs::read_to_string("/proc/locks").ok()?, &place)
+    let inode_key = format!("{major:02x}:{minor:02x}:{}", file.ino());
+    holder_in(&fs::read_to_string("/proc/locks").ok()?, &inode_key)
 }
 
 /// Finds the lock holder in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 4242 fd:01:131074 0 EOF`.
-fn holder_in(locks: &str, place: &str) -> Option<u32> {
+fn holder_in(locks: &str, inode_key: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, "FLOCK", _, _, process, at, ..] = fields[..] else { return None };
-        (at == place).then(|| process.parse().ok().filter(|process| *process > 0))?
+        (at == inode_key).then(|| process.parse().ok().filter(|process| *process > 0))?
     })
 }
 
 /// Reads the process ID from a lock file.
-fn number(path: &Path) -> Option<u32> {
+fn read_pid(path: &Path) -> Option<u32> {
     let mut text = String::new();
     File::open(path).ok()?.read_to_string(&mut text).ok()?;
     text.trim().parse().ok()
@@ -203,46 +203,46 @@ fn number(path: &Path) -> Option<u32> {
 
 pub(super) const LOCK: &str = "millrace.lock";
 /// A lock that is held for longer than this belongs to a running owner.
-const LOCK_TIME: Duration = Duration::from_millis(200);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum wait for a slow device to finish the I/O of a killed process.
-const WRITERS_TIME: Duration = Duration::from_secs(10);
-const LOCK_LOOK: Duration = Duration::from_millis(10);
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::files::{For, make_dir, make_file, open_log_file};
+    use crate::driver::files::{OpenMode, create_private_dir, create_private_file, open_log_file};
 
     #[test]
     fn a_directory_whose_lock_file_was_removed_is_still_owned() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(SUPERBLOCK), b"").unwrap();
-        let owner = Ownership::take(dir.path()).unwrap();
-        let us = std::process::id();
-        assert!(is_owner(us, Some(dir.path())).unwrap());
+        let owner = DirectoryLock::acquire(dir.path()).unwrap();
+        let pid = std::process::id();
+        assert!(is_owner(pid, Some(dir.path())).unwrap());
         for removed in [false, true] {
             if removed {
                 fs::remove_file(dir.path().join(LOCK)).unwrap();
             }
-            assert_eq!(directory_user(dir.path()).unwrap(), DirectoryUser::Process(us));
-            let refusal = Ownership::take(dir.path()).unwrap_err().to_string();
-            assert!(refusal.ends_with(&format!("is in use by process {us}")), "{refusal}");
+            assert_eq!(directory_user(dir.path()).unwrap(), DirectoryUser::Process(pid));
+            let error = DirectoryLock::acquire(dir.path()).unwrap_err().to_string();
+            assert!(error.ends_with(&format!("is in use by process {pid}")), "{error}");
         }
         drop(owner);
-        drop(Ownership::take(dir.path()).unwrap());
-        assert_eq!(directory_user(dir.path()).unwrap(), DirectoryUser::NobodyAfter(us));
+        drop(DirectoryLock::acquire(dir.path()).unwrap());
+        assert_eq!(directory_user(dir.path()).unwrap(), DirectoryUser::UncleanShutdown(pid));
     }
 
     #[test]
-    fn a_look_into_a_directory_leaves_no_trace() {
+    fn a_read_only_lock_modifies_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let look = Ownership::borrow(dir.path()).unwrap();
+        let lock = DirectoryLock::acquire_read_only(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        assert!(matches!(Ownership::borrow(dir.path()), Err(StartError::InUse { .. })));
-        drop(look);
-        drop(Ownership::take(dir.path()).unwrap());
+        assert!(matches!(DirectoryLock::acquire_read_only(dir.path()), Err(StartError::InUse { .. })));
+        drop(lock);
+        drop(DirectoryLock::acquire(dir.path()).unwrap());
         let before = fs::read(dir.path().join(LOCK)).unwrap();
-        drop(Ownership::borrow(dir.path()).unwrap());
+        drop(DirectoryLock::acquire_read_only(dir.path()).unwrap());
         assert_eq!(fs::read(dir.path().join(LOCK)).unwrap(), before);
     }
 
@@ -250,22 +250,22 @@ mod tests {
     fn a_segment_that_is_being_written_is_waited_for() {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), model::ShardId(0));
-        make_dir(log.path()).unwrap();
+        create_private_dir(log.path()).unwrap();
         let segment = log.segment(crate::log::SegmentNo(1));
-        make_file(&segment).unwrap();
-        let writing = open_log_file(&segment, false, For::Writes).unwrap();
-        let ends = thread::spawn(move || {
+        create_private_file(&segment).unwrap();
+        let writing = open_log_file(&segment, false, OpenMode::ReadWrite).unwrap();
+        let writer = thread::spawn(move || {
             thread::sleep(Duration::from_millis(300));
             drop(writing);
         });
-        let began = Instant::now();
+        let started = Instant::now();
         wait_for_writers(dir.path(), &log).unwrap();
-        assert!(began.elapsed() >= Duration::from_millis(200));
-        ends.join().unwrap();
+        assert!(started.elapsed() >= Duration::from_millis(200));
+        writer.join().unwrap();
     }
 
     #[test]
-    fn the_kernel_tells_who_holds_a_lock() {
+    fn the_lock_holder_is_parsed_from_proc_locks() {
         let locks = "1: POSIX  ADVISORY  WRITE 7 fd:01:99 0 EOF\n2: FLOCK  ADVISORY  WRITE 4242 fd:01:131074 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 8 fd:01:131074 0 EOF\n3: FLOCK  ADVISORY  WRITE 0 00:2a:5 0 EOF\n";
         assert_eq!(holder_in(locks, "fd:01:131074"), Some(4242));

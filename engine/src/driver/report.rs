@@ -9,7 +9,7 @@ use model::ShardId;
 use model::placement::Placement;
 
 use super::device::{DeviceProbe, DurabilityOp};
-use crate::shard::{Recovered, RecoveryError};
+use crate::shard::{RecoveryError, RecoverySummary};
 
 /// The driver that runs the shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,9 +75,9 @@ pub struct NodeReport {
     /// Maximum number of segments in each shard's log.
     pub segments_max: u64,
     /// The result of recovery for each shard.
-    pub recovered: Vec<Recovered>,
+    pub recovered: Vec<RecoverySummary>,
     /// Duration of recovery, which runs for all shards in parallel.
-    pub recovery_took: Duration,
+    pub recovery_duration: Duration,
     /// The memory limits.
     pub memory: MemoryBudget,
 }
@@ -106,10 +106,10 @@ impl fmt::Display for NodeReport {
                 recovered.replayed_bytes >> 10,
                 count(recovered.torn_count, "torn extent"),
             )?;
-            if let Some(what) = &recovered.damaged_copy {
-                writeln!(f, "warning: {what}")?;
+            if let Some(detail) = &recovered.checkpoint_corruption {
+                writeln!(f, "warning: {detail}")?;
             }
-            if let Some(lost) = &recovered.lost {
+            if let Some(lost) = &recovered.discarded_corruption {
                 writeln!(f, "DATA LOST (allowed by --accept-data-loss): {lost}")?;
             }
         }
@@ -127,8 +127,8 @@ impl fmt::Display for NodeReport {
 
 /// Formats a count with a singular or plural noun, such as `1 shard` or `2 shards`.
 #[must_use]
-pub fn count(n: u64, what: &str) -> String {
-    format!("{n} {what}{}", if n == 1 { "" } else { "s" })
+pub fn count(n: u64, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
 /// The reason why a node cannot start. The message includes advice for the operator.
@@ -151,14 +151,14 @@ pub enum StartError {
         reason: String,
     },
     /// A newer version wrote the data directory in a format that this version does not support.
-    Later {
+    NewerFormat {
         /// The data directory.
         dir: PathBuf,
         /// The format, and the version that supports it.
         reason: String,
     },
     /// A file that was durable is missing or corrupt.
-    Damaged {
+    Corrupt {
         /// The data directory, or the affected subdirectory.
         dir: PathBuf,
         /// The problem and its remedy.
@@ -167,7 +167,7 @@ pub enum StartError {
     /// A system call failed.
     Io {
         /// The operation as a verb phrase, which is displayed between "cannot" and the path.
-        what: String,
+        operation: String,
         /// The affected file or directory.
         path: PathBuf,
         /// The operating system's error.
@@ -203,10 +203,10 @@ impl fmt::Display for StartError {
             Self::InUse { dir, process: None } => {
                 write!(f, "data directory {} is in use by another process", dir.display())
             }
-            Self::Directory { dir, reason } | Self::Later { dir, reason } | Self::Damaged { dir, reason } => {
+            Self::Directory { dir, reason } | Self::NewerFormat { dir, reason } | Self::Corrupt { dir, reason } => {
                 write!(f, "data directory {}: {reason}", dir.display())
             }
-            Self::Io { what, path, source } => write!(f, "cannot {what} {}: {source}", path.display()),
+            Self::Io { operation: what, path, source } => write!(f, "cannot {what} {}: {source}", path.display()),
             Self::Unreadable { path, offset, source } => write!(
                 f,
                 "cannot read {} at offset {offset}: {source}. The disk may be failing: check the kernel log. \
@@ -229,8 +229,8 @@ impl std::error::Error for StartError {
             Self::Settings(_)
             | Self::InUse { .. }
             | Self::Directory { .. }
-            | Self::Later { .. }
-            | Self::Damaged { .. }
+            | Self::NewerFormat { .. }
+            | Self::Corrupt { .. }
             | Self::Driver(_) => None,
         }
     }
@@ -238,8 +238,8 @@ impl std::error::Error for StartError {
 
 impl StartError {
     /// Returns a function for `map_err` that wraps an error in [`StartError::Io`].
-    pub(super) fn io(what: &str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Self {
-        let (what, path) = (what.to_owned(), path.to_owned());
-        move |source| Self::Io { what, path, source }
+    pub(super) fn io(operation: &str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Self {
+        let (operation, path) = (operation.to_owned(), path.to_owned());
+        move |source| Self::Io { operation, path, source }
     }
 }

@@ -10,7 +10,7 @@ use model::{Routes, ShardId};
 
 use super::config::NodeConfig;
 use super::directory::{DataDirectory, check_has_no_log};
-use super::files::{LogDir, make_dir, make_file};
+use super::files::{LogDir, create_private_dir, create_private_file};
 use super::journal::FileChange;
 use super::report::StartError;
 use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
@@ -27,33 +27,36 @@ pub fn restore_directory(
     skipped: u32,
 ) -> Result<Vec<RestoredStream>, StartError> {
     let directory = DataDirectory::open(config)?;
-    let refused = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
+    let reject = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
     check_has_no_log(&directory.dir)?;
-    let recorded = directory.recorded;
+    let superblock = directory.superblock;
     // A failed start may have left a directory that was sized for a different number of cores.
-    let (here, there) = (recorded.placement.groups_count as usize, groups.len() - 1);
-    if here != there {
-        return Err(refused(format!(
-            "it was created with {here} groups, but the tier has {there}. Restore into a path that does not \
+    let (local_groups, tier_groups) = (superblock.placement.groups_count as usize, groups.len() - 1);
+    if local_groups != tier_groups {
+        return Err(reject(format!(
+            "it was created with {local_groups} groups, but the tier has {tier_groups}. Restore into a path that does not \
              exist yet"
         )));
     }
-    let noted = noted_basins(&groups).map_err(refused)?;
-    let routes = Routes::of_one_node(recorded.placement);
+    let noted = noted_basins(&groups).map_err(reject)?;
+    let routes = Routes::for_single_node(superblock.placement);
     let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
     for group in groups {
-        let shard = routes.shard(group.id).ok_or_else(|| refused(format!("it has no group {}, which the tier contains", group.id.0)))?;
+        let shard = routes
+            .shard(group.id)
+            .ok_or_else(|| reject(format!("it has no group {}, which the tier contains", group.id.0)))?;
         by_shard[usize::from(shard.0)].push(group);
     }
     let mut streams = Vec::new();
     for (shard, groups) in (0..).map(ShardId).zip(by_shard) {
-        let config = config.shard(shard, routes.clone(), &recorded, u64::MAX);
-        let (files, restored) = restore(&config, groups, &noted, skipped).map_err(refused)?;
+        let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        let (files, restored) = restore(&config, groups, &noted, skipped).map_err(reject)?;
         let log = directory.log_dir(shard);
-        write_log(&log, &files, recorded.segment_bytes).map_err(StartError::io("write the restored log to", log.path()))?;
+        write_log(&log, &files, superblock.segment_bytes)
+            .map_err(StartError::io("write the restored log to", log.path()))?;
         streams.extend(restored);
     }
-    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
+    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok(streams)
 }
 
@@ -68,42 +71,42 @@ pub fn restore_class(
     dir: &Path,
     skipped: u32,
 ) -> Result<(Vec<FileChange>, Vec<RestoredStream>), String> {
-    let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class(group.id));
+    let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class_config(group.id));
     let (files, streams) = restore(&config, vec![group], &[], skipped)?;
-    let written = make_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
+    let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
     written.map_err(|error| format!("cannot write the restored log to {}: {error}", dir.display()))?;
-    let whole =
+    let whole_files =
         files.table.iter().map(|(id, _)| log.table(*id)).chain([log.tables(), log.checkpoint(CheckpointCopy::First)]);
-    let mut changes: Vec<_> = whole.map(FileChange::Put).collect();
-    for (segment, begins) in files.segments {
+    let mut changes: Vec<_> = whole_files.map(FileChange::Put).collect();
+    for (segment, prefix) in files.segments {
         let path = log.segment(segment);
-        changes.push(FileChange::Make { path: path.clone(), bytes: config.segment_bytes, head: Bytes::new() });
-        changes.push(FileChange::Write { path, offset: 0, bytes: begins });
+        changes.push(FileChange::Create { path: path.clone(), bytes: config.segment_bytes, head: Bytes::new() });
+        changes.push(FileChange::Write { path, offset: 0, bytes: prefix });
     }
     Ok((changes, streams))
 }
 
 /// Writes the files of a log. The checkpoint is written last, because the log is not valid without it.
 fn write_log(log: &LogDir, files: &RestoredLog, segment_bytes: u64) -> io::Result<()> {
-    for (segment, begins) in &files.segments {
-        let file = make_file(&log.segment(*segment))?;
+    for (segment, prefix) in &files.segments {
+        let file = create_private_file(&log.segment(*segment))?;
         file.set_len(segment_bytes)?;
-        file.write_all_at(begins, 0)?;
+        file.write_all_at(prefix, 0)?;
         file.sync_all()?;
     }
     if let Some((id, bytes)) = &files.table {
-        let file = make_file(&log.table(*id))?;
+        let file = create_private_file(&log.table(*id))?;
         file.write_all_at(bytes, 0)?;
         file.sync_all()?;
     }
-    log.relist_tables(&files.tables)?;
+    log.replace_table_list(&files.tables)?;
     for copy in CheckpointCopy::ALL {
         let tmp = log.checkpoint_tmp(copy);
-        let file = make_file(&tmp)?;
+        let file = create_private_file(&tmp)?;
         file.write_all_at(&files.checkpoint, 0)?;
         file.sync_all()?;
         fs::rename(tmp, log.checkpoint(copy))?;
     }
     log.sync()?;
-    log.note_begun()
+    log.create_marker()
 }

@@ -19,8 +19,8 @@ use io_uring::{IoUring, opcode};
 use super::device::DurabilityOp;
 use super::doorbell::Doorbell;
 #[cfg(feature = "faults")]
-use super::faults::{self, Held, Point};
-use super::transfer::{Completion, Device, ExtentWrite, LogRead, short};
+use super::faults::{self, DelayedCompletions, FaultPoint};
+use super::transfer::{Completion, Device, ExtentWrite, LogRead, short_transfer_error};
 use crate::event::Event;
 use crate::log::writer::IN_FLIGHT_MAX;
 
@@ -30,14 +30,14 @@ use crate::log::writer::IN_FLIGHT_MAX;
 pub(super) struct LogRing {
     ring: IoUring,
     durability: DurabilityOp,
-    slots: Vec<Option<Work>>,
+    slots: Vec<Option<RingOperation>>,
     free: Vec<usize>,
     /// Reads that exceed [`READS_MAX`]. See [`Device::read`].
     waiting: VecDeque<LogRead>,
     reads_count: usize,
     writes_count: usize,
     #[cfg(feature = "faults")]
-    held: Held,
+    delayed: DelayedCompletions,
 }
 
 impl std::fmt::Debug for LogRing {
@@ -47,7 +47,7 @@ impl std::fmt::Debug for LogRing {
 }
 
 /// The operation that occupies a slot.
-enum Work {
+enum RingOperation {
     Write {
         write: ExtentWrite,
         /// Number of outstanding completions: one for the write, and one for its linked sync.
@@ -72,7 +72,7 @@ impl LogRing {
             reads_count: 0,
             writes_count: 0,
             #[cfg(feature = "faults")]
-            held: Held::new(doorbell.try_clone_to_owned()?),
+            delayed: DelayedCompletions::new(doorbell.try_clone_to_owned()?),
         })
     }
 
@@ -85,13 +85,13 @@ impl LogRing {
     fn start_read(&mut self, mut read: LogRead) {
         let slot = self.free.pop().expect("the read limit leaves slots for all writes");
         let file = Fd(read.file.file.as_raw_fd());
-        let (offset, memory) = read.part();
+        let (offset, memory) = read.next_part();
         let len = u32::try_from(memory.len()).expect("a read's length fits in 32 bits");
         let entry = opcode::Read::new(file, memory.as_mut_ptr(), len)
             .offset(offset)
             .build()
-            .user_data(tag(slot, Part::Transfer));
-        self.slots[slot] = Some(Work::Read(read));
+            .user_data(tag(slot, RequestPart::Transfer));
+        self.slots[slot] = Some(RingOperation::Read(read));
         self.reads_count += 1;
         self.push(&entry);
     }
@@ -106,56 +106,56 @@ impl LogRing {
     }
 
     /// Applies a completion queue entry to its slot. Returns the operation's result if this was its last entry.
-    fn end(&mut self, entry: &io_uring::cqueue::Entry) -> Option<Completion> {
+    fn on_cqe(&mut self, entry: &io_uring::cqueue::Entry) -> Option<Completion> {
         let (slot, part) = untag(entry.user_data());
         let result = outcome(entry.result());
         #[cfg(feature = "faults")]
-        let result = faults::ended(point(&self.slots, entry), result);
+        let result = faults::inject_result(point(&self.slots, entry), result);
         match self.slots[slot].as_mut().expect("a completion belongs to an in-flight operation") {
-            Work::Write { write, parts_left, failure } => {
+            RingOperation::Write { write, parts_left, failure } => {
                 let error = match (part, result) {
-                    (Part::Transfer, Ok(written)) if written == write.bytes.len() => None,
-                    (Part::Transfer, Ok(written)) => Some(short(written, write.bytes.len())),
-                    (Part::Sync, Ok(_)) => None,
-                    (Part::Transfer | Part::Sync, Err(error)) => Some(error),
+                    (RequestPart::Transfer, Ok(written)) if written == write.bytes.len() => None,
+                    (RequestPart::Transfer, Ok(written)) => Some(short_transfer_error(written, write.bytes.len())),
+                    (RequestPart::Sync, Ok(_)) => None,
+                    (RequestPart::Transfer | RequestPart::Sync, Err(error)) => Some(error),
                 };
                 // A failed write cancels the linked sync, so keep only the first error.
                 if let (Some(error), None) = (error, &failure) {
-                    let what = if part == Part::Sync { "sync" } else { "write" };
-                    *failure = Some(write.failed(what, &error));
+                    let operation = if part == RequestPart::Sync { "sync" } else { "write" };
+                    *failure = Some(write.error_message(operation, &error));
                 }
                 *parts_left -= 1;
                 if *parts_left > 0 {
                     return None;
                 }
             }
-            Work::Read(_) => return self.end_read(slot, result),
+            RingOperation::Read(_) => return self.on_read_cqe(slot, result),
         }
         self.free.push(slot);
         self.writes_count -= 1;
-        let Some(Work::Write { write, failure, .. }) = self.slots[slot].take() else {
+        let Some(RingOperation::Write { write, failure, .. }) = self.slots[slot].take() else {
             unreachable!("the slot holds a write")
         };
         Some(failure.map_or(Completion::Event(Event::ExtentDurable { lsn: write.lsn }), Completion::Fatal))
     }
 
-    fn end_read(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
+    fn on_read_cqe(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
         self.free.push(slot);
         self.reads_count -= 1;
-        let Some(Work::Read(read)) = self.slots[slot].take() else { unreachable!("the slot holds a read") };
-        match read.part_ended(result) {
+        let Some(RingOperation::Read(read)) = self.slots[slot].take() else { unreachable!("the slot holds a read") };
+        match read.on_part_done(result) {
             ControlFlow::Continue(rest) => {
                 self.start_read(rest);
                 None
             }
-            ControlFlow::Break(ended) => Some(ended),
+            ControlFlow::Break(completion) => Some(completion),
         }
     }
 
     /// Returns the next completion queue entry.
-    fn next(&mut self) -> Option<io_uring::cqueue::Entry> {
+    fn next_cqe(&mut self) -> Option<io_uring::cqueue::Entry> {
         #[cfg(feature = "faults")]
-        return self.held.next(&mut self.ring, |entry| point(&self.slots, entry));
+        return self.delayed.next(&mut self.ring, |entry| point(&self.slots, entry));
         #[cfg(not(feature = "faults"))]
         self.ring.completion().next()
     }
@@ -164,7 +164,7 @@ impl LogRing {
         while !self.ring.submission().is_empty() {
             match self.ring.submit() {
                 Ok(_) => {}
-                Err(error) if is_passing(&error) => std::thread::yield_now(),
+                Err(error) if is_transient(&error) => std::thread::yield_now(),
                 Err(error) => return Err(error),
             }
         }
@@ -182,12 +182,14 @@ impl Device for LogRing {
             .offset(write.offset)
             .rw_flags(if self.durability == DurabilityOp::DsyncWrite { RWF_DSYNC } else { 0 })
             .build()
-            .user_data(tag(slot, Part::Transfer));
+            .user_data(tag(slot, RequestPart::Transfer));
         let linked_sync = self.durability == DurabilityOp::WriteThenSync;
-        self.slots[slot] = Some(Work::Write { write, parts_left: if linked_sync { 2 } else { 1 }, failure: None });
+        self.slots[slot] =
+            Some(RingOperation::Write { write, parts_left: if linked_sync { 2 } else { 1 }, failure: None });
         self.writes_count += 1;
         if linked_sync {
-            let sync = opcode::Fsync::new(file).flags(FsyncFlags::DATASYNC).build().user_data(tag(slot, Part::Sync));
+            let sync =
+                opcode::Fsync::new(file).flags(FsyncFlags::DATASYNC).build().user_data(tag(slot, RequestPart::Sync));
             self.push(&transfer.flags(Flags::IO_LINK));
             self.push(&sync);
         } else {
@@ -206,13 +208,13 @@ impl Device for LogRing {
     fn submit(&mut self) {
         if let Err(error) = self.submit_all() {
             // The queued requests may or may not run, which is as serious as a failed write.
-            super::guard::stop_on_device_failure(&format!("cannot submit requests to io_uring: {error}"));
+            super::guard::exit_on_device_failure(&format!("cannot submit requests to io_uring: {error}"));
         }
     }
 
-    fn reap(&mut self, ended: &mut Vec<Completion>) {
-        while let Some(entry) = self.next() {
-            ended.extend(self.end(&entry));
+    fn reap(&mut self, completions: &mut Vec<Completion>) {
+        while let Some(entry) = self.next_cqe() {
+            completions.extend(self.on_cqe(&entry));
         }
         while self.reads_count < READS_MAX {
             let Some(read) = self.waiting.pop_front() else { break };
@@ -221,9 +223,9 @@ impl Device for LogRing {
         self.submit();
     }
 
-    fn has_ended(&mut self) -> bool {
+    fn has_completions(&mut self) -> bool {
         #[cfg(feature = "faults")]
-        if self.held.has_due() {
+        if self.delayed.has_due() {
             return true;
         }
         !self.ring.completion().is_empty()
@@ -239,19 +241,19 @@ impl Drop for LogRing {
     fn drop(&mut self) {
         self.waiting.clear();
         #[cfg(feature = "faults")]
-        while let Some(entry) = self.held.let_go() {
-            let _ = self.end(&entry);
+        while let Some(entry) = self.delayed.release_next() {
+            let _ = self.on_cqe(&entry);
         }
         while self.reads_count + self.writes_count > 0 {
             if let Err(error) = self.ring.submit_and_wait(1)
-                && !is_passing(&error)
+                && !is_transient(&error)
             {
                 tracing::warn!(%error, "cannot wait for io_uring completions; leaking the buffers of in-flight I/O");
                 std::mem::forget(std::mem::take(&mut self.slots));
                 return;
             }
-            while let Some(entry) = self.next() {
-                let _ = self.end(&entry);
+            while let Some(entry) = self.next_cqe() {
+                let _ = self.on_cqe(&entry);
             }
         }
     }
@@ -259,28 +261,28 @@ impl Drop for LogRing {
 
 /// Identifies one of the two requests of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum RequestPart {
     Transfer,
     Sync,
 }
 
-const fn tag(slot: usize, part: Part) -> u64 {
-    (slot as u64) << 1 | matches!(part, Part::Sync) as u64
+const fn tag(slot: usize, part: RequestPart) -> u64 {
+    (slot as u64) << 1 | matches!(part, RequestPart::Sync) as u64
 }
 
-fn untag(tag: u64) -> (usize, Part) {
+fn untag(tag: u64) -> (usize, RequestPart) {
     let slot = usize::try_from(tag >> 1).expect("the tag holds a slot index");
-    (slot, if tag & 1 == 1 { Part::Sync } else { Part::Transfer })
+    (slot, if tag & 1 == 1 { RequestPart::Sync } else { RequestPart::Transfer })
 }
 
 /// Returns the fault point of a completion.
 #[cfg(feature = "faults")]
-fn point(slots: &[Option<Work>], entry: &io_uring::cqueue::Entry) -> Point {
+fn point(slots: &[Option<RingOperation>], entry: &io_uring::cqueue::Entry) -> FaultPoint {
     let (slot, part) = untag(entry.user_data());
     match (&slots[slot], part) {
-        (Some(Work::Read(_)) | None, _) => Point::Read,
-        (Some(Work::Write { .. }), Part::Transfer) => Point::Write,
-        (Some(Work::Write { .. }), Part::Sync) => Point::Sync,
+        (Some(RingOperation::Read(_)) | None, _) => FaultPoint::Read,
+        (Some(RingOperation::Write { .. }), RequestPart::Transfer) => FaultPoint::Write,
+        (Some(RingOperation::Write { .. }), RequestPart::Sync) => FaultPoint::Sync,
     }
 }
 
@@ -291,7 +293,7 @@ fn outcome(result: i32) -> io::Result<usize> {
 
 /// Returns whether an error is transient: the call was interrupted, or the kernel is short of memory or has a
 /// completion backlog.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     use rustix::io::Errno;
     [Errno::INTR, Errno::AGAIN, Errno::BUSY].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
@@ -339,16 +341,16 @@ mod tests {
 
     /// Waits for `count` completions, using only the doorbell.
     fn wait(ring: &mut LogRing, doorbell: &Doorbell, count: usize) -> Vec<Completion> {
-        let mut ended = Vec::new();
+        let mut completions = Vec::new();
         ring.submit();
-        while ended.len() < count {
+        while completions.len() < count {
             let mut fds = [rustix::event::PollFd::new(doorbell, rustix::event::PollFlags::IN)];
             let timeout = rustix::event::Timespec { tv_sec: 30, tv_nsec: 0 };
             assert_eq!(rustix::event::poll(&mut fds, Some(&timeout)).unwrap(), 1, "the ring signals the doorbell");
             doorbell.clear();
-            ring.reap(&mut ended);
+            ring.reap(&mut completions);
         }
-        ended
+        completions
     }
 
     #[test]
@@ -364,9 +366,11 @@ mod tests {
             }
             let mut durable: Vec<Lsn> = wait(&mut ring, &doorbell, 8)
                 .into_iter()
-                .map(|end| match end {
+                .map(|completion| match completion {
                     Completion::Event(Event::ExtentDurable { lsn }) => lsn,
-                    Completion::Event(_) | Completion::Ready(..) | Completion::Fatal(_) => panic!("{end:?}"),
+                    Completion::Event(_) | Completion::SegmentReady(..) | Completion::Fatal(_) => {
+                        panic!("{completion:?}")
+                    }
                 })
                 .collect();
             durable.sort();
@@ -375,8 +379,8 @@ mod tests {
             for n in 0..100 {
                 ring.read(LogRead::new(LogReadId(n), Arc::clone(&file), n % 8 * 8192, 8192));
             }
-            for end in wait(&mut ring, &doorbell, 100) {
-                let Completion::Event(Event::LogRead { id, result }) = end else { panic!("{end:?}") };
+            for completion in wait(&mut ring, &doorbell, 100) {
+                let Completion::Event(Event::LogRead { id, result }) = completion else { panic!("{completion:?}") };
                 assert_eq!(result.unwrap(), extent(u8::try_from(id.0 % 8).unwrap(), 2));
             }
             assert_eq!(ring.in_flight(), 0);
@@ -384,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_in_parts_ends_once_with_all_of_them_or_with_the_failure_of_one() {
+    fn a_split_read_completes_once_with_all_data_or_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let stored: Vec<u8> = (0..SEGMENT_BYTES).map(|at| (at % 251) as u8).collect();
@@ -393,10 +397,10 @@ mod tests {
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         for (offset, expected) in [(8192, Some(&stored[8192..][..600 << 10])), (500 << 10, None)] {
             let read = || LogRead::new(LogReadId(1), Arc::clone(&file), offset, 600 << 10).in_parts();
-            assert!(read().part().1.len() < 300 << 10, "the read has three parts");
+            assert!(read().next_part().1.len() < 300 << 10, "the read has three parts");
             ring.read(read());
-            for end in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
-                let Completion::Event(Event::LogRead { result, .. }) = end else { panic!("{end:?}") };
+            for completion in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
+                let Completion::Event(Event::LogRead { result, .. }) = completion else { panic!("{completion:?}") };
                 assert!(result.ok().as_deref() == expected, "at offset {offset}");
             }
             assert_eq!(ring.in_flight(), 0);
@@ -411,22 +415,23 @@ mod tests {
         let doorbell = Doorbell::new().unwrap();
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         ring.write(ExtentWrite { lsn: Lsn(0), file, offset: 0, bytes: extent(1, 1) });
-        let ended = wait(&mut ring, &doorbell, 1);
-        let [Completion::Fatal(reason)] = ended.as_slice() else { panic!("{ended:?}") };
+        let completions = wait(&mut ring, &doorbell, 1);
+        let [Completion::Fatal(reason)] = completions.as_slice() else { panic!("{completions:?}") };
         assert!(reason.contains("0000000000000001.seg") && reason.contains("Bad file descriptor"), "{reason}");
     }
 
     #[test]
-    fn a_read_behind_the_end_fails_and_the_ring_goes_on() {
+    fn a_read_past_the_end_fails_and_the_ring_stays_usable() {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         ring.read(LogRead::new(LogReadId(1), Arc::clone(&file), SEGMENT_BYTES - 4096, 8192));
-        let ended = wait(&mut ring, &doorbell, 1);
-        let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })] = ended.as_slice()
+        let completions = wait(&mut ring, &doorbell, 1);
+        let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })] =
+            completions.as_slice()
         else {
-            panic!("{ended:?}")
+            panic!("{completions:?}")
         };
         assert!(reason.contains("only 4096 of 8192 bytes"), "{reason}");
         ring.write(ExtentWrite { lsn: Lsn(0), file, offset: 0, bytes: extent(1, 1) });
@@ -434,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_dropped_with_work_under_way_waits_for_it() {
+    fn dropping_the_ring_waits_for_in_flight_io() {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
         let doorbell = Doorbell::new().unwrap();

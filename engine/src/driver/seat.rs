@@ -13,17 +13,17 @@ use super::files::LogDir;
 use super::mailbox::Inbox;
 use super::peers::PeerLanes;
 use super::throttle::Throttle;
-use super::tier::TierDesk;
+use super::tier::TierHandle;
 use super::tokens::TokenDirectory;
 use crate::shard::{ShardConfig, ShardStats};
 
 /// State shared by all threads of a node.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) clock: Clock,
     pub(super) throttle: Throttle,
     pub(super) durability: DurabilityOp,
-    pub(super) write_here_bytes_max: usize,
+    pub(super) blocking_write_bytes_max: usize,
     pub(super) pin_threads: bool,
     pub(super) routes: Routes,
     pub(super) basins: Arc<BasinDirectory>,
@@ -33,56 +33,56 @@ pub(super) struct Shared {
     /// The outgoing peer queues, or `None` on a single node.
     pub(super) peers: Option<Arc<PeerLanes>>,
     /// Handle to the tier, if one is configured.
-    pub(super) tier: Option<TierDesk>,
+    pub(super) tier: Option<TierHandle>,
     /// The doorbell of each worker.
-    pub(super) fronts: Vec<Arc<Doorbell>>,
+    pub(super) workers: Vec<Arc<Doorbell>>,
     /// The published statistics of each shard.
-    pub(super) boards: Vec<Board>,
+    pub(super) published_stats: Vec<PublishedStats>,
 }
 
 /// The statistics that a shard has published, as of its last sleep or at most `STATS_INTERVAL_US` ago.
 #[derive(Debug, Default)]
-pub(super) struct Board {
+pub(super) struct PublishedStats {
     stats: Mutex<ShardStats>,
     /// True if the shard is draining, and all accepted requests are durable and have replies.
-    drained: AtomicBool,
+    is_drained: AtomicBool,
 }
 
-impl Board {
-    pub(super) fn show(&self, stats: ShardStats, drained: bool) {
+impl PublishedStats {
+    pub(super) fn publish(&self, stats: ShardStats, is_drained: bool) {
         *self.stats.lock().unwrap_or_else(PoisonError::into_inner) = stats;
-        self.drained.store(drained, Ordering::Release);
+        self.is_drained.store(is_drained, Ordering::Release);
     }
 
     pub(super) fn stats(&self) -> ShardStats {
         *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn drained(&self) -> bool {
-        self.drained.load(Ordering::Acquire)
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Acquire)
     }
 }
 
 /// A shard's ID and its access to the shared state.
 #[derive(Debug, Clone)]
-pub(super) struct Seat {
+pub(super) struct ShardContext {
     pub(super) shard: ShardId,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedState>,
 }
 
-impl Seat {
+impl ShardContext {
     pub(super) fn inbox(&self) -> &Arc<Inbox> {
         &self.shared.inboxes[usize::from(self.shard.0)]
     }
 
-    pub(super) fn board(&self) -> &Board {
-        &self.shared.boards[usize::from(self.shard.0)]
+    pub(super) fn published_stats(&self) -> &PublishedStats {
+        &self.shared.published_stats[usize::from(self.shard.0)]
     }
 }
 
 /// Everything needed to recover and start a shard.
-pub(super) struct Room {
-    pub(super) seat: Seat,
+pub(super) struct ShardSetup {
+    pub(super) context: ShardContext,
     pub(super) log: LogDir,
     pub(super) config: ShardConfig,
     pub(super) direct: bool,

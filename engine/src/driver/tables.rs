@@ -14,12 +14,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use table::{Block, BlockAt, Built, Row, Table, TableId};
+use table::{Block, BlockId, BuiltTable, Row, Table, TableId};
 
 #[cfg(feature = "faults")]
-use super::faults::{self, Point};
-use super::files::{For, LogDir, is_shortage, open_log_file};
-use super::guard::StopOnPanic;
+use super::faults::{self, FaultPoint};
+use super::files::{LogDir, OpenMode, is_resource_exhausted, open_log_file};
+use super::guard::ExitOnPanic;
 use super::mailbox::Inbox;
 use super::transfer::Completion;
 use crate::event::{Event, MergeJob, TableDone, TableJob};
@@ -29,57 +29,57 @@ use crate::log::tables::build;
 
 /// A handle to the table builder thread, which exits after the current job when the handle is dropped.
 #[derive(Debug)]
-pub(super) struct TableMaker {
+pub(super) struct IndexBuilder {
     jobs: Option<Sender<TableJob>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl TableMaker {
+impl IndexBuilder {
     /// Starts the thread, which sends its results to `inbox`.
     pub(super) fn start(log: LogDir, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
-        let (jobs, todo) = bounded(1);
-        let names = File::open(log.path())?;
-        let desk = Desk { log, names, direct, inbox, rows: Vec::new() };
+        let (jobs, job_queue) = bounded(1);
+        let dir_file = File::open(log.path())?;
+        let state = IndexBuilderState { log, dir_file, direct, inbox, rows: Vec::new() };
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || {
-            let _guard = StopOnPanic;
+            let _guard = ExitOnPanic;
             // The thread also works if its priority cannot be changed.
             let _ = rustix::process::setpriority_process(None, NICE);
-            desk.work(&todo);
+            state.run_jobs(&job_queue);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
 
     /// Submits a job.
-    pub(super) fn give(&self, job: TableJob) {
+    pub(super) fn submit(&self, job: TableJob) {
         let jobs = self.jobs.as_ref().expect("the thread runs until the handle is dropped");
         assert!(jobs.try_send(job).is_ok(), "a shard submits one table job at a time");
     }
 
     /// Waits for the thread to exit. The inbox's stop flag must already be set.
-    pub(super) fn end(&mut self) {
+    pub(super) fn join(&mut self) {
         self.jobs = None;
         // A panic in the thread has already exited the process.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-struct Desk {
+struct IndexBuilderState {
     log: LogDir,
     /// The log directory, for syncing its entries.
-    names: File,
+    dir_file: File,
     direct: bool,
     inbox: Arc<Inbox>,
     rows: Vec<Row>,
 }
 
-impl Desk {
-    fn work(mut self, todo: &Receiver<TableJob>) {
-        while let Ok(job) = todo.recv() {
+impl IndexBuilderState {
+    fn run_jobs(mut self, job_queue: &Receiver<TableJob>) {
+        while let Ok(job) = job_queue.recv() {
             let event = match self.perform(job) {
                 Ok(done) => Event::TableDone(done),
                 Err(error) => {
                     let reason = format!("cannot update the index tables in {}: {error}", self.log.path().display());
-                    Event::TableFailed { is_shortage: is_shortage(&error), reason }
+                    Event::TableFailed { is_transient: is_resource_exhausted(&error), reason }
                 }
             };
             self.inbox.complete(Completion::Event(event));
@@ -88,11 +88,11 @@ impl Desk {
 
     fn perform(&mut self, job: TableJob) -> io::Result<TableDone> {
         match job {
-            TableJob::Rows(rows) => {
+            TableJob::AddRows(rows) => {
                 self.rows.extend(rows);
                 Ok(TableDone::Done)
             }
-            TableJob::Forget => {
+            TableJob::DiscardRows => {
                 self.rows = Vec::new();
                 Ok(TableDone::Done)
             }
@@ -103,8 +103,8 @@ impl Desk {
                 self.finish(id, out, built)
             }
             TableJob::Merge(job) => self.merge(&job),
-            TableJob::List(list) => {
-                let tmp = self.log.write_tables(&list)?;
+            TableJob::ReplaceList(list) => {
+                let tmp = self.log.write_table_list(&list)?;
                 self.rename(&tmp, &self.log.tables())?;
                 Ok(TableDone::Done)
             }
@@ -123,13 +123,13 @@ impl Desk {
     fn merge(&self, job: &MergeJob) -> io::Result<TableDone> {
         let open = |table: &Arc<Table>| {
             let file = File::open(self.log.table(table.info().id))?;
-            Ok((table.info().id, ReadAhead::new(file)))
+            Ok((table.info().id, TableReadahead::new(file)))
         };
         let mut inputs = job.inputs.iter().map(open).collect::<io::Result<Vec<_>>>()?;
         let mut out = self.create(job.id)?;
-        let read = |table: &Table, at: BlockAt| {
-            let ahead = inputs.iter_mut().find(|(id, _)| *id == at.table).map(|(_, ahead)| ahead);
-            ahead.expect("a merge reads only its input tables").block(table, at)
+        let read = |table: &Table, at: BlockId| {
+            let reader = inputs.iter_mut().find(|(id, _)| *id == at.table).map(|(_, reader)| reader);
+            reader.expect("a merge reads only its input tables").block(table, at)
         };
         let built = job.perform(read, |bytes| {
             if self.inbox.stop.load(Ordering::Acquire) {
@@ -145,17 +145,17 @@ impl Desk {
         self.finish(job.id, out, built)
     }
 
-    fn create(&self, id: TableId) -> io::Result<Output> {
+    fn create(&self, id: TableId) -> io::Result<TableFileWriter> {
         #[cfg(feature = "faults")]
-        faults::check(Point::Table)?;
+        faults::check(FaultPoint::Table)?;
         let path = self.log.table_tmp(id);
         // An earlier attempt may have left a longer file.
         let _ = fs::remove_file(&path);
-        let file = open_log_file(&path, self.direct, For::Making)?;
-        Ok(Output { file, written: 0, room: AlignedBuf::zeroed(PIECE_BYTES), used: 0 })
+        let file = open_log_file(&path, self.direct, OpenMode::Create)?;
+        Ok(TableFileWriter { file, written: 0, buffer: AlignedBuf::zeroed(PIECE_BYTES), used: 0 })
     }
 
-    fn finish(&self, id: TableId, mut out: Output, built: Built) -> io::Result<TableDone> {
+    fn finish(&self, id: TableId, mut out: TableFileWriter, built: BuiltTable) -> io::Result<TableDone> {
         out.flush()?;
         out.file.sync_all()?;
         let table = Table::open(&built.bytes).map_err(io::Error::other)?;
@@ -166,25 +166,25 @@ impl Desk {
 
     fn rename(&self, from: &std::path::Path, to: &std::path::Path) -> io::Result<()> {
         #[cfg(feature = "faults")]
-        faults::check(Point::Rename)?;
+        faults::check(FaultPoint::Rename)?;
         fs::rename(from, to)?;
-        self.names.sync_all()
+        self.dir_file.sync_all()
     }
 }
 
 /// A table file that is being written. Writes bypass the page cache, and are split into pieces with pauses.
-struct Output {
+struct TableFileWriter {
     file: File,
     written: u64,
-    room: AlignedBuf,
+    buffer: AlignedBuf,
     used: usize,
 }
 
-impl Output {
+impl TableFileWriter {
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let count = bytes.len().min(PIECE_BYTES - self.used);
-            self.room.as_mut_slice()[self.used..self.used + count].copy_from_slice(&bytes[..count]);
+            self.buffer.as_mut_slice()[self.used..self.used + count].copy_from_slice(&bytes[..count]);
             self.used += count;
             bytes = &bytes[count..];
             if self.used == PIECE_BYTES {
@@ -199,7 +199,7 @@ impl Output {
             return Ok(());
         }
         let start = Instant::now();
-        self.file.write_all_at(&self.room.as_slice()[..self.used], self.written)?;
+        self.file.write_all_at(&self.buffer.as_slice()[..self.used], self.written)?;
         self.written += self.used as u64;
         self.used = 0;
         thread::sleep((start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
@@ -208,26 +208,26 @@ impl Output {
 }
 
 /// A sequential table reader with readahead.
-pub(super) struct ReadAhead {
+pub(super) struct TableReadahead {
     file: File,
     first: u32,
     bytes: Vec<u8>,
 }
 
-impl ReadAhead {
+impl TableReadahead {
     pub(super) const fn new(file: File) -> Self {
         Self { file, first: 0, bytes: Vec::new() }
     }
 
-    pub(super) fn block(&mut self, table: &Table, at: BlockAt) -> io::Result<Block> {
-        let has = |ahead: &Self| {
-            let start = at.block.checked_sub(ahead.first)? as usize * BLOCK_BYTES;
-            (start + BLOCK_BYTES <= ahead.bytes.len()).then_some(start)
+    pub(super) fn block(&mut self, table: &Table, at: BlockId) -> io::Result<Block> {
+        let buffered_offset = |reader: &Self| {
+            let start = at.block.checked_sub(reader.first)? as usize * BLOCK_BYTES;
+            (start + BLOCK_BYTES <= reader.bytes.len()).then_some(start)
         };
-        let start = match has(self) {
+        let start = match buffered_offset(self) {
             Some(start) => start,
             None => {
-                let blocks = (table.info().blocks_count - at.block).min(AHEAD_BLOCKS) as usize;
+                let blocks = (table.info().blocks_count - at.block).min(READAHEAD_BLOCKS) as usize;
                 self.bytes.resize(blocks * BLOCK_BYTES, 0);
                 self.file.read_exact_at(&mut self.bytes, table.offset(at.block))?;
                 self.first = at.block;
@@ -247,4 +247,4 @@ const PIECE_BYTES: usize = 128 << 10;
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Number of blocks that a merge reads from a table at once.
-const AHEAD_BLOCKS: u32 = 64;
+const READAHEAD_BLOCKS: u32 = 64;

@@ -9,26 +9,26 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use crossbeam_queue::ArrayQueue;
 
-use super::carry::{Carrier, Machine, Rest};
+use super::carry::{EventLoop, IdleAction, StateMachine};
 use super::device::DurabilityOp;
 use super::doorbell::wait_for;
-use super::guard::StopOnPanic;
+use super::guard::ExitOnPanic;
 use super::mailbox::Inbox;
-use super::seat::Seat;
+use super::seat::ShardContext;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
 use crate::log::writer::IN_FLIGHT_MAX;
 
 /// Runs a started shard until it is stopped.
-pub(super) fn run<M: Machine>(carrier: &mut Carrier<M, HelperThreads>, seat: &Seat) {
-    let doorbell = &seat.inbox().doorbell;
+pub(super) fn run<M: StateMachine>(event_loop: &mut EventLoop<M, HelperThreads>, context: &ShardContext) {
+    let doorbell = &context.inbox().doorbell;
     loop {
-        while !carrier.stopped() && carrier.burst() > 0 {}
-        match carrier.rest() {
-            Rest::None => {}
-            Rest::Stop => return,
-            Rest::Until(at_us) => {
-                wait_for(&[doorbell], at_us.map(|at_us| at_us.saturating_sub(seat.shared.clock.mono_us())));
-                carrier.woken();
+        while !event_loop.is_stopped() && event_loop.run_burst() > 0 {}
+        match event_loop.prepare_sleep() {
+            IdleAction::Continue => {}
+            IdleAction::Stop => return,
+            IdleAction::SleepUntil(at_us) => {
+                wait_for(&[doorbell], at_us.map(|at_us| at_us.saturating_sub(context.shared.clock.mono_us())));
+                event_loop.on_wake();
             }
         }
     }
@@ -40,7 +40,7 @@ pub(super) struct HelperThreads {
     writes: Option<Sender<ExtentWrite>>,
     reads: Option<Sender<LogRead>>,
     threads: Vec<JoinHandle<()>>,
-    done: Arc<Done>,
+    completions: Arc<CompletionQueue>,
     /// Reads that exceed [`READS_MAX`]. See [`Device::read`].
     waiting: VecDeque<LogRead>,
     reads_count: usize,
@@ -49,7 +49,7 @@ pub(super) struct HelperThreads {
 
 /// The queue to which the helper threads post completions.
 #[derive(Debug)]
-struct Done {
+struct CompletionQueue {
     queue: ArrayQueue<Completion>,
     inbox: Arc<Inbox>,
 }
@@ -57,18 +57,18 @@ struct Done {
 impl HelperThreads {
     /// Starts the threads, which ring the doorbell of `inbox`.
     pub(super) fn start(inbox: Arc<Inbox>, durability: DurabilityOp) -> io::Result<Self> {
-        let done = Arc::new(Done { queue: ArrayQueue::new(IN_FLIGHT_MAX + READS_MAX), inbox });
-        let (writes, writes_todo) = bounded(IN_FLIGHT_MAX);
-        let (reads, reads_todo) = bounded(READS_MAX);
+        let completions = Arc::new(CompletionQueue { queue: ArrayQueue::new(IN_FLIGHT_MAX + READS_MAX), inbox });
+        let (writes, write_queue) = bounded(IN_FLIGHT_MAX);
+        let (reads, read_queue) = bounded(READS_MAX);
         let mut threads = Vec::new();
         for _ in 0..WRITERS_COUNT {
-            threads.push(start("log-writer", &writes_todo, &done, move |w: ExtentWrite| w.perform(durability))?);
+            threads.push(start("log-writer", &write_queue, &completions, move |w: ExtentWrite| w.perform(durability))?);
         }
         for _ in 0..READERS_COUNT {
-            threads.push(start("log-reader", &reads_todo, &done, LogRead::perform)?);
+            threads.push(start("log-reader", &read_queue, &completions, LogRead::perform)?);
         }
         let (writes, reads) = (Some(writes), Some(reads));
-        Ok(Self { writes, reads, threads, done, waiting: VecDeque::new(), reads_count: 0, writes_count: 0 })
+        Ok(Self { writes, reads, threads, completions, waiting: VecDeque::new(), reads_count: 0, writes_count: 0 })
     }
 
     fn start_read(&mut self, read: LogRead) {
@@ -81,17 +81,17 @@ impl HelperThreads {
 /// Starts a thread that performs one kind of operation.
 fn start<W: Send + 'static>(
     name: &str,
-    todo: &Receiver<W>,
-    done: &Arc<Done>,
+    queue: &Receiver<W>,
+    completions: &Arc<CompletionQueue>,
     perform: impl Fn(W) -> Completion + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let (todo, done) = (todo.clone(), Arc::clone(done));
+    let (queue, completions) = (queue.clone(), Arc::clone(completions));
     thread::Builder::new().name(name.to_owned()).spawn(move || {
-        let _guard = StopOnPanic;
-        for work in &todo {
-            let pushed = done.queue.push(perform(work));
+        let _guard = ExitOnPanic;
+        for work in &queue {
+            let pushed = completions.queue.push(perform(work));
             assert!(pushed.is_ok(), "the queue holds the completions of all in-flight operations");
-            done.inbox.doorbell.ring();
+            completions.inbox.doorbell.ring();
         }
     })
 }
@@ -117,7 +117,7 @@ impl Device for HelperThreads {
 
     fn reap(&mut self, ended: &mut Vec<Completion>) {
         let before = ended.len();
-        ended.extend(std::iter::from_fn(|| self.done.queue.pop()));
+        ended.extend(std::iter::from_fn(|| self.completions.queue.pop()));
         for completion in &ended[before..] {
             if is_read(completion) {
                 self.reads_count -= 1;
@@ -131,8 +131,8 @@ impl Device for HelperThreads {
         }
     }
 
-    fn has_ended(&mut self) -> bool {
-        !self.done.queue.is_empty()
+    fn has_completions(&mut self) -> bool {
+        !self.completions.queue.is_empty()
     }
 
     fn in_flight(&self) -> usize {

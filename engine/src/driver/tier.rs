@@ -13,25 +13,25 @@ use bytes::Bytes;
 use model::ShardId;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use table::{Block, BlockAt, Table, TableId};
-use tiering::{Failure, Packing};
+use table::{Block, BlockId, Table, TableId};
+use tiering::{ChunkOptions, TierError};
 
-use super::files::{For, LogDir, SegmentFiles, open_log_file};
+use super::files::{LogDir, OpenMode, SegmentFiles, open_log_file};
 use super::mailbox::Inbox;
-use super::tables::ReadAhead;
+use super::tables::TableReadahead;
 use super::throttle::Throttle;
-use crate::event::{BucketAccess, Cut, Event, Piece, Stored, TierDone, TierJob};
+use crate::event::{BucketAccess, Event, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;
 
 /// A handle that accepts tier requests from all shards.
 #[derive(Clone)]
-pub struct TierDesk(Arc<dyn Fn(TierOrder) + Send + Sync>);
+pub struct TierHandle(Arc<dyn Fn(TierRequest) + Send + Sync>);
 
 /// A shard's tier job, with the context needed to execute it. Dropping an unfinished request reports a failure to the
 /// shard.
 #[derive(Debug)]
-pub struct TierOrder {
+pub struct TierRequest {
     /// The requesting shard.
     pub shard: ShardId,
     /// The job to execute.
@@ -45,25 +45,25 @@ pub struct TierOrder {
     is_done: bool,
 }
 
-impl TierDesk {
+impl TierHandle {
     /// Returns a handle that passes requests to `submit`. That function runs on shard threads and must not block.
     #[must_use]
-    pub fn new(take: impl Fn(TierOrder) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(take))
+    pub fn new(submit: impl Fn(TierRequest) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(submit))
     }
 
-    pub(super) fn give(&self, order: TierOrder) {
-        (self.0)(order);
+    pub(super) fn submit(&self, request: TierRequest) {
+        (self.0)(request);
     }
 }
 
-impl Debug for TierDesk {
+impl Debug for TierHandle {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
         f.write_str("TierHandle")
     }
 }
 
-impl TierOrder {
+impl TierRequest {
     pub(super) fn new(
         (shard, throttle): (ShardId, Throttle),
         job: TierJob,
@@ -79,12 +79,16 @@ impl TierOrder {
     /// # Errors
     ///
     /// If a file is unreadable or corrupt.
-    pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
-        let path = self.log.segment(cut.segment);
-        let segment = File::open(&path).map_err(|error| self.failed(&error))?;
-        let direct = self.is_direct.then(|| open_log_file(&path, true, For::Reads).ok()).flatten();
+    pub fn build_chunk(
+        &self,
+        build_chunk: &UploadJob,
+        packing: ChunkOptions,
+    ) -> Result<(UploadedChunk, Vec<u8>), String> {
+        let path = self.log.segment(build_chunk.segment);
+        let segment = File::open(&path).map_err(|error| self.read_error(&error))?;
+        let direct = self.is_direct.then(|| open_log_file(&path, true, OpenMode::Read).ok()).flatten();
         let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
-        let part = |Piece { offset, len, is_read_once }| {
+        let part = |SegmentRange { offset, len, is_read_once }| {
             // Use direct I/O if possible, because the page cache costs more than all other processing of the data.
             if let Some(direct) = direct.as_ref().filter(|_| is_read_once && len <= DIRECT_BYTES_MAX) {
                 let mut buffer = buffers.take();
@@ -96,22 +100,22 @@ impl TierOrder {
                 }
             }
             let mut bytes = vec![0; len];
-            for _ in 0..READS {
+            for _ in 0..READ_ATTEMPTS {
                 match segment.read_exact_at(&mut bytes, offset) {
                     Ok(()) => return Ok(Some(Bytes::from(bytes))),
                     // A device error may be transient, so retry.
                     Err(error) if error.raw_os_error() == Some(Errno::IO.raw_os_error()) => sleep(READ_PAUSE),
-                    Err(error) => return Err(self.failed(&error)),
+                    Err(error) => return Err(self.read_error(&error)),
                 }
             }
             Ok(None)
         };
         // Other groups reuse the pages that this job reads. Segments are uploaded oldest first, so the segment two
         // before this one is not read again and can leave the page cache.
-        if let Ok(done) = File::open(self.log.segment(SegmentNo(cut.segment.0.saturating_sub(2)))) {
-            let _ = fadvise(&done, 0, None, Advice::DontNeed);
+        if let Ok(older_segment) = File::open(self.log.segment(SegmentNo(build_chunk.segment.0.saturating_sub(2)))) {
+            let _ = fadvise(&older_segment, 0, None, Advice::DontNeed);
         }
-        cut.perform(packing, self.blocks(), part)
+        build_chunk.perform(packing, self.block_reader(), part)
     }
 
     /// Returns the job for the next chunk. See [`UploadJob::next_job`]. Reads files.
@@ -119,64 +123,64 @@ impl TierOrder {
     /// # Errors
     ///
     /// If a file is unreadable or corrupt.
-    pub fn following(&self, cut: &Cut, packing: Packing) -> Result<Option<Cut>, String> {
-        cut.following(packing, self.blocks())
+    pub fn next_upload(&self, cut: &UploadJob, packing: ChunkOptions) -> Result<Option<UploadJob>, String> {
+        cut.next_job(packing, self.block_reader())
     }
 
     /// Returns a function that reads table blocks.
-    fn blocks(&self) -> impl FnMut(&Table, BlockAt) -> Result<Block, String> {
-        let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
-        move |table: &Table, at: BlockAt| {
+    fn block_reader(&self) -> impl FnMut(&Table, BlockId) -> Result<Block, String> {
+        let mut tables: Vec<(TableId, TableReadahead)> = Vec::new();
+        move |table: &Table, at: BlockId| {
             let open = tables.iter().position(|(id, _)| *id == at.table);
             let open = open.map_or_else(
                 || {
                     let file = File::open(self.log.table(at.table))?;
-                    tables.push((at.table, ReadAhead::new(file)));
+                    tables.push((at.table, TableReadahead::new(file)));
                     Ok(tables.len() - 1)
                 },
                 Ok,
             );
-            open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.failed(&error))
+            open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.read_error(&error))
         }
     }
 
-    fn failed(&self, error: &io::Error) -> String {
+    fn read_error(&self, error: &io::Error) -> String {
         format!("cannot read the log in {}: {error}", self.log.path().display())
     }
 
     /// Reports the job's result to the shard.
-    pub fn done(mut self, done: TierDone) {
-        self.tell(done);
+    pub fn complete(mut self, complete: TierDone) {
+        self.send_result(complete);
     }
 
-    fn tell(&mut self, done: TierDone) {
+    fn send_result(&mut self, done: TierDone) {
         self.is_done = true;
-        self.inbox.tiered.push(Event::Tier(done));
+        self.inbox.tier_events.push(Event::Tier(done));
         self.inbox.doorbell.ring();
     }
 }
 
-impl Drop for TierOrder {
+impl Drop for TierRequest {
     fn drop(&mut self) {
-        let what = || "the tier dropped the request before it completed".to_owned();
+        let reason = || "the tier dropped the request before it completed".to_owned();
         let failed = match &self.job {
             _ if self.is_done => return,
-            TierJob::Store(cut) => TierDone::Stored(cut.group, Err(what())),
-            TierJob::Look(..) => TierDone::Looked(Err(what())),
-            TierJob::List(_) => TierDone::Listed(Err(what())),
-            TierJob::Catalog(_) => TierDone::Written(Err(what())),
-            TierJob::Merge(_) => TierDone::Merged(Err(what())),
-            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(what())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(Failure::NotNow(what()))),
+            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(reason())),
+            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(reason())),
+            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(reason())),
+            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(reason())),
+            TierJob::Merge(_) => TierDone::Merged(Err(reason())),
+            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(reason())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(TierError::Unavailable(reason()))),
             TierJob::Probe => TierDone::Probed(BucketAccess::NONE),
-            TierJob::Know(..) | TierJob::Delete(..) => return,
+            TierJob::UpdateChunks(..) | TierJob::Delete(..) => return,
         };
-        self.tell(failed);
+        self.send_result(failed);
     }
 }
 
 /// Size of the direct I/O buffer, which holds the largest batch and the data around it.
 const DIRECT_BYTES_MAX: usize = 3 << 20;
 /// Number of attempts to read a range that fails with `EIO`. `READ_PAUSE` is the delay between them.
-const READS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 const READ_PAUSE: Duration = Duration::from_millis(300);

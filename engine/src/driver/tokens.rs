@@ -20,26 +20,26 @@ use crate::event::TokenChange;
 /// A lease that bounds the staleness of this node's tokens. In a cluster, a token can be revoked while this node is
 /// partitioned.
 #[derive(Debug)]
-struct News {
-    begun: Instant,
+struct FreshnessLease {
+    origin: Instant,
     /// Expiry of the lease in milliseconds since `origin`. Until then, this node learns of every revocation in time.
     until_ms: AtomicU64,
     /// True if a request has checked the lease since the last renewal check.
-    are_wanted: AtomicBool,
+    is_wanted: AtomicBool,
 }
 
-impl Default for News {
+impl Default for FreshnessLease {
     fn default() -> Self {
-        Self { begun: Instant::now(), until_ms: AtomicU64::new(u64::MAX), are_wanted: AtomicBool::new(false) }
+        Self { origin: Instant::now(), until_ms: AtomicU64::new(u64::MAX), is_wanted: AtomicBool::new(false) }
     }
 }
 
-impl News {
+impl FreshnessLease {
     fn millis(&self, at: Instant) -> u64 {
-        u64::try_from(at.saturating_duration_since(self.begun).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(at.saturating_duration_since(self.origin).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn are_known(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let until_ms = self.until_ms.load(Ordering::Acquire);
         until_ms == u64::MAX || self.millis(Instant::now()) < until_ms
     }
@@ -49,22 +49,22 @@ impl News {
 #[derive(Debug)]
 pub struct Grant {
     token: Arc<AccessToken>,
-    news: Arc<News>,
+    freshness: Arc<FreshnessLease>,
     /// True once the token is revoked or its ID is reissued. Never reset.
-    is_over: AtomicBool,
+    is_revoked: AtomicBool,
 }
 
 impl Grant {
     /// Returns a grant that is in no directory, so only [`Grant::revoke`] can end it.
     #[must_use]
     pub fn new(token: Arc<AccessToken>) -> Self {
-        Self { token, news: Arc::default(), is_over: AtomicBool::new(false) }
+        Self { token, freshness: Arc::default(), is_revoked: AtomicBool::new(false) }
     }
 
     /// Returns whether this node would know if another node had revoked the token.
     #[must_use]
-    pub fn is_sure(&self) -> bool {
-        self.news.are_known()
+    pub fn is_fresh(&self) -> bool {
+        self.freshness.is_valid()
     }
 
     /// Returns the token.
@@ -75,13 +75,13 @@ impl Grant {
 
     /// Returns whether the token has been revoked. Costs one atomic load.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Acquire)
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
     }
 
     /// Revokes the grant for all holders.
-    pub fn end(&self) {
-        self.is_over.store(true, Ordering::Release);
+    pub fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Release);
     }
 }
 
@@ -97,13 +97,13 @@ impl Deref for Grant {
 #[derive(Default)]
 pub struct TokenDirectory {
     generation: AtomicU64,
-    tokens: RwLock<Tokens>,
-    news: Arc<News>,
+    tokens: RwLock<TokenMaps>,
+    freshness: Arc<FreshnessLease>,
     listeners: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 #[derive(Default)]
-struct Tokens {
+struct TokenMaps {
     by_id: BTreeMap<TokenId, Arc<Grant>>,
     by_secret: BTreeMap<SecretHash, Arc<Grant>>,
 }
@@ -123,49 +123,49 @@ impl TokenDirectory {
 
     /// Switches to cluster mode, in which tokens are valid only while [`TokenDirectory::renew_lease`] keeps the lease
     /// alive.
-    pub fn need_news(&self) {
-        self.news.until_ms.store(0, Ordering::Release);
+    pub fn require_lease(&self) {
+        self.freshness.until_ms.store(0, Ordering::Release);
     }
 
     /// Records that this node has all changes that were committed before `requested_at`. The lease then lasts for
     /// [`TOKEN_LEASE_DURATION`] from that time.
-    pub fn heard_all(&self, asked: Instant) {
-        self.news.until_ms.fetch_max(self.news.millis(asked + NEWS_TIME_MAX), Ordering::AcqRel);
+    pub fn renew_lease(&self, requested_at: Instant) {
+        self.freshness.until_ms.fetch_max(self.freshness.millis(requested_at + TOKEN_LEASE_DURATION), Ordering::AcqRel);
     }
 
     /// Returns whether the lease is valid, so that this node would know of changes on other nodes. Also marks the lease
     /// as worth renewing.
     #[must_use]
-    pub fn has_news(&self) -> bool {
+    pub fn is_fresh(&self) -> bool {
         // All workers read the flag on every request, so avoid unnecessary writes.
-        if !self.news.are_wanted.load(Ordering::Relaxed) {
-            self.news.are_wanted.store(true, Ordering::Relaxed);
+        if !self.freshness.is_wanted.load(Ordering::Relaxed) {
+            self.freshness.is_wanted.store(true, Ordering::Relaxed);
         }
-        self.news.are_known()
+        self.freshness.is_valid()
     }
 
     /// Returns whether the lease is worth renewing: it has been checked since the previous call, or tokens exist.
     #[must_use]
-    pub fn wants_news(&self) -> bool {
-        self.news.are_wanted.swap(false, Ordering::Relaxed) || self.any(|_| true)
+    pub fn should_renew_lease(&self) -> bool {
+        self.freshness.is_wanted.swap(false, Ordering::Relaxed) || self.any(|_| true)
     }
 
     /// Returns the token whose secret has this hash.
     #[must_use]
-    pub fn of_secret(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
+    pub fn get_by_secret(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_secret.get(secret).cloned()
     }
 
     /// Returns the token with this ID.
     #[must_use]
-    pub fn named(&self, id: &TokenId) -> Option<Arc<AccessToken>> {
+    pub fn get_by_id(&self, id: &TokenId) -> Option<Arc<AccessToken>> {
         let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
         tokens.by_id.get(id).map(|grant| Arc::clone(&grant.token))
     }
 
     /// Returns whether any token satisfies `predicate`.
-    pub fn any(&self, is_wanted: impl Fn(&AccessToken) -> bool) -> bool {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_id.values().any(|grant| is_wanted(grant))
+    pub fn any(&self, predicate: impl Fn(&AccessToken) -> bool) -> bool {
+        self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_id.values().any(|grant| predicate(grant))
     }
 
     /// Returns, in order, up to `limit` tokens that satisfy `is_visible` and whose IDs start with `prefix` and sort
@@ -176,7 +176,7 @@ impl TokenDirectory {
         prefix: &NamePrefix,
         start_after: &NamePrefix,
         limit: usize,
-        is_shown: impl Fn(&AccessToken) -> bool,
+        is_visible: impl Fn(&AccessToken) -> bool,
     ) -> (Vec<Arc<AccessToken>>, bool) {
         let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
         let from = if start_after < prefix { Bound::Included(prefix) } else { Bound::Excluded(start_after) };
@@ -185,7 +185,7 @@ impl TokenDirectory {
             .by_id
             .range::<str, _>((from, Bound::Unbounded))
             .take_while(|(id, _)| id.as_str().starts_with(prefix))
-            .filter(|(_, grant)| is_shown(grant))
+            .filter(|(_, grant)| is_visible(grant))
             .map(|(_, grant)| Arc::clone(&grant.token));
         let page = matching.by_ref().take(limit).collect();
         (page, matching.next().is_some())
@@ -203,7 +203,7 @@ impl TokenDirectory {
             TokenChange::Put(token) => (token.id.clone(), Some(token)),
             TokenChange::Removed(id) => (id, None),
         };
-        let ends_one = {
+        let is_revocation = {
             let mut tokens = self.tokens.write().unwrap_or_else(PoisonError::into_inner);
             if next.is_some() && tokens.by_id.get(&id).map(|known| &known.token) == next.as_ref() {
                 // The same token was published again. Keep the existing grant, so that a later revocation reaches its
@@ -213,17 +213,17 @@ impl TokenDirectory {
             let before = tokens.by_id.remove(&id);
             if let Some(before) = &before {
                 tokens.by_secret.remove(&before.secret);
-                before.end();
+                before.revoke();
             }
             if let Some(token) = next {
-                let grant = Arc::new(Grant { news: Arc::clone(&self.news), ..Grant::new(token) });
+                let grant = Arc::new(Grant { freshness: Arc::clone(&self.freshness), ..Grant::new(token) });
                 tokens.by_secret.insert(grant.secret, Arc::clone(&grant));
                 tokens.by_id.insert(id, grant);
             }
             self.generation.fetch_add(1, Ordering::Release);
             before.is_some()
         };
-        if ends_one {
+        if is_revocation {
             self.listeners.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|listener| listener());
         }
     }
@@ -231,7 +231,7 @@ impl TokenDirectory {
 
 /// Duration of the freshness lease. A revocation waits longer than this for an unresponsive node, which by then rejects
 /// all tokens.
-pub const NEWS_TIME_MAX: Duration = Duration::from_millis(2500);
+pub const TOKEN_LEASE_DURATION: Duration = Duration::from_millis(2500);
 
 #[cfg(test)]
 mod tests {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     fn id_of(directory: &TokenDirectory, secret: u8) -> Option<String> {
-        directory.of_secret(&SecretHash([secret; 32])).map(|token| token.id.to_string())
+        directory.get_by_secret(&SecretHash([secret; 32])).map(|token| token.id.to_string())
     }
 
     #[test]
@@ -271,39 +271,42 @@ mod tests {
         put(&directory, "a", 1);
         put(&directory, "b", 2);
         assert_eq!((id_of(&directory, 1).as_deref(), id_of(&directory, 3)), (Some("a"), None));
-        let first = directory.of_secret(&SecretHash([1; 32]));
+        let first = directory.get_by_secret(&SecretHash([1; 32]));
         put(&directory, "a", 1);
-        assert!(first.as_ref().is_some_and(|first| !first.is_over()), "republishing a token does not revoke it");
+        assert!(first.as_ref().is_some_and(|first| !first.is_revoked()), "republishing a token does not revoke it");
         // The ID is reissued after expiry, which invalidates the old secret.
         put(&directory, "a", 3);
-        let held = [first, directory.of_secret(&SecretHash([3; 32]))];
+        let held = [first, directory.get_by_secret(&SecretHash([3; 32]))];
         assert_eq!((id_of(&directory, 1), id_of(&directory, 3).as_deref()), (None, Some("a")));
         let generation = directory.generation();
         directory.apply(TokenChange::Removed(TokenId::try_from("a").unwrap()));
         assert_eq!((id_of(&directory, 3), id_of(&directory, 2).as_deref()), (None, Some("b")));
         assert!(directory.generation() > generation);
-        assert!(held.iter().all(|held| held.as_ref().is_some_and(|held| held.is_over())), "existing grants are revoked");
-        assert!(!directory.of_secret(&SecretHash([2; 32])).expect("the other token is unaffected").is_over());
+        assert!(
+            held.iter().all(|held| held.as_ref().is_some_and(|held| held.is_revoked())),
+            "existing grants are revoked"
+        );
+        assert!(!directory.get_by_secret(&SecretHash([2; 32])).expect("the other token is unaffected").is_revoked());
         assert_eq!(calls.load(Ordering::Relaxed), 2, "two of the four changes revoked a token");
     }
 
     #[test]
-    fn a_node_that_does_not_hear_of_revocations_is_sure_of_none() {
+    fn grants_are_stale_without_a_valid_lease() {
         let directory = TokenDirectory::default();
         put(&directory, "a", 1);
-        let held = directory.of_secret(&SecretHash([1; 32])).expect("issued");
-        assert!(held.is_sure());
-        directory.need_news();
-        assert!(!held.is_sure());
-        directory.heard_all(Instant::now());
-        assert!(held.is_sure());
-        directory.need_news();
-        directory.heard_all(Instant::now().checked_sub(NEWS_TIME_MAX).unwrap_or_else(Instant::now));
-        assert!(!held.is_sure(), "the lease has expired");
+        let held = directory.get_by_secret(&SecretHash([1; 32])).expect("issued");
+        assert!(held.is_fresh());
+        directory.require_lease();
+        assert!(!held.is_fresh());
+        directory.renew_lease(Instant::now());
+        assert!(held.is_fresh());
+        directory.require_lease();
+        directory.renew_lease(Instant::now().checked_sub(TOKEN_LEASE_DURATION).unwrap_or_else(Instant::now));
+        assert!(!held.is_fresh(), "the lease has expired");
     }
 
     #[test]
-    fn a_listing_shows_a_page_of_what_may_be_seen() {
+    fn a_listing_pages_through_visible_tokens() {
         let directory = TokenDirectory::default();
         for (secret, id) in (1..).zip(["a1", "a2", "a3", "b1"]) {
             put(&directory, id, secret);

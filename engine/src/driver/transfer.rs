@@ -10,8 +10,8 @@ use rustix::io::{ReadWriteFlags, pwritev2};
 
 use super::device::DurabilityOp;
 #[cfg(feature = "faults")]
-use super::faults::{self, Point};
-use super::files::{SegmentFile, is_shortage};
+use super::faults::{self, FaultPoint};
+use super::files::{SegmentFile, is_resource_exhausted};
 use super::throttle::THROTTLED_PART_BYTES;
 use crate::event::{Event, LogReadId, ReadFailure};
 use crate::log::buffer::AlignedBuf;
@@ -27,7 +27,7 @@ pub(super) enum Completion {
     /// An event to deliver to the shard.
     Event(Event),
     /// A segment has been prepared. Its open file is included, so that the log writer never opens files.
-    Ready(SegmentNo, SegmentFile),
+    SegmentReady(SegmentNo, SegmentFile),
     /// A write or sync failed, so the log can no longer be trusted. The text names the file and the error.
     Fatal(String),
 }
@@ -49,12 +49,12 @@ impl ExtentWrite {
             DurabilityOp::DsyncWrite => ReadWriteFlags::DSYNC,
         };
         if let Err(error) = self.write(flags) {
-            return Completion::Fatal(self.failed("write", &error));
+            return Completion::Fatal(self.error_message("write", &error));
         }
         if durability == DurabilityOp::WriteThenSync
             && let Err(error) = self.sync()
         {
-            return Completion::Fatal(self.failed("sync", &error));
+            return Completion::Fatal(self.error_message("sync", &error));
         }
         Completion::Event(Event::ExtentDurable { lsn: self.lsn })
     }
@@ -65,10 +65,10 @@ impl ExtentWrite {
             let written = pwritev2(&self.file.file, &[IoSlice::new(&self.bytes)], self.offset, flags);
             let written = written.map_err(io::Error::from);
             #[cfg(feature = "faults")]
-            let written = faults::blocking(Point::Write, written);
+            let written = faults::inject_blocking(FaultPoint::Write, written);
             match written {
                 Ok(written) if written == self.bytes.len() => return Ok(()),
-                Ok(written) => return Err(short(written, self.bytes.len())),
+                Ok(written) => return Err(short_transfer_error(written, self.bytes.len())),
                 // Nothing was written.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -79,14 +79,14 @@ impl ExtentWrite {
     fn sync(&self) -> io::Result<()> {
         let synced = self.file.file.sync_data();
         #[cfg(feature = "faults")]
-        let synced = faults::blocking(Point::Sync, synced.map(|()| 0)).map(drop);
+        let synced = faults::inject_blocking(FaultPoint::Sync, synced.map(|()| 0)).map(drop);
         synced
     }
 
     /// Formats the error message for a failed `operation`.
-    pub(super) fn failed(&self, what: &str, error: &io::Error) -> String {
-        let place = format!("{} bytes at offset {} of {}", self.bytes.len(), self.offset, self.file.path.display());
-        format!("cannot {what} {place}: {error}")
+    pub(super) fn error_message(&self, operation: &str, error: &io::Error) -> String {
+        let location = format!("{} bytes at offset {} of {}", self.bytes.len(), self.offset, self.file.path.display());
+        format!("cannot {operation} {location}: {error}")
     }
 }
 
@@ -96,7 +96,7 @@ pub(super) struct LogRead {
     id: LogReadId,
     pub(super) file: Arc<SegmentFile>,
     offset: u64,
-    memory: AlignedBuf,
+    buffer: AlignedBuf,
     /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
     done_bytes: usize,
     part_bytes_max: usize,
@@ -106,7 +106,7 @@ impl LogRead {
     pub(super) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        Self { id, file, offset, memory: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
+        Self { id, file, offset, buffer: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
     }
 
     /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
@@ -115,46 +115,52 @@ impl LogRead {
     }
 
     /// Returns the file offset and the buffer of the next part.
-    pub(super) fn part(&mut self) -> (u64, &mut [u8]) {
-        let left = &mut self.memory.as_mut_slice()[self.done_bytes..];
-        let bytes = left.len().min(self.part_bytes_max);
-        (self.offset + self.done_bytes as u64, &mut left[..bytes])
+    pub(super) fn next_part(&mut self) -> (u64, &mut [u8]) {
+        let remaining = &mut self.buffer.as_mut_slice()[self.done_bytes..];
+        let bytes = remaining.len().min(self.part_bytes_max);
+        (self.offset + self.done_bytes as u64, &mut remaining[..bytes])
     }
 
     /// Records the result of the current part. Returns the read if parts remain, and otherwise its completion.
-    pub(super) fn part_ended(mut self, got: io::Result<usize>) -> ControlFlow<Completion, Self> {
-        let asked = self.part().1.len();
-        let read = got.and_then(|got| if got == asked { Ok(()) } else { Err(short(got, asked)) });
-        self.done_bytes += asked;
-        if read.is_ok() && self.done_bytes < self.memory.capacity() {
+    pub(super) fn on_part_done(mut self, bytes_read: io::Result<usize>) -> ControlFlow<Completion, Self> {
+        let requested = self.next_part().1.len();
+        let read = bytes_read.and_then(|bytes_read| {
+            if bytes_read == requested { Ok(()) } else { Err(short_transfer_error(bytes_read, requested)) }
+        });
+        self.done_bytes += requested;
+        if read.is_ok() && self.done_bytes < self.buffer.capacity() {
             return ControlFlow::Continue(self);
         }
-        ControlFlow::Break(self.ended(read))
+        ControlFlow::Break(self.into_completion(read))
     }
 
     /// Performs the read on the calling thread.
     pub(super) fn perform(mut self) -> Completion {
         let file = Arc::clone(&self.file);
         loop {
-            let (offset, memory) = self.part();
-            let got = file.file.read_exact_at(memory, offset).map(|()| memory.len());
+            let (offset, buffer) = self.next_part();
+            let bytes_read = file.file.read_exact_at(buffer, offset).map(|()| buffer.len());
             #[cfg(feature = "faults")]
-            let got = faults::blocking(Point::Read, got);
-            match self.part_ended(got) {
+            let bytes_read = faults::inject_blocking(FaultPoint::Read, bytes_read);
+            match self.on_part_done(bytes_read) {
                 ControlFlow::Continue(rest) => self = rest,
-                ControlFlow::Break(ended) => return ended,
+                ControlFlow::Break(completion) => return completion,
             }
         }
     }
 
     /// Converts the finished read into its completion.
-    fn ended(self, read: io::Result<()>) -> Completion {
-        let place = format!("at offset {} of {}", self.offset, self.file.path.display());
+    fn into_completion(self, read: io::Result<()>) -> Completion {
+        let location = format!("at offset {} of {}", self.offset, self.file.path.display());
         let result = match read {
-            Ok(()) => Ok(Bytes::from_owner(self.memory)),
+            Ok(()) => Ok(Bytes::from_owner(self.buffer)),
             Err(error) => {
-                let reason = format!("cannot read {} bytes {place}: {error}", self.memory.as_slice().len());
-                Err(if is_shortage(&error) { ReadFailure::NotNow(reason) } else { ReadFailure::Device(reason) })
+                let reason = format!("cannot read {} bytes {location}: {error}", self.buffer.as_slice().len());
+                Err(if is_resource_exhausted(&error) {
+                    ReadFailure::Transient(reason)
+                } else {
+                    ReadFailure::Device(reason)
+                })
             }
         };
         Completion::Event(Event::LogRead { id: self.id, result })
@@ -162,8 +168,8 @@ impl LogRead {
 }
 
 /// Returns the error for a short read or write.
-pub(super) fn short(moved: usize, asked: usize) -> io::Error {
-    io::Error::other(format!("only {moved} of {asked} bytes were transferred"))
+pub(super) fn short_transfer_error(transferred: usize, requested: usize) -> io::Error {
+    io::Error::other(format!("only {transferred} of {requested} bytes were transferred"))
 }
 
 /// An asynchronous I/O backend for the log.
@@ -175,9 +181,9 @@ pub(super) trait Device {
     /// Starts the queued operations.
     fn submit(&mut self);
     /// Appends the completions since the previous call to `completions`.
-    fn reap(&mut self, ended: &mut Vec<Completion>);
+    fn reap(&mut self, completions: &mut Vec<Completion>);
     /// Returns whether [`Device::reap`] would return a completion.
-    fn has_ended(&mut self) -> bool;
+    fn has_completions(&mut self) -> bool;
     /// Returns the number of queued operations that have not been reaped.
     fn in_flight(&self) -> usize;
 }

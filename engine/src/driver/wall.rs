@@ -14,23 +14,23 @@ use rustix::time::{ClockId, clock_gettime};
 /// Returns the time in milliseconds since the Unix epoch.
 #[must_use]
 pub fn now_ms() -> u64 {
-    let machine_ms = machine_ms();
-    agreed_ms().filter(|agreed_ms| agreed_ms.abs_diff(machine_ms) > APART_MS_MAX).unwrap_or(machine_ms)
+    let system_ms = system_ms();
+    cluster_ms().filter(|cluster_ms| cluster_ms.abs_diff(system_ms) > SKEW_MS_MAX).unwrap_or(system_ms)
 }
 
 /// Returns the system clock in milliseconds since the Unix epoch. A time before 1970 is returned as 0.
 #[must_use]
-pub fn machine_ms() -> u64 {
+pub fn system_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     #[cfg(feature = "faults")]
-    let now = now + super::faults::clock_ahead();
+    let now = now + super::faults::clock_offset();
     now.as_secs() * 1000 + u64::from(now.subsec_millis())
 }
 
 /// Returns the cluster's time in milliseconds since the Unix epoch, or `None` before the nodes have agreed on one.
 #[must_use]
-pub fn agreed_ms() -> Option<u64> {
-    let origin_ms = Some(AGREED_ORIGIN_MS.load(Ordering::Relaxed)).filter(|origin_ms| *origin_ms != NONE)?;
+pub fn cluster_ms() -> Option<u64> {
+    let origin_ms = Some(CLUSTER_ORIGIN_MS.load(Ordering::Relaxed)).filter(|origin_ms| *origin_ms != NONE)?;
     Some(u64::try_from(origin_ms.saturating_add(uptime_ms())).unwrap_or(0))
 }
 
@@ -41,8 +41,8 @@ pub fn origin_ms(now_ms: u64) -> i64 {
 }
 
 /// Sets the cluster's time to the origin on which a majority of nodes agree.
-pub fn agree_on(origin_ms: i64) {
-    AGREED_ORIGIN_MS.store(origin_ms, Ordering::Relaxed);
+pub fn set_cluster_origin(origin_ms: i64) {
+    CLUSTER_ORIGIN_MS.store(origin_ms, Ordering::Relaxed);
 }
 
 fn uptime_ms() -> i64 {
@@ -51,6 +51,6 @@ fn uptime_ms() -> i64 {
 }
 
 /// Maximum difference between two clocks that count as synchronized, in milliseconds.
-pub const APART_MS_MAX: u64 = 2_000;
+pub const SKEW_MS_MAX: u64 = 2_000;
 const NONE: i64 = i64::MIN;
-static AGREED_ORIGIN_MS: AtomicI64 = AtomicI64::new(NONE);
+static CLUSTER_ORIGIN_MS: AtomicI64 = AtomicI64::new(NONE);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::claim::Ticket;
+use model::claim::CreateToken;
 use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
 use model::{BasinId, BasinInfo, Failure, LeaseInfo, Position, StreamId, StreamInfo};
 
@@ -13,10 +13,10 @@ pub enum Reply {
     /// The batch is durable.
     Appended(Appended),
     /// The append session is open. Its records must be encrypted with this cipher, if there is one.
-    Opened(StreamId, Option<Cipher>),
+    SessionOpened(StreamId, Option<Cipher>),
     /// The batch was not appended, because this incarnation of the stream requires the given cipher. The only possible
     /// side effect is the creation of the stream.
-    OtherCipher(StreamId, Option<Cipher>),
+    CipherMismatch(StreamId, Option<Cipher>),
     /// The durable tail.
     Tail(Position),
     /// The records that were read.
@@ -30,7 +30,7 @@ pub enum Reply {
     /// Stored metered bytes per basin, in basin order. They include the readable records, and trimmed records that
     /// share an index entry with readable ones. An index entry covers up to 256 KiB of log, or more when index memory
     /// is short.
-    Stored(Vec<(BasinId, u64)>),
+    StorageUsage(Vec<(BasinId, u64)>),
     /// The basin, and whether it was created or updated.
     Basin(BasinInfo, Provision),
     /// The current lease, if there is one.
@@ -45,7 +45,7 @@ pub enum Reply {
     /// The applied index of a group.
     Applied(u64),
     /// A create token, with which a stream name can be claimed.
-    Ticket(Ticket),
+    CreateToken(CreateToken),
     /// The operation failed. The failure indicates whether it may have taken effect.
     Failed(Failure),
 }

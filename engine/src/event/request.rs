@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::claim::Ticket;
+use model::claim::CreateToken;
 use model::config::{BasinConfig, BasinReconfiguration, Cipher, ResolvedStreamConfig, StreamReconfiguration};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, StreamId, StreamName, TokenId};
@@ -18,7 +18,7 @@ pub struct Request {
     /// Time at which the worker had received the whole request, on the clock of `Now::mono_us`.
     pub arrived_us: u64,
     /// The node that forwarded the request, if the client is connected to another node.
-    pub through: Option<ReplicaId>,
+    pub forwarded_by: Option<ReplicaId>,
     /// The requested operation.
     pub op: Op,
 }
@@ -32,7 +32,7 @@ const _: () = assert!(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
     /// The worker that sent the request.
-    pub front: u16,
+    pub worker: u16,
     /// A request ID that the worker chooses and uses only once.
     pub token: u64,
 }
@@ -41,7 +41,7 @@ pub struct ReplyTo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId {
     /// The worker that serves the session.
-    pub front: u16,
+    pub worker: u16,
     /// A number that the worker chooses and uses only once.
     pub number: u64,
 }
@@ -130,7 +130,7 @@ pub enum Op {
         limit: usize,
     },
     /// Returns this shard's storage usage in `Reply::StorageUsage`.
-    MeterStorage(StorageOf),
+    MeterStorage(UsageScope),
     /// Creates a basin. Replies with `Reply::Basin`. All basin operations go to the shard of the metadata group.
     CreateBasin {
         /// The basin's name.
@@ -183,7 +183,7 @@ pub enum Op {
         group: GroupId,
     },
     /// Readiness probe. The leader replies `Reply::Applied` with its commit index if the group can commit new entries.
-    /// Otherwise the reply is `Unavailable::NotLeading`. The probe writes nothing and does not count as client load.
+    /// Otherwise the reply is `Unavailable::NotLeader`. The probe writes nothing and does not count as client load.
     Probe {
         /// The group to check.
         group: GroupId,
@@ -198,29 +198,29 @@ pub enum Op {
         index: u64,
     },
     /// Executes an operator's leadership command. Replies with `Reply::Done` once the shard has accepted it.
-    Lead(LeadOrder),
+    Leadership(LeadershipCommand),
     /// Resolves the outcome of a forwarded append from this node's log. Replies like the append itself, or with
-    /// `Unavailable::NotLeading` if the append did not and will never take effect.
-    Recall {
+    /// `Unavailable::NotLeader` if the append did not and will never take effect.
+    ResolveForwarded {
         /// The ID of the forwarded append.
         origin: Origin,
         /// Time at which the append was forwarded, on the clock of `Now::mono_us`.
-        asked_us: u64,
+        sent_us: u64,
     },
     /// An operation for a storage-class shard.
-    OfClass {
+    Class {
         /// The group of the class shard.
         group: GroupId,
         /// The class operation.
-        ask: ClassAsk,
+        request: ClassRequest,
     },
 }
 
 /// An operation that only a storage-class shard supports.
 #[derive(Debug, Clone)]
-pub enum ClassAsk {
+pub enum ClassRequest {
     /// Returns a token for claiming a stream name, in `Reply::CreateToken`.
-    Ticket,
+    CreateToken,
     /// Looks up at most one page of streams by name. Replies with the existing ones in `Reply::Streams`.
     Streams {
         /// The basin.
@@ -229,23 +229,23 @@ pub enum ClassAsk {
         names: Vec<StreamName>,
     },
     /// The equivalent of [`Op::MeterStorage`].
-    Storage(StorageOf),
+    Storage(UsageScope),
 }
 
 /// An operator's command about the placement of leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeadOrder {
+pub enum LeadershipCommand {
     /// With `true`, drains this node: it leads no group that another node can lead, until it restarts or receives
     /// `false`.
-    Rest(bool),
+    Drain(bool),
     /// Transfers the leadership of a group from this node to the given one. It stays there for
     /// [`LeadershipCommand::PIN_MINUTES`], regardless of where the clients are.
-    Move(GroupId, ReplicaId),
+    Transfer(GroupId, ReplicaId),
 }
 
-impl LeadOrder {
+impl LeadershipCommand {
     /// Minutes for which a manually transferred leadership is pinned.
-    pub const KEPT_MINUTES: u64 = 10;
+    pub const PIN_MINUTES: u64 = 10;
 }
 
 /// Borrows the target of an operation, with the mutability of `$op`.
@@ -263,11 +263,11 @@ macro_rules! target_of {
             | Op::GetStreamConfig { target }
             | Op::DeleteStream { target }
             | Op::Lease { target, .. }
-            | Op::MeterStorage(StorageOf::Stream(target)) => Some(target),
+            | Op::MeterStorage(UsageScope::Stream(target)) => Some(target),
             Op::EndSession(_)
             | Op::CancelFollow(_)
             | Op::ListStreams { .. }
-            | Op::MeterStorage(StorageOf::Basin(_) | StorageOf::BasinsAfter(_))
+            | Op::MeterStorage(UsageScope::Basin(_) | UsageScope::BasinsAfter(_))
             | Op::CreateBasin { .. }
             | Op::EnsureBasin { .. }
             | Op::ReconfigureBasin { .. }
@@ -277,9 +277,9 @@ macro_rules! target_of {
             | Op::AppliedIndex { .. }
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
-            | Op::Lead(_)
-            | Op::Recall { .. }
-            | Op::OfClass { .. } => None,
+            | Op::Leadership(_)
+            | Op::ResolveForwarded { .. }
+            | Op::Class { .. } => None,
         }
     };
 }
@@ -311,27 +311,27 @@ impl Op {
             | Self::GetStreamConfig { target }
             | Self::DeleteStream { target }
             | Self::Lease { target, .. }
-            | Self::MeterStorage(StorageOf::Stream(target)) => Some(target.group),
+            | Self::MeterStorage(UsageScope::Stream(target)) => Some(target.group),
             Self::CreateBasin { .. }
             | Self::EnsureBasin { .. }
             | Self::ReconfigureBasin { .. }
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
             | Self::RevokeToken { .. } => Some(GroupId::METADATA),
-            Self::AppliedIndex { group } | Self::Probe { group, .. } | Self::OfClass { group, .. } => Some(*group),
+            Self::AppliedIndex { group } | Self::Probe { group, .. } | Self::Class { group, .. } => Some(*group),
             Self::EndSession(_)
             | Self::CancelFollow(_)
             | Self::ListStreams { .. }
             | Self::MeterStorage(_)
             | Self::AwaitApplied { .. }
-            | Self::Lead(_)
-            | Self::Recall { .. } => None,
+            | Self::Leadership(_)
+            | Self::ResolveForwarded { .. } => None,
         }
     }
 
     /// Returns whether the operation is a mutation, so that the client needs to know whether it took effect.
     #[must_use]
-    pub const fn changes(&self) -> bool {
+    pub const fn is_mutation(&self) -> bool {
         match self {
             Self::Read(_)
             | Self::Follow(_)
@@ -345,9 +345,9 @@ impl Op {
             | Self::AppliedIndex { .. }
             | Self::Probe { .. }
             | Self::AwaitApplied { .. }
-            | Self::Lead(_)
-            | Self::Recall { .. }
-            | Self::OfClass { .. } => false,
+            | Self::Leadership(_)
+            | Self::ResolveForwarded { .. }
+            | Self::Class { .. } => false,
             Self::Append(_)
             | Self::CreateStream { .. }
             | Self::EnsureStream { .. }
@@ -365,7 +365,7 @@ impl Op {
 
     /// Returns whether the operation creates its stream if the stream does not exist.
     #[must_use]
-    pub const fn creates(&self) -> bool {
+    pub const fn creates_stream(&self) -> bool {
         matches!(
             self,
             Self::CreateStream { .. }
@@ -392,7 +392,7 @@ pub struct Target {
     /// The incarnation with which a session started. Another incarnation of the same name counts as not found.
     pub incarnation: Option<StreamId>,
     /// For a storage-class group, the create token of the claim that routed the request there.
-    pub ticket: Ticket,
+    pub create_token: CreateToken,
 }
 
 /// The settings with which a missing stream is created.
@@ -460,12 +460,12 @@ pub struct ReadLimits {
     /// Maximum number of batches in one reply, at least 1. This bounds the reply's memory.
     pub batches: usize,
     /// If true, starts a new batch at a large gap in arrival time, or at a gap in sequence numbers.
-    pub by_age: bool,
+    pub split_by_age: bool,
 }
 
 impl ReadLimits {
     /// Subtracts a delivered batch from the limits.
-    pub fn spend(&mut self, batch: &ReadBatch) {
+    pub fn consume(&mut self, batch: &ReadBatch) {
         for (limit, used) in [(&mut self.count, batch.records_count), (&mut self.bytes, batch.metered_bytes)] {
             *limit = limit.map(|rest| rest.saturating_sub(used));
         }
@@ -473,7 +473,7 @@ impl ReadLimits {
 
     /// Returns whether the record or byte limit is exhausted.
     #[must_use]
-    pub fn are_spent(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.count == Some(0) || self.bytes == Some(0)
     }
 }
@@ -494,7 +494,7 @@ pub struct Read {
     pub may_follow: bool,
     /// True if the read continues an earlier reply. It can then still read records that were trimmed within the grace
     /// period. A follow is always a continuation.
-    pub goes_on: bool,
+    pub is_continuation: bool,
     /// The remaining limits.
     pub limits: ReadLimits,
 }
@@ -502,9 +502,9 @@ pub struct Read {
 impl Read {
     /// Returns a read that continues an earlier reply at `next_seq_num`.
     #[must_use]
-    pub const fn further(target: Target, next_seq_num: u64, limits: ReadLimits) -> Self {
+    pub const fn continuation(target: Target, next_seq_num: u64, limits: ReadLimits) -> Self {
         let start = ReadStart::SeqNum(next_seq_num);
-        Self { target, create: None, start, clamp: false, may_follow: true, goes_on: true, limits }
+        Self { target, create: None, start, clamp: false, may_follow: true, is_continuation: true, limits }
     }
 }
 
@@ -550,7 +550,7 @@ pub enum LeaseRequest {
 
 /// The scope of a storage usage query.
 #[derive(Debug, Clone)]
-pub enum StorageOf {
+pub enum UsageScope {
     /// The non-empty basins after this one, in order, a few hundred at a time. An empty result marks the end.
     BasinsAfter(BasinId),
     /// One basin.
@@ -563,7 +563,7 @@ pub enum StorageOf {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastAdministrator {
     /// The revocation is rejected.
-    Stays,
+    Protected,
     /// The revocation is allowed, because authentication is off or the settings define a root token.
-    MayGo,
+    Revocable,
 }

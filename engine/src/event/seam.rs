@@ -57,7 +57,7 @@ pub enum Event {
         /// The segment that could not be prepared.
         segment: SegmentNo,
         /// The kind of failure, which also determines whether a recycled file still exists.
-        why: PrepareFailure,
+        failure: PrepareFailure,
         /// The error message to log.
         reason: String,
     },
@@ -66,7 +66,7 @@ pub enum Event {
     /// An [`Effect::Table`] has failed. The shard retries later.
     TableFailed {
         /// True if the only cause was a lack of file descriptors or memory.
-        is_shortage: bool,
+        is_transient: bool,
         /// The error message to log.
         reason: String,
     },
@@ -80,7 +80,7 @@ pub enum Event {
     /// Writing the checkpoint has failed. The previous checkpoint remains current.
     CheckpointFailed {
         /// True if the only cause was a lack of file descriptors or memory.
-        is_shortage: bool,
+        is_transient: bool,
         /// The error message to log.
         reason: String,
     },
@@ -119,7 +119,7 @@ pub enum Effect {
         reply: Reply,
     },
     /// Publish a basin change to all workers, before any later reply.
-    Publish(BasinChange),
+    PublishBasin(BasinChange),
     /// Publish an access token change to all workers, before any later reply.
     PublishToken(TokenChange),
     /// Publish the leader of a group to all workers.
@@ -224,10 +224,13 @@ impl Effects {
     }
 
     /// Removes and returns the replies for which `should_hold` returns true.
-    pub(crate) fn hold(&mut self, mut holds: impl FnMut(ReplyTo, &Reply) -> bool) -> Vec<(ReplyTo, Reply)> {
-        let held = self
-            .0
-            .extract_if(.., |effect| if let Effect::Reply { to, reply } = effect { holds(*to, reply) } else { false });
+    pub(crate) fn extract_replies(
+        &mut self,
+        mut should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
+    ) -> Vec<(ReplyTo, Reply)> {
+        let held = self.0.extract_if(.., |effect| {
+            if let Effect::Reply { to, reply } = effect { should_hold(*to, reply) } else { false }
+        });
         let reply = |effect| if let Effect::Reply { to, reply } = effect { Some((to, reply)) } else { None };
         held.filter_map(reply).collect()
     }
@@ -267,24 +270,24 @@ pub enum GroupMessage {
 
 /// One or more messages from another node, each addressed to a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mail {
+pub enum GroupEnvelope {
     /// A message and its frames, from another replica of the group.
     Replica(GroupId, PeerMessage, Vec<Bytes>),
     /// A message from another group.
     Group(GroupId, GroupMessage),
     /// Messages without frames for several groups. A node batches the heartbeats of all groups that it leads, and their
     /// responses, in this way.
-    Replicas(Vec<(GroupId, PeerMessage)>),
+    Batch(Vec<(GroupId, PeerMessage)>),
 }
 
-impl Mail {
+impl GroupEnvelope {
     /// Wraps messages without frames that go to the same node.
-    pub(crate) fn together(mut messages: Vec<(GroupId, PeerMessage)>) -> Self {
+    pub(crate) fn from_messages(mut messages: Vec<(GroupId, PeerMessage)>) -> Self {
         match messages.pop() {
             Some((group, message)) if messages.is_empty() => Self::Replica(group, message, Vec::new()),
             last => {
                 messages.extend(last);
-                Self::Replicas(messages)
+                Self::Batch(messages)
             }
         }
     }
@@ -295,25 +298,25 @@ impl Mail {
         match self {
             Self::Replica(_, PeerMessage::Health(_), _) => None,
             Self::Replica(..) | Self::Group(..) => Some(self),
-            Self::Replicas(mut messages) => {
+            Self::Batch(mut messages) => {
                 messages.retain(|(_, message)| !matches!(message, PeerMessage::Health(_)));
-                (!messages.is_empty()).then(|| Self::together(messages))
+                (!messages.is_empty()).then(|| Self::from_messages(messages))
             }
         }
     }
 
     /// Splits the envelope by destination shard. Returns `None` if it addresses a group that no shard holds.
     #[must_use]
-    pub fn by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {
+    pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {
         let messages = match self {
             Self::Replica(group, ..) | Self::Group(group, _) => return Some(vec![(shard_of(group)?, self)]),
-            Self::Replicas(messages) => messages,
+            Self::Batch(messages) => messages,
         };
         let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
         for (group, message) in messages {
             by_shard.entry(shard_of(group)?).or_default().push((group, message));
         }
-        Some(by_shard.into_iter().map(|(shard, messages)| (shard, Self::together(messages))).collect())
+        Some(by_shard.into_iter().map(|(shard, messages)| (shard, Self::from_messages(messages))).collect())
     }
 
     /// Returns the total size of the frames in bytes.
@@ -321,7 +324,7 @@ impl Mail {
     pub fn frames_bytes(&self) -> usize {
         match self {
             Self::Replica(_, _, frames) => frames.iter().map(Bytes::len).sum(),
-            Self::Group(..) | Self::Replicas(_) => 0,
+            Self::Group(..) | Self::Batch(_) => 0,
         }
     }
 }
@@ -336,5 +339,5 @@ pub enum ReadFailure {
     /// The device returned an error.
     Device(String),
     /// The system is out of file descriptors or memory. A retry may succeed.
-    NotNow(String),
+    Transient(String),
 }

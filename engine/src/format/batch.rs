@@ -39,7 +39,7 @@ pub struct BatchPayload {
 
 /// The reason why this version cannot read a batch whose checksums are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnknownBatch {
+pub enum UnsupportedBatch {
     /// The payload kind is unknown to this version, or marks a frame without records.
     PayloadKind(u8),
     /// The frame has flags that are unknown to this version.
@@ -48,13 +48,15 @@ pub enum UnknownBatch {
     Malformed,
 }
 
-impl fmt::Display for UnknownBatch {
+impl fmt::Display for UnsupportedBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PayloadKind(LOST) => {
-                f.write_str("no records, because they were corrupt on all replicas before they were uploaded to the tier")
+            Self::PayloadKind(LOST) => f.write_str(
+                "no records, because they were corrupt on all replicas before they were uploaded to the tier",
+            ),
+            Self::PayloadKind(TIERED) => {
+                f.write_str("no local records, because they are in the tier and this server has no tier configured")
             }
-            Self::PayloadKind(TIERED) => f.write_str("no local records, because they are in the tier and this server has no tier configured"),
             Self::PayloadKind(kind) => write!(f, "records of kind {kind}, which this version does not support"),
             Self::Flags(flags) => write!(f, "flags {flags:#x}, which this version does not support"),
             Self::Malformed => f.write_str("a payload that does not match its flags"),
@@ -68,16 +70,16 @@ impl BatchPayload {
     /// # Errors
     ///
     /// [`UnsupportedBatch`] if the batch uses an unknown feature, which the caller would misread.
-    pub fn of(frame: &FrameHeader, payload: &[u8]) -> Result<Self, UnknownBatch> {
-        let kind = PayloadKind::try_from(frame.payload_kind).map_err(UnknownBatch::PayloadKind)?;
+    pub fn parse(frame: &FrameHeader, payload: &[u8]) -> Result<Self, UnsupportedBatch> {
+        let kind = PayloadKind::try_from(frame.payload_kind).map_err(UnsupportedBatch::PayloadKind)?;
         let unknown = frame.flags & !(FLAG_COMMANDS | FLAG_SPARSE | FLAG_PRODUCER);
         if unknown != 0 {
-            return Err(UnknownBatch::Flags(unknown));
+            return Err(UnsupportedBatch::Flags(unknown));
         }
         if frame.flags & FLAG_PRODUCER == 0 {
             return Ok(Self { kind, producer: None, records_offset: 0 });
         }
-        let producer = Producer::decode(payload).map_err(|_| UnknownBatch::Malformed)?;
+        let producer = Producer::decode(payload).map_err(|_| UnsupportedBatch::Malformed)?;
         Ok(Self { kind, producer: Some(producer), records_offset: PRODUCER_BYTES })
     }
 }

@@ -10,7 +10,7 @@ use model::GroupId;
 use tiering::Chunk;
 use tiering::inventory::CatalogSummary;
 
-use crate::format::checkpoint::{End, PieceKind, Pieces, next_piece};
+use crate::format::checkpoint::{CheckpointEnd, PieceKind, PieceWriter, next_piece};
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
 use crate::format::place::Lsn;
@@ -28,8 +28,8 @@ pub fn begin(groups_count: usize) -> Vec<u8> {
 /// wrote 0 there and ignores the field.
 #[must_use]
 pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
-    let mut pieces = Pieces::default();
-    let end = End { durable_lsn: Lsn(segment_bytes), applied: vec![(group, applied_index)] };
+    let mut pieces = PieceWriter::default();
+    let end = CheckpointEnd { durable_lsn: Lsn(segment_bytes), applied: vec![(group, applied_index)] };
     pieces.push(PieceKind::End, end.encode());
     pieces.finish()
 }
@@ -39,7 +39,7 @@ pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
 pub fn summarize(catalog: &[u8]) -> Option<CatalogSummary> {
     let (groups_count, pieces) = open(catalog).ok()?;
     let (_, end) = next_piece(&mut Reader::new(&catalog[MAGIC.len() + size_of::<u32>() + pieces.len()..])).ok()?;
-    let segment_bytes = Some(End::decode(end).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
+    let segment_bytes = Some(CheckpointEnd::decode(end).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
     Some(CatalogSummary { groups_count, segment_bytes, chunks: chunks(catalog).ok()? })
 }
 

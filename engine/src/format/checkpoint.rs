@@ -37,7 +37,7 @@ use crate::format::place::{LogEnd, Lsn, SegmentNo};
 #[repr(u8)]
 pub enum PieceKind {
     /// The identity of the log, and the position at which replay starts.
-    Head = 1,
+    Header = 1,
     /// The Raft and applied state of a group.
     Group = 2,
     /// Stream rows. The legacy kind 7 predates tables, and kind 3 predates metered bytes in index entries.
@@ -58,9 +58,9 @@ pub enum PieceKind {
 
 /// An encoder for a sequence of pieces.
 #[derive(Debug, Default)]
-pub struct Pieces(Vec<u8>);
+pub struct PieceWriter(Vec<u8>);
 
-impl Pieces {
+impl PieceWriter {
     /// Returns an encoder for the start of a file, which begins with the magic number.
     #[must_use]
     pub fn begin() -> Self {
@@ -103,18 +103,18 @@ pub fn next_piece<'a>(r: &mut Reader<'a>) -> Result<(u8, &'a [u8]), Malformed> {
 
 /// The first piece of a checkpoint: the identity of the log, and the position at which replay starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct CheckpointHeader {
     /// The data directory ID, the shard, and the segment size in bytes.
-    pub whose: (u128, ShardId, u64),
+    pub identity: (u128, ShardId, u64),
     /// The log position at which replay starts.
     pub replay: LogEnd,
 }
 
-impl Head {
+impl CheckpointHeader {
     /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
-        let (Self { whose: (directory_id, shard, segment_bytes), replay }, mut w) = (self, Writer::new());
+        let (Self { identity: (directory_id, shard, segment_bytes), replay }, mut w) = (self, Writer::new());
         w.u128(*directory_id).u16(shard.0).u64(*segment_bytes);
         w.u64(replay.end.0).u64(replay.prev_lsn.0).u32(replay.prev_header_crc).u32(replay.epoch);
         w
@@ -127,9 +127,9 @@ impl Head {
     /// If the payload is truncated.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
-        let whose = (p.u128()?, ShardId(p.u16()?), p.u64()?);
+        let identity = (p.u128()?, ShardId(p.u16()?), p.u64()?);
         let (end, prev_lsn) = (Lsn(p.u64()?), Lsn(p.u64()?));
-        Ok(Self { whose, replay: LogEnd { end, prev_lsn, prev_header_crc: p.u32()?, epoch: p.u32()? } })
+        Ok(Self { identity, replay: LogEnd { end, prev_lsn, prev_header_crc: p.u32()?, epoch: p.u32()? } })
     }
 }
 
@@ -155,7 +155,7 @@ pub struct GroupRow {
     pub is_partial: bool,
     /// The group's frames before this LSN are void, because a snapshot has been installed since. 0 if that position
     /// precedes the start of replay.
-    pub begins: Lsn,
+    pub valid_from: Lsn,
 }
 
 impl GroupRow {
@@ -171,7 +171,7 @@ impl GroupRow {
             dropped: Vec::new(),
             end_index: 0,
             is_partial: false,
-            begins: Lsn(0),
+            valid_from: Lsn(0),
         }
     }
 
@@ -189,8 +189,8 @@ impl GroupRow {
         // This field occurs only in a cluster, so older versions can still read a single node's checkpoint.
         if self.is_partial {
             w.u8(1);
-        } else if self.begins > Lsn(0) {
-            w.u8(2).u64(self.begins.0);
+        } else if self.valid_from > Lsn(0) {
+            w.u8(2).u64(self.valid_from.0);
         }
         w
     }
@@ -207,7 +207,7 @@ impl GroupRow {
         let hard_state = HardState { term: p.u64()?, vote: p.u64()?, commit: p.u64()? };
         let generation = p.u32()?;
         let dropped = (0..p.u32()?).map(|_| p.u64().map(BasinId)).collect::<Result<_, _>>()?;
-        let (is_partial, begins) = match if p.is_empty() { 0 } else { p.u8()? } {
+        let (is_partial, valid_from) = match if p.is_empty() { 0 } else { p.u8()? } {
             0 => (false, Lsn(0)),
             1 => (true, Lsn(0)),
             2 => (false, Lsn(p.u64()?)),
@@ -222,7 +222,7 @@ impl GroupRow {
             dropped,
             end_index: applied_index,
             is_partial,
-            begins,
+            valid_from,
         })
     }
 }
@@ -231,7 +231,7 @@ impl GroupRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColdSegments {
     /// The last cold segment.
-    pub left: SegmentNo,
+    pub last: SegmentNo,
     /// The number of live table rows that point into each segment.
     pub rows: BTreeMap<SegmentNo, u64>,
 }
@@ -241,7 +241,7 @@ impl ColdSegments {
     #[must_use]
     pub fn encode(&self) -> Writer {
         let mut w = Writer::new();
-        w.u64(self.left.0);
+        w.u64(self.last.0);
         for (segment, rows_count) in &self.rows {
             w.u64(segment.0).u64(*rows_count);
         }
@@ -255,7 +255,7 @@ impl ColdSegments {
     /// If the payload ends within a field.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
-        let mut cold = Self { left: SegmentNo(p.u64()?), rows: BTreeMap::new() };
+        let mut cold = Self { last: SegmentNo(p.u64()?), rows: BTreeMap::new() };
         while !p.is_empty() {
             cold.rows.insert(SegmentNo(p.u64()?), p.u64()?);
         }
@@ -269,9 +269,9 @@ pub struct TieredSegments {
     /// All segments up to this number are in the tier.
     pub through: u64,
     /// The segments that have been evicted from the log, each with the number of rows that point into it.
-    pub elsewhere: BTreeMap<SegmentNo, u64>,
+    pub evicted: BTreeMap<SegmentNo, u64>,
     /// For each later segment, the index of each group's last entry in it, as far as that is known.
-    pub ends: BTreeMap<SegmentNo, Box<[u64]>>,
+    pub last_indexes: BTreeMap<SegmentNo, Box<[u64]>>,
 }
 
 impl TieredSegments {
@@ -279,16 +279,16 @@ impl TieredSegments {
     #[must_use]
     pub fn encode(&self) -> Writer {
         let mut w = Writer::new();
-        w.u64(self.through).u32(u32::try_from(self.elsewhere.len()).expect("the number of segments fits in 32 bits"));
-        for (segment, rows_count) in &self.elsewhere {
+        w.u64(self.through).u32(u32::try_from(self.evicted.len()).expect("the number of segments fits in 32 bits"));
+        for (segment, rows_count) in &self.evicted {
             w.u64(segment.0).u64(*rows_count);
         }
-        let groups_count = self.ends.first_key_value().map_or(0, |(_, ends)| ends.len());
+        let groups_count = self.last_indexes.first_key_value().map_or(0, |(_, last_indexes)| last_indexes.len());
         w.u32(u32::try_from(groups_count).expect("groups are numbered with 32 bits"));
-        for (segment, ends) in &self.ends {
+        for (segment, last_indexes) in &self.last_indexes {
             w.u64(segment.0);
-            for end in ends {
-                w.u64(*end);
+            for index in last_indexes {
+                w.u64(*index);
             }
         }
         w
@@ -303,12 +303,12 @@ impl TieredSegments {
         let mut p = Reader::new(payload);
         let mut segments = Self { through: p.u64()?, ..Self::default() };
         for _ in 0..p.u32()? {
-            segments.elsewhere.insert(SegmentNo(p.u64()?), p.u64()?);
+            segments.evicted.insert(SegmentNo(p.u64()?), p.u64()?);
         }
         let groups_count = p.u32()?;
         while !p.is_empty() && groups_count > 0 {
             let segment = SegmentNo(p.u64()?);
-            segments.ends.insert(segment, (0..groups_count).map(|_| p.u64()).collect::<Result<_, _>>()?);
+            segments.last_indexes.insert(segment, (0..groups_count).map(|_| p.u64()).collect::<Result<_, _>>()?);
         }
         if p.is_empty() { Ok(segments) } else { Err(Malformed) }
     }
@@ -316,14 +316,14 @@ impl TieredSegments {
 
 /// The last piece of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct End {
+pub struct CheckpointEnd {
     /// The log was durable up to this position when the checkpoint was written.
     pub durable_lsn: Lsn,
     /// The applied index of each group at that time.
     pub applied: Vec<(GroupId, u64)>,
 }
 
-impl End {
+impl CheckpointEnd {
     /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {

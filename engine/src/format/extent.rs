@@ -15,7 +15,7 @@
 
 use model::mutation::planted;
 
-use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameHeader, NotAFrame};
+use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameDecodeError, FrameHeader};
 use crate::format::place::{LogEnd, Lsn, round_up};
 
 /// The header of an extent.
@@ -123,39 +123,40 @@ impl ExtentHeader {
 
 /// The reason why an extent's frames fail verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BadExtent {
+pub enum InvalidExtent {
     /// The extent extends past the end of the segment.
-    CutOff,
+    Truncated,
     /// A frame's header or payload fails its CRC, or the frames do not match the extent header.
-    Frames,
+    CorruptFrames,
 }
 
 /// A frame whose checksums have been verified: its header, its payload and its offset in the extent.
-pub type ProvedFrame<'a> = (FrameHeader, &'a [u8], usize);
+pub type VerifiedFrame<'a> = (FrameHeader, &'a [u8], usize);
 
 /// Verifies an extent's frames against `header`, and returns them.
 ///
 /// # Errors
 ///
 /// If the extent is truncated or any frame is corrupt.
-pub fn prove_frames<'a>(header: &ExtentHeader, extent: &'a [u8]) -> Result<Vec<ProvedFrame<'a>>, BadExtent> {
+pub fn verify_frames<'a>(header: &ExtentHeader, extent: &'a [u8]) -> Result<Vec<VerifiedFrame<'a>>, InvalidExtent> {
     let end = EXTENT_HEADER_BYTES + header.frames_bytes as usize;
-    let bytes = extent.get(..end).ok_or(BadExtent::CutOff)?;
-    let (frames, crc) = prove_from(bytes, EXTENT_HEADER_BYTES)?;
+    let bytes = extent.get(..end).ok_or(InvalidExtent::Truncated)?;
+    let (frames, crc) = verify_frames_from(bytes, EXTENT_HEADER_BYTES)?;
     if crc != header.frames_crc || frames.len() != header.frames_count as usize {
-        return Err(BadExtent::Frames);
+        return Err(InvalidExtent::CorruptFrames);
     }
     Ok(frames)
 }
 
 /// Verifies the frames in `bytes` from offset `at` to the end. Returns them with the CRC of their headers.
-pub(crate) fn prove_from(bytes: &[u8], mut at: usize) -> Result<(Vec<ProvedFrame<'_>>, u32), BadExtent> {
+pub(crate) fn verify_frames_from(bytes: &[u8], mut at: usize) -> Result<(Vec<VerifiedFrame<'_>>, u32), InvalidExtent> {
     let (mut frames, mut crc) = (Vec::new(), 0);
     while at < bytes.len() {
-        let frame = FrameHeader::decode(&bytes[at..]).map_err(|_: NotAFrame| BadExtent::Frames)?;
-        let payload = bytes.get(at + FRAME_HEADER_BYTES..at + frame.frame_bytes()).ok_or(BadExtent::Frames)?;
+        let frame = FrameHeader::decode(&bytes[at..]).map_err(|_: FrameDecodeError| InvalidExtent::CorruptFrames)?;
+        let payload =
+            bytes.get(at + FRAME_HEADER_BYTES..at + frame.frame_bytes()).ok_or(InvalidExtent::CorruptFrames)?;
         if planted!(crc32c::crc32c(payload) != frame.payload_crc, PayloadCrcSkipped => false) {
-            return Err(BadExtent::Frames);
+            return Err(InvalidExtent::CorruptFrames);
         }
         crc = crc32c::crc32c_append(crc, &bytes[at..at + FRAME_HEADER_BYTES]);
         frames.push((frame, payload, at));

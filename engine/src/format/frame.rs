@@ -46,7 +46,7 @@ impl FrameKind {
         }
     }
 
-    const fn of(byte: u8) -> Self {
+    const fn from_byte(byte: u8) -> Self {
         match byte {
             1 => Self::Batch,
             2 => Self::Control,
@@ -107,11 +107,11 @@ pub struct FrameHeader {
 
 /// The reason why bytes do not decode as a frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotAFrame {
+pub enum FrameDecodeError {
     /// There are no more frames. The bytes are padding or the next extent.
     End,
     /// The header is corrupt or truncated.
-    Damaged,
+    Corrupt,
 }
 
 impl FrameHeader {
@@ -149,7 +149,8 @@ impl FrameHeader {
             first_seq_num: first.seq_num,
             first_timestamp: first.timestamp,
             last_timestamp: end.timestamp,
-            numbers_count: u32::try_from(end.seq_num - first.seq_num).expect("the range of an index row fits in 32 bits"),
+            numbers_count: u32::try_from(end.seq_num - first.seq_num)
+                .expect("the range of an index row fits in 32 bits"),
             ..self
         }
     }
@@ -218,19 +219,19 @@ impl FrameHeader {
     /// # Errors
     ///
     /// [`FrameDecodeError`], which distinguishes the end of the frames from corruption.
-    pub fn decode(bytes: &[u8]) -> Result<Self, NotAFrame> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, FrameDecodeError> {
         // Extents end on a block boundary, so padding can be shorter than a header.
-        let Some(kind) = bytes.first() else { return Err(NotAFrame::End) };
+        let Some(kind) = bytes.first() else { return Err(FrameDecodeError::End) };
         let kind = match *kind {
-            0 | EXTENT_MAGIC_FIRST => return Err(NotAFrame::End),
-            byte => FrameKind::of(byte),
+            0 | EXTENT_MAGIC_FIRST => return Err(FrameDecodeError::End),
+            byte => FrameKind::from_byte(byte),
         };
-        let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else { return Err(NotAFrame::Damaged) };
+        let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else { return Err(FrameDecodeError::Corrupt) };
         let u16_at = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
         if planted!(crc32c::crc32c(&bytes[..60]) != u32_at(60), FrameHeaderCrcSkipped => false) {
-            return Err(NotAFrame::Damaged);
+            return Err(FrameDecodeError::Corrupt);
         }
         Ok(Self {
             kind,

@@ -8,10 +8,10 @@ use model::{BasinId, GroupId, ShardId, StreamId};
 use replication::{Descriptor, HardState};
 
 use crate::format::batch::{BatchPayload, Producer};
-use crate::format::checkpoint::{End, GroupRow, Head, next_piece, open};
+use crate::format::checkpoint::{CheckpointEnd, CheckpointHeader, GroupRow, next_piece, open};
 use crate::format::codec::Reader;
 use crate::format::entry::{EntryPayload, decode_hard_state};
-use crate::format::extent::{ExtentHeader, ProvedFrame, prove_frames};
+use crate::format::extent::{ExtentHeader, VerifiedFrame, verify_frames};
 use crate::format::frame::{FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::format::place::{LogEnd, Lsn, SegmentNo};
 use crate::format::segment::SegmentHeader;
@@ -20,10 +20,10 @@ use crate::stream::op::ControlOp;
 const DIRECTORY_ID: u128 = 0x9846_1b08_3c8f_bb7a_48e6_e5d9_bbd7_88c3;
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-fn extent(bytes: &'static [u8]) -> (ExtentHeader, Vec<ProvedFrame<'static>>) {
+fn extent(bytes: &'static [u8]) -> (ExtentHeader, Vec<VerifiedFrame<'static>>) {
     let (header, crc) = ExtentHeader::decode(bytes).expect("the header is valid");
     assert_eq!(header.encode(), (*bytes.first_chunk().expect("a header"), crc));
-    let frames = prove_frames(&header, bytes).expect("the frames are valid");
+    let frames = verify_frames(&header, bytes).expect("the frames are valid");
     for (frame, _, offset) in &frames {
         assert!(bytes[*offset..].starts_with(&frame.encode()), "{frame:?} re-encodes to the same bytes");
     }
@@ -31,7 +31,7 @@ fn extent(bytes: &'static [u8]) -> (ExtentHeader, Vec<ProvedFrame<'static>>) {
 }
 
 #[test]
-fn a_segment_of_format_1_says_whose_it_is() {
+fn format_1_segment_header_decodes() {
     let header = SegmentHeader::decode(include_bytes!("../../tests/fixtures/format-1/segment-header.bin"));
     let expected = SegmentHeader {
         directory_id: DIRECTORY_ID,
@@ -44,7 +44,7 @@ fn a_segment_of_format_1_says_whose_it_is() {
 }
 
 #[test]
-fn records_of_format_1_and_their_entry() {
+fn format_1_batch_and_entry_decode() {
     let (header, frames) = extent(include_bytes!("../../tests/fixtures/format-1/extent-batch.bin"));
     let expected = ExtentHeader {
         epoch: 1,
@@ -85,7 +85,7 @@ fn records_of_format_1_and_their_entry() {
 }
 
 #[test]
-fn an_operation_of_format_1() {
+fn format_1_control_operation_decodes() {
     let (_, frames) = extent(include_bytes!("../../tests/fixtures/format-1/extent-create.bin"));
     assert_eq!(frames[0].0.kind, FrameKind::Control);
     let Ok(ControlOp::CreateStream { id, basin, name, cipher, created_ms, request_key, .. }) =
@@ -98,17 +98,18 @@ fn an_operation_of_format_1() {
 }
 
 #[test]
-fn promises_and_first_entries_of_format_1() {
+fn format_1_hard_state_and_first_entries_decode() {
     let (_, frames) = extent(include_bytes!("../../tests/fixtures/format-1/extent-promises.bin"));
     assert_eq!(frames.len(), 20);
-    let of = |kind: FrameKind| frames.iter().filter(move |(frame, ..)| frame.kind == kind);
-    for (_, payload, _) in of(FrameKind::HardState) {
+    let frames_of_kind = |kind: FrameKind| frames.iter().filter(move |(frame, ..)| frame.kind == kind);
+    for (_, payload, _) in frames_of_kind(FrameKind::HardState) {
         assert_eq!(decode_hard_state(payload), Ok(HardState { term: 1, vote: 1, commit: 0 }));
     }
-    let groups: Vec<u32> = of(FrameKind::HardState).map(|(frame, ..)| frame.group.0).collect();
+    let groups: Vec<u32> = frames_of_kind(FrameKind::HardState).map(|(frame, ..)| frame.group.0).collect();
     assert_eq!(groups, [0, 1, 3, 5, 7, 9, 11, 13, 15]);
-    let entries: Vec<EntryPayload> =
-        of(FrameKind::Entry).map(|(_, payload, _)| EntryPayload::decode(payload).expect("an entry")).collect();
+    let entries: Vec<EntryPayload> = frames_of_kind(FrameKind::Entry)
+        .map(|(_, payload, _)| EntryPayload::decode(payload).expect("an entry"))
+        .collect();
     assert!(
         entries.iter().all(|entry| entry.term == 1 && entry.descriptor.is_some() == (entry.index == 2)),
         "{entries:?}"
@@ -116,16 +117,17 @@ fn promises_and_first_entries_of_format_1() {
 }
 
 #[test]
-fn a_checkpoint_of_format_1() {
-    let mut pieces = open(include_bytes!("../../tests/fixtures/format-1/checkpoint.bin")).expect("the magic number is valid");
+fn format_1_checkpoint_decodes() {
+    let mut pieces =
+        open(include_bytes!("../../tests/fixtures/format-1/checkpoint.bin")).expect("the magic number is valid");
     let (mut kinds, mut groups, mut end) = (Vec::new(), Vec::new(), None);
     while !pieces.is_empty() {
         let (kind, payload) = next_piece(&mut pieces).expect("the piece is valid");
         kinds.push(kind);
         match kind {
             1 => {
-                let head = Head::decode(payload).expect("a head");
-                assert_eq!(head.whose, (DIRECTORY_ID, ShardId(1), SEGMENT_BYTES));
+                let head = CheckpointHeader::decode(payload).expect("a head");
+                assert_eq!(head.identity, (DIRECTORY_ID, ShardId(1), SEGMENT_BYTES));
                 let (end, prev_lsn) = (Lsn(0x2000_1000), Lsn(0x1fef_0000));
                 assert_eq!(head.replay, LogEnd { end, prev_lsn, prev_header_crc: 0xa3fe_4b1b, epoch: 1 });
             }
@@ -134,7 +136,7 @@ fn a_checkpoint_of_format_1() {
                 assert_eq!(group.encode().finish(), payload, "the row re-encodes to the same bytes");
                 groups.push((group.id.0, group.applied_index, group.generation));
             }
-            5 => end = Some(End::decode(payload).expect("an end")),
+            5 => end = Some(CheckpointEnd::decode(payload).expect("an end")),
             _ => assert_eq!(Reader::new(payload).u32().expect("a group") % 2, 0, "rows of a group of the second shard"),
         }
     }
@@ -147,7 +149,7 @@ fn a_checkpoint_of_format_1() {
 }
 
 #[test]
-fn a_segment_of_format_2() {
+fn format_2_segment_header_round_trips() {
     let bytes = include_bytes!("../../tests/fixtures/format-2/segment-header.bin");
     let header = SegmentHeader {
         directory_id: 0x0f0e_0d0c_0b0a_0908_0706_0504_0302_0100,
@@ -162,13 +164,13 @@ fn a_segment_of_format_2() {
 
 /// Returns the sequence numbers of a batch's records.
 fn records(frame: &FrameHeader, payload: &[u8]) -> Vec<u64> {
-    let offset = BatchPayload::of(frame, payload).expect("the batch is supported").records_offset;
+    let offset = BatchPayload::parse(frame, payload).expect("the batch is supported").records_offset;
     let records = model::stored::StoredRecords::new(&payload[offset..]);
     records.map(|record| record.map(|r| r.position.seq_num).expect("the record is valid")).collect()
 }
 
 #[test]
-fn an_entry_of_format_2_says_how_much_it_covers_and_not_where() {
+fn format_2_entry_has_a_size_but_no_position() {
     let (_, frames) = extent(include_bytes!("../../tests/fixtures/format-2/extent-batch.bin"));
     let [(batch, payload, _), (_, entry, offset)] = &frames[..] else { panic!("{frames:?}") };
     assert_eq!((batch.is_plain(), records(batch, payload)), (true, vec![8, 9]));
@@ -182,22 +184,22 @@ fn an_entry_of_format_2_says_how_much_it_covers_and_not_where() {
 }
 
 #[test]
-fn promises_and_an_empty_entry_of_format_2() {
+fn format_2_hard_state_and_no_op_entry_decode() {
     let (_, frames) = extent(include_bytes!("../../tests/fixtures/format-2/extent-promises.bin"));
-    let [(_, promises, _), (_, entry, _)] = &frames[..] else { panic!("{frames:?}") };
-    assert_eq!(decode_hard_state(promises), Ok(HardState { term: 4, vote: 1, commit: 19 }));
+    let [(_, hard_state, _), (_, entry, _)] = &frames[..] else { panic!("{frames:?}") };
+    assert_eq!(decode_hard_state(hard_state), Ok(HardState { term: 4, vote: 1, commit: 19 }));
     let expected = EntryPayload { term: 4, index: 19, descriptor: None };
     assert_eq!((EntryPayload::decode(entry), expected.encode()), (Ok(expected), entry.to_vec()));
 }
 
 #[test]
-fn what_format_2_keeps_for_compaction_and_producers() {
+fn format_2_sparse_and_producer_frames_decode() {
     let (_, frames) = extent(include_bytes!("../../tests/fixtures/format-2/extent-later.bin"));
     let [(sparse, compacted, _), (batch, produced, _)] = &frames[..] else { panic!("{frames:?}") };
     assert_eq!((sparse.kind, sparse.flags, batch.flags), (FrameKind::Moved, FLAG_SPARSE, FLAG_PRODUCER));
     assert_eq!((sparse.first_seq_num, sparse.end_seq_num(), records(sparse, compacted)), (10, 20, vec![11, 15]));
     let producer = Producer { id: 4711, sequence: 90, epoch: 2 };
-    assert_eq!(BatchPayload::of(batch, produced).map(|batch| batch.producer), Ok(Some(producer)));
+    assert_eq!(BatchPayload::parse(batch, produced).map(|batch| batch.producer), Ok(Some(producer)));
     assert!(produced.starts_with(&producer.encode()));
     assert_eq!(records(batch, produced), [20]);
 }

@@ -27,9 +27,9 @@ use crate::format::health::HealthReport;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerMessage {
     /// A Raft message.
-    Consensus(Message),
+    Raft(Message),
     /// Part of a snapshot transfer, for a replica that is behind the retained log.
-    Copy(Copy),
+    Snapshot(SnapshotMessage),
     /// The health of the sender.
     Health(HealthReport),
 }
@@ -37,24 +37,24 @@ pub enum PeerMessage {
 /// A request or response of a snapshot transfer. A response identifies its request, because it may be delayed or
 /// duplicated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Copy {
+pub enum SnapshotMessage {
     /// Requests the page of group state that starts at this cursor.
-    WantsRows(Cursor),
+    FetchRows(SnapshotCursor),
     /// The response to [`SnapshotMessage::FetchRows`].
     Rows {
         /// The cursor of the request.
-        from: Cursor,
+        from: SnapshotCursor,
         /// The cursor of the next page, or `None` after the last page.
-        next: Option<Cursor>,
+        next: Option<SnapshotCursor>,
         /// The applied index at which the page was read. Anything absent from the page had been deleted by then.
         applied_index: u64,
         /// The page, encoded as checkpoint pieces.
         pieces: Bytes,
     },
     /// Requests the records of a stream, starting at this sequence number.
-    WantsRecords(StreamId, u64),
+    FetchRecords(StreamId, u64),
     /// Like [`SnapshotMessage::FetchRecords`], but placeholders suffice for records that are in the tier.
-    WantsPlaces(StreamId, u64),
+    FetchRecordsOrPlaceholders(StreamId, u64),
     /// The response to a request for records, which are in the accompanying frames. There are no frames if the stream
     /// no longer exists, has no records, or does not start at that position.
     Records(StreamId, u64),
@@ -85,7 +85,7 @@ pub const RANGES_MAX: usize = 256;
 
 /// A position in a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Cursor {
+pub enum SnapshotCursor {
     /// The group's own state.
     Start,
     /// The basins after this name.
@@ -103,7 +103,7 @@ pub enum Cursor {
     },
 }
 
-impl Cursor {
+impl SnapshotCursor {
     /// The cursor that starts a snapshot.
     pub const FIRST_PAGE: Self = Self::Chunks { index: 0, position: 0 };
 
@@ -112,7 +112,7 @@ impl Cursor {
             Self::Start => w.u8(1),
             Self::Basins(after) => w.u8(2).bytes(after.as_ref().map_or("", BasinName::as_str).as_bytes()),
             Self::Tokens(after) => w.u8(3).bytes(after.as_ref().map_or("", TokenId::as_str).as_bytes()),
-            Self::Streams(place) => w.u8(4).u64(*place),
+            Self::Streams(slot) => w.u8(4).u64(*slot),
             Self::Chunks { index, position } => w.u8(5).u64(*index).u64(*position),
         };
     }
@@ -141,18 +141,22 @@ impl PeerMessage {
     /// The shard accepts the peer's responses to the translated requests, so it does not need to know peer versions.
     #[must_use]
     pub fn for_protocol_6(self) -> Option<Self> {
-        let Self::Copy(copy) = self else { return Some(self) };
-        Some(Self::Copy(match copy {
-            Copy::WantsRows(Cursor::Chunks { position: 0, .. }) => Copy::WantsRows(Cursor::Start),
-            Copy::FetchRanges(ranges) => ranges.first().map(|first| Copy::WantsPlaces(first.stream, first.from))?,
-            Copy::WantsRows(Cursor::Chunks { .. })
-            | Copy::Rows { from: Cursor::Chunks { .. }, .. }
-            | Copy::Ranges { .. } => return None,
-            Copy::WantsRows(_)
-            | Copy::Rows { .. }
-            | Copy::WantsRecords(..)
-            | Copy::WantsPlaces(..)
-            | Copy::Records(..) => copy,
+        let Self::Snapshot(snapshot) = self else { return Some(self) };
+        Some(Self::Snapshot(match snapshot {
+            SnapshotMessage::FetchRows(SnapshotCursor::Chunks { position: 0, .. }) => {
+                SnapshotMessage::FetchRows(SnapshotCursor::Start)
+            }
+            SnapshotMessage::FetchRanges(ranges) => {
+                ranges.first().map(|first| SnapshotMessage::FetchRecordsOrPlaceholders(first.stream, first.from))?
+            }
+            SnapshotMessage::FetchRows(SnapshotCursor::Chunks { .. })
+            | SnapshotMessage::Rows { from: SnapshotCursor::Chunks { .. }, .. }
+            | SnapshotMessage::Ranges { .. } => return None,
+            SnapshotMessage::FetchRows(_)
+            | SnapshotMessage::Rows { .. }
+            | SnapshotMessage::FetchRecords(..)
+            | SnapshotMessage::FetchRecordsOrPlaceholders(..)
+            | SnapshotMessage::Records(..) => snapshot,
         }))
     }
 
@@ -161,25 +165,29 @@ impl PeerMessage {
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
         match self {
-            Self::Consensus(message) => return message.encode(),
+            Self::Raft(message) => return message.encode(),
             Self::Health(report) => report.put(w.u8(HEALTH)),
-            Self::Copy(Copy::WantsRows(from)) => from.put(w.u8(WANTS_ROWS)),
-            Self::Copy(Copy::Rows { from, next, applied_index, pieces }) => {
+            Self::Snapshot(SnapshotMessage::FetchRows(from)) => from.put(w.u8(FETCH_ROWS)),
+            Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }) => {
                 from.put(w.u8(ROWS));
                 w.u8(u8::from(next.is_some()));
                 next.iter().for_each(|next| next.put(&mut w));
                 w.u64(*applied_index).raw(pieces);
             }
-            Self::Copy(Copy::WantsRecords(stream, from)) => drop(w.u8(WANTS_RECORDS).u64(stream.0).u64(*from)),
-            Self::Copy(Copy::WantsPlaces(stream, from)) => drop(w.u8(WANTS_PLACES).u64(stream.0).u64(*from)),
-            Self::Copy(Copy::Records(stream, from)) => drop(w.u8(RECORDS).u64(stream.0).u64(*from)),
-            Self::Copy(Copy::FetchRanges(ranges)) => {
+            Self::Snapshot(SnapshotMessage::FetchRecords(stream, from)) => {
+                drop(w.u8(FETCH_RECORDS).u64(stream.0).u64(*from))
+            }
+            Self::Snapshot(SnapshotMessage::FetchRecordsOrPlaceholders(stream, from)) => {
+                drop(w.u8(FETCH_RECORDS_OR_PLACEHOLDERS).u64(stream.0).u64(*from))
+            }
+            Self::Snapshot(SnapshotMessage::Records(stream, from)) => drop(w.u8(RECORDS).u64(stream.0).u64(*from)),
+            Self::Snapshot(SnapshotMessage::FetchRanges(ranges)) => {
                 w.u8(FETCH_RANGES).u16(u16::try_from(ranges.len()).expect("at most RANGES_MAX"));
                 for range in ranges {
                     w.u64(range.stream.0).u64(range.from).u64(range.end);
                 }
             }
-            Self::Copy(Copy::Ranges { first, unavailable }) => {
+            Self::Snapshot(SnapshotMessage::Ranges { first, unavailable }) => {
                 w.u8(RANGES).u64(first.0.0).u64(first.1);
                 w.u16(u16::try_from(unavailable.len()).expect("at most RANGES_MAX"));
                 for (stream, from) in unavailable {
@@ -197,47 +205,47 @@ impl PeerMessage {
     /// If the bytes are not a valid message of this version.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
-        let copy = match r.u8()? {
+        let snapshot = match r.u8()? {
             HEALTH => {
                 let report = HealthReport::get(&mut r)?;
                 return if r.is_empty() { Ok(Self::Health(report)) } else { Err(Malformed) };
             }
-            WANTS_ROWS => Copy::WantsRows(Cursor::get(&mut r)?),
+            FETCH_ROWS => SnapshotMessage::FetchRows(SnapshotCursor::get(&mut r)?),
             ROWS => {
-                let from = Cursor::get(&mut r)?;
+                let from = SnapshotCursor::get(&mut r)?;
                 let next = match r.u8()? {
                     0 => None,
-                    1 => Some(Cursor::get(&mut r)?),
+                    1 => Some(SnapshotCursor::get(&mut r)?),
                     _ => return Err(Malformed),
                 };
                 let applied_index = r.u64()?;
                 let pieces = bytes.slice_ref(r.rest());
-                return Ok(Self::Copy(Copy::Rows { from, next, applied_index, pieces }));
+                return Ok(Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }));
             }
-            WANTS_RECORDS => Copy::WantsRecords(StreamId(r.u64()?), r.u64()?),
-            WANTS_PLACES => Copy::WantsPlaces(StreamId(r.u64()?), r.u64()?),
-            RECORDS => Copy::Records(StreamId(r.u64()?), r.u64()?),
+            FETCH_RECORDS => SnapshotMessage::FetchRecords(StreamId(r.u64()?), r.u64()?),
+            FETCH_RECORDS_OR_PLACEHOLDERS => SnapshotMessage::FetchRecordsOrPlaceholders(StreamId(r.u64()?), r.u64()?),
+            RECORDS => SnapshotMessage::Records(StreamId(r.u64()?), r.u64()?),
             FETCH_RANGES => {
                 let count = Some(usize::from(r.u16()?)).filter(|count| (1..=RANGES_MAX).contains(count));
                 let range = |_| Ok(RecordRange { stream: StreamId(r.u64()?), from: r.u64()?, end: r.u64()? });
-                Copy::FetchRanges((0..count.ok_or(Malformed)?).map(range).collect::<Result<_, Malformed>>()?)
+                SnapshotMessage::FetchRanges((0..count.ok_or(Malformed)?).map(range).collect::<Result<_, Malformed>>()?)
             }
             RANGES => {
                 let first = (StreamId(r.u64()?), r.u64()?);
                 let unavailable = (0..r.u16()?).map(|_| Ok((StreamId(r.u64()?), r.u64()?)));
-                Copy::Ranges { first, unavailable: unavailable.collect::<Result<_, Malformed>>()? }
+                SnapshotMessage::Ranges { first, unavailable: unavailable.collect::<Result<_, Malformed>>()? }
             }
-            _ => return Message::decode(bytes).map(Self::Consensus).map_err(|_| Malformed),
+            _ => return Message::decode(bytes).map(Self::Raft).map_err(|_| Malformed),
         };
-        if r.is_empty() { Ok(Self::Copy(copy)) } else { Err(Malformed) }
+        if r.is_empty() { Ok(Self::Snapshot(snapshot)) } else { Err(Malformed) }
     }
 }
 
-const WANTS_ROWS: u8 = 16;
+const FETCH_ROWS: u8 = 16;
 const ROWS: u8 = 17;
-const WANTS_RECORDS: u8 = 18;
+const FETCH_RECORDS: u8 = 18;
 const RECORDS: u8 = 19;
-const WANTS_PLACES: u8 = 20;
+const FETCH_RECORDS_OR_PLACEHOLDERS: u8 = 20;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
 const HEALTH: u8 = 32;
@@ -248,47 +256,55 @@ mod tests {
 
     use super::*;
 
-    fn a_cursor() -> impl Strategy<Value = Cursor> {
+    fn arbitrary_cursor() -> impl Strategy<Value = SnapshotCursor> {
         let names = prop::option::of("[a-z]{8,12}");
         prop_oneof![
-            Just(Cursor::Start),
-            names.clone().prop_map(|name| Cursor::Basins(name.map(|name| BasinName::try_from(&*name).expect("valid")))),
-            names.prop_map(|id| Cursor::Tokens(id.map(|id| TokenId::try_from(&*id).expect("valid")))),
-            any::<u64>().prop_map(Cursor::Streams),
-            any::<(u64, u64)>().prop_map(|(index, position)| Cursor::Chunks { index, position }),
+            Just(SnapshotCursor::Start),
+            names
+                .clone()
+                .prop_map(|name| SnapshotCursor::Basins(name.map(|name| BasinName::try_from(&*name).expect("valid")))),
+            names.prop_map(|id| SnapshotCursor::Tokens(id.map(|id| TokenId::try_from(&*id).expect("valid")))),
+            any::<u64>().prop_map(SnapshotCursor::Streams),
+            any::<(u64, u64)>().prop_map(|(index, position)| SnapshotCursor::Chunks { index, position }),
         ]
     }
 
-    fn a_copy() -> impl Strategy<Value = Copy> {
+    fn arbitrary_snapshot_message() -> impl Strategy<Value = SnapshotMessage> {
         let a_start = || any::<(u64, u64)>().prop_map(|(stream, from)| (StreamId(stream), from));
         let a_range = (a_start(), any::<u64>()).prop_map(|((stream, from), end)| RecordRange { stream, from, end });
         prop_oneof![
-            prop::collection::vec(a_range, 1..4).prop_map(Copy::FetchRanges),
+            prop::collection::vec(a_range, 1..4).prop_map(SnapshotMessage::FetchRanges),
             (a_start(), prop::collection::vec(a_start(), 0..4))
-                .prop_map(|(first, unavailable)| Copy::Ranges { first, unavailable }),
-            a_cursor().prop_map(Copy::WantsRows),
-            (a_cursor(), prop::option::of(a_cursor()), any::<u64>(), prop::collection::vec(any::<u8>(), 0..9))
-                .prop_map(|(from, next, applied_index, pieces)| Copy::Rows {
+                .prop_map(|(first, unavailable)| SnapshotMessage::Ranges { first, unavailable }),
+            arbitrary_cursor().prop_map(SnapshotMessage::FetchRows),
+            (
+                arbitrary_cursor(),
+                prop::option::of(arbitrary_cursor()),
+                any::<u64>(),
+                prop::collection::vec(any::<u8>(), 0..9)
+            )
+                .prop_map(|(from, next, applied_index, pieces)| SnapshotMessage::Rows {
                     from,
                     next,
                     applied_index,
                     pieces: pieces.into()
                 }),
-            any::<(u64, u64)>().prop_map(|(stream, from)| Copy::WantsRecords(StreamId(stream), from)),
-            any::<(u64, u64)>().prop_map(|(stream, from)| Copy::WantsPlaces(StreamId(stream), from)),
-            any::<(u64, u64)>().prop_map(|(stream, from)| Copy::Records(StreamId(stream), from)),
+            any::<(u64, u64)>().prop_map(|(stream, from)| SnapshotMessage::FetchRecords(StreamId(stream), from)),
+            any::<(u64, u64)>()
+                .prop_map(|(stream, from)| SnapshotMessage::FetchRecordsOrPlaceholders(StreamId(stream), from)),
+            any::<(u64, u64)>().prop_map(|(stream, from)| SnapshotMessage::Records(StreamId(stream), from)),
         ]
     }
 
     proptest! {
         #[test]
-        fn a_message_survives_its_bytes(copy in a_copy()) {
-            let message = PeerMessage::Copy(copy);
+        fn a_message_round_trips(snapshot in arbitrary_snapshot_message()) {
+            let message = PeerMessage::Snapshot(snapshot);
             prop_assert_eq!(PeerMessage::decode(&message.encode().into()), Ok(message));
         }
 
         #[test]
-        fn bytes_that_are_no_message_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..90)) {
+        fn decode_accepts_only_canonical_encodings(bytes in prop::collection::vec(any::<u8>(), 0..90)) {
             let bytes = Bytes::from(bytes);
             if let Ok(message) = PeerMessage::decode(&bytes) {
                 prop_assert_eq!(message.encode(), &bytes[..]);

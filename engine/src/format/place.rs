@@ -38,8 +38,8 @@ impl Geometry {
 
     /// Returns whether the LSNs of `segment` fit in 64 bits. A file name can contain any number.
     #[must_use]
-    pub const fn holds(&self, segment: SegmentNo) -> bool {
-        segment.0 < u64::MAX / self.segment_bytes - SEGMENTS_BEHIND
+    pub const fn is_addressable(&self, segment: SegmentNo) -> bool {
+        segment.0 < u64::MAX / self.segment_bytes - LOOKAHEAD_SEGMENTS
     }
 
     /// Returns the position of the first extent of `segment`, after its header. The segment must be addressable.
@@ -72,7 +72,7 @@ pub struct LogEnd {
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Number of segments that must fit after an addressable one, so that looking ahead cannot overflow an LSN.
-const SEGMENTS_BEHIND: u64 = 4;
+const LOOKAHEAD_SEGMENTS: u64 = 4;
 
 /// Rounds `bytes` up to a multiple of the block size.
 #[must_use]
@@ -85,12 +85,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_is_held_when_its_end_and_the_next_have_places() {
+    fn an_addressable_segment_leaves_lsns_for_the_next_one() {
         for segment_bytes in [2 * BLOCK_BYTES as u64, 1 << 26, (1 << 26) + BLOCK_BYTES as u64] {
             let geometry = Geometry { segment_bytes };
-            assert!(geometry.holds(SegmentNo(1)) && !geometry.holds(SegmentNo(u64::MAX)));
-            let last = SegmentNo(u64::MAX / segment_bytes - SEGMENTS_BEHIND - 1);
-            assert!(geometry.holds(last) && !geometry.holds(SegmentNo(last.0 + 1)));
+            assert!(geometry.is_addressable(SegmentNo(1)) && !geometry.is_addressable(SegmentNo(u64::MAX)));
+            let last = SegmentNo(u64::MAX / segment_bytes - LOOKAHEAD_SEGMENTS - 1);
+            assert!(geometry.is_addressable(last) && !geometry.is_addressable(SegmentNo(last.0 + 1)));
             assert_eq!(geometry.segment(geometry.end(SegmentNo(last.0 + 1))), SegmentNo(last.0 + 2));
         }
     }

@@ -18,7 +18,7 @@ pub struct AlignedBuf {
     /// Invariant: allocated with [`layout`]`(capacity)`, fully initialised, and exclusively owned.
     ptr: NonNull<u8>,
     capacity: usize,
-    home: Option<Arc<BufferPool>>,
+    pool: Option<Arc<BufferPool>>,
 }
 
 // SAFETY: the buffer owns its memory exclusively and has no thread-bound state. A shared reference only reads.
@@ -43,7 +43,7 @@ impl AlignedBuf {
         // SAFETY: the layout has a size above 0.
         let raw = unsafe { alloc_zeroed(layout(capacity)) };
         let Some(ptr) = NonNull::new(raw) else { handle_alloc_error(layout(capacity)) };
-        Self { ptr, capacity, home: None }
+        Self { ptr, capacity, pool: None }
     }
 
     /// Allocates a copy of `bytes`, padded with zeros to whole blocks.
@@ -64,7 +64,7 @@ impl AlignedBuf {
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), ptr.as_ptr(), bytes.len());
             ptr.add(bytes.len()).write_bytes(0, capacity - bytes.len());
         }
-        Self { ptr, capacity, home: None }
+        Self { ptr, capacity, pool: None }
     }
 
     /// Returns the size of the buffer in bytes.
@@ -102,10 +102,10 @@ impl fmt::Debug for AlignedBuf {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
-            let memory = Self { ptr: self.ptr, capacity: self.capacity, home: None };
+        if let Some(pool) = self.pool.take() {
+            let memory = Self { ptr: self.ptr, capacity: self.capacity, pool: None };
             // A full pool returns the buffer as an error. Dropping that buffer frees it, because it has no pool.
-            drop(home.free.push(memory));
+            drop(pool.free.push(memory));
             return;
         }
         // SAFETY: by the invariant of `ptr`, the memory was allocated with this layout and is not shared.
@@ -131,7 +131,7 @@ impl BufferPool {
     #[must_use]
     pub fn take(self: &Arc<Self>) -> AlignedBuf {
         let mut buf = self.free.pop().unwrap_or_else(|| AlignedBuf::zeroed(self.buffer_bytes));
-        buf.home = Some(Arc::clone(self));
+        buf.pool = Some(Arc::clone(self));
         buf
     }
 }
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aligned_memory_is_aligned_and_stays_where_it_is() {
+    fn buffers_are_aligned_and_do_not_move() {
         for len in [1, 4096, 1 << 20] {
             let copied = AlignedBuf::copy_of(&vec![7; len]);
             let (copy, rest) = copied.as_slice().split_at(len);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_goes_home_from_any_thread() {
+    fn a_buffer_returns_to_its_pool_from_any_thread() {
         let pool = BufferPool::new(5000, 1);
         let first = pool.take();
         assert_eq!(first.capacity(), 8192);

@@ -22,7 +22,7 @@ pub struct OpenExtent {
 
 /// A frame that has been added to the open extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PutFrame {
+pub struct StagedFrame {
     /// Offset of the frame's header in the extent, in bytes.
     pub offset: u32,
     /// The header as written, with payload length and CRC.
@@ -31,10 +31,10 @@ pub struct PutFrame {
     pub encoded: [u8; FRAME_HEADER_BYTES],
 }
 
-impl PutFrame {
+impl StagedFrame {
     /// Adds the frame to an entry's descriptor, after the frames that it already covers. Returns the frame's size in
     /// bytes.
-    pub fn cover(&self, entry: &mut Descriptor) -> u32 {
+    pub fn add_to_descriptor(&self, entry: &mut Descriptor) -> u32 {
         let frame_bytes = u32::try_from(self.header.frame_bytes()).expect("an extent is a few MiB");
         entry.frames_count += 1;
         entry.frames_bytes += frame_bytes;
@@ -64,7 +64,7 @@ impl OpenExtent {
 
     /// Returns whether a frame with a payload of this size fits.
     #[must_use]
-    pub const fn has_room_for(&self, payload_bytes_max: usize) -> bool {
+    pub const fn has_space_for(&self, payload_bytes_max: usize) -> bool {
         self.len + FRAME_HEADER_BYTES + payload_bytes_max <= self.buf.capacity()
     }
 
@@ -84,26 +84,26 @@ impl OpenExtent {
         mut header: FrameHeader,
         payload_bytes_max: usize,
         write: impl FnOnce(&mut [u8]) -> usize,
-    ) -> PutFrame {
-        assert!(self.has_room_for(payload_bytes_max), "the caller seals a full extent first");
+    ) -> StagedFrame {
+        assert!(self.has_space_for(payload_bytes_max), "the caller seals a full extent first");
         let offset = self.len;
         let start = offset + FRAME_HEADER_BYTES;
-        let room = &mut self.buf.as_mut_slice()[start..start + payload_bytes_max];
-        let written = write(room);
+        let payload_buf = &mut self.buf.as_mut_slice()[start..start + payload_bytes_max];
+        let written = write(payload_buf);
         header.payload_bytes = u32::try_from(written).expect("an extent is a few MiB");
-        header.payload_crc = crc32c::crc32c(&room[..written]);
+        header.payload_crc = crc32c::crc32c(&payload_buf[..written]);
         let encoded = header.encode();
         self.buf.as_mut_slice()[offset..start].copy_from_slice(&encoded);
         self.len = start + written;
         self.frames_count += 1;
         self.frames_crc = crc32c::crc32c_append(self.frames_crc, &encoded);
-        PutFrame { offset: u32::try_from(offset).expect("an extent is a few MiB"), header, encoded }
+        StagedFrame { offset: u32::try_from(offset).expect("an extent is a few MiB"), header, encoded }
     }
 
     /// Adds a frame with the given payload.
-    pub fn put_bytes(&mut self, header: FrameHeader, payload: &[u8]) -> PutFrame {
-        self.put(header, payload.len(), |room| {
-            room.copy_from_slice(payload);
+    pub fn put_bytes(&mut self, header: FrameHeader, payload: &[u8]) -> StagedFrame {
+        self.put(header, payload.len(), |payload_buf| {
+            payload_buf.copy_from_slice(payload);
             payload.len()
         })
     }

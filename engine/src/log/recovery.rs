@@ -13,7 +13,7 @@ use model::{GroupId, StreamId};
 
 use table::TableInfo;
 
-use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, ProvedFrame, prove_frames};
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, VerifiedFrame, verify_frames};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::segment::SegmentHeader;
 use crate::log::writer::LogEnd;
@@ -31,15 +31,15 @@ pub trait LogImage {
     }
     /// Returns the bytes of `range` that exist in the segment. Recovery reads segments only through this method. A
     /// file-backed image loads only this range. On a read error it returns fewer bytes, and fails startup afterwards.
-    fn part(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
+    fn range_bytes(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
         let bytes = self.bytes(segment);
-        let within = |offset: u64| usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
-        bytes.get(within(range.start)..within(range.end)).unwrap_or(&[])
+        let clamp = |offset: u64| usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
+        bytes.get(clamp(range.start)..clamp(range.end)).unwrap_or(&[])
     }
     /// Returns one copy of the current checkpoint.
     fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]>;
     /// Returns a prefix of a checkpoint copy that suffices to determine which copy is newer.
-    fn checkpoint_head(&self, copy: CheckpointCopy) -> Option<&[u8]> {
+    fn checkpoint_prefix(&self, copy: CheckpointCopy) -> Option<&[u8]> {
         self.checkpoint(copy)
     }
     /// Returns the current table list.
@@ -87,11 +87,11 @@ impl CheckpointCopy {
 
 /// An extent whose checksums have all been verified.
 #[derive(Debug)]
-pub struct ProvedExtent<'a> {
+pub struct VerifiedExtent<'a> {
     /// The extent's header.
     pub header: ExtentHeader,
     /// The extent's frames.
-    pub frames: Vec<ProvedFrame<'a>>,
+    pub frames: Vec<VerifiedFrame<'a>>,
 }
 
 /// The result of a log scan.
@@ -109,7 +109,7 @@ pub struct ScanEnd {
 
 /// A corrupt extent that is known to have been durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The segment that contains the extent.
     pub segment: SegmentNo,
     /// Offset of the extent in the segment file, in bytes.
@@ -117,29 +117,29 @@ pub struct Damage {
     /// The position of the extent.
     pub lsn: Lsn,
     /// The end of the preceding valid extents. It is in the previous segment if the corrupt extent did not fit there.
-    pub behind: Lsn,
+    pub valid_end: Lsn,
     /// The evidence that the extent was durable, for the error message.
-    pub proof: String,
+    pub evidence: String,
     /// True if the segment file is missing or belongs to another log.
     pub is_missing: bool,
     /// The streams, with their groups, whose frame headers in the extent are still readable.
     pub streams: Vec<(GroupId, StreamId)>,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_missing {
-            let Self { segment, lsn, proof, .. } = self;
+            let Self { segment, lsn, evidence, .. } = self;
             return write!(
                 f,
-                "segment {:016x}.seg is missing or its header is corrupt (lsn {}); {proof}",
+                "segment {:016x}.seg is missing or its header is corrupt (lsn {}); {evidence}",
                 segment.0, lsn.0
             );
         }
         write!(
             f,
             "extent at offset {} of segment {:016x}.seg (lsn {}) is corrupt; {}",
-            self.offset, self.segment.0, self.lsn.0, self.proof
+            self.offset, self.segment.0, self.lsn.0, self.evidence
         )
     }
 }
@@ -155,8 +155,8 @@ pub fn scan<'a>(
     geometry: Geometry,
     from: LogEnd,
     durable_lsn: Lsn,
-    mut visit: impl FnMut(ProvedExtent<'a>),
-) -> Result<ScanEnd, Damage> {
+    mut visit: impl FnMut(VerifiedExtent<'a>),
+) -> Result<ScanEnd, Corruption> {
     let scanner = Scanner::new(image, geometry);
     let mut at = from;
     let mut end = ScanEnd { log: from, bytes: 0, extents_count: 0, torn_count: 0 };
@@ -166,36 +166,36 @@ pub fn scan<'a>(
         end.extents_count += 1;
         visit(extent);
     }
-    let beyond = scanner.beyond(&at);
-    end.torn_count = beyond.torn_count;
-    let proof = if let Some(later) = beyond.says_durable {
+    let lookahead = scanner.look_ahead(&at);
+    end.torn_count = lookahead.torn_count;
+    let evidence = if let Some(later) = lookahead.durability_witness {
         Some(format!("this is not a torn write, because the later extent at lsn {} records it as durable", later.0))
     } else if planted!(at.end < durable_lsn, CheckpointDurableIgnored => false) {
         Some("this is not a torn write, because the checkpoint records it as durable".into())
     } else {
         None
     };
-    if let Some(proof) = proof.filter(|_| !Mutation::CorruptionCut.is_on()) {
-        return Err(scanner.damage(&at, beyond.first, proof));
+    if let Some(evidence) = evidence.filter(|_| !Mutation::CorruptionTruncated.is_on()) {
+        return Err(scanner.describe_corruption(&at, lookahead.first, evidence));
     }
     // The new epoch must exceed every epoch that may still exist beyond the end. It can saturate only through
     // corruption that the CRC missed, and then the CRC chain still identifies stale extents.
-    let grows = u32::from(!Mutation::EpochStays.is_on());
-    end.log = LogEnd { epoch: at.epoch.max(beyond.epoch_max).saturating_add(grows), ..at };
+    let increment = u32::from(!Mutation::EpochNotIncremented.is_on());
+    end.log = LogEnd { epoch: at.epoch.max(lookahead.epoch_max).saturating_add(increment), ..at };
     Ok(end)
 }
 
 /// Returns the position at which the log resumes after a corruption, based on the first valid extent after it. Returns
 /// `None` if there is none.
 #[must_use]
-pub fn resume(image: &dyn LogImage, geometry: Geometry, damage: &Damage) -> Option<LogEnd> {
+pub fn resume(image: &dyn LogImage, geometry: Geometry, corruption: &Corruption) -> Option<LogEnd> {
     let scanner = Scanner::new(image, geometry);
-    scanner.places_behind(damage.lsn.plus(BLOCK_BYTES as u64), LOOK_AHEAD_BYTES).find_map(|lsn| {
-        let (header, _) = ExtentHeader::decode(scanner.at(lsn, BLOCK_BYTES))?;
+    scanner.candidate_lsns(corruption.lsn.plus(BLOCK_BYTES as u64), LOOK_AHEAD_BYTES).find_map(|lsn| {
+        let (header, _) = ExtentHeader::decode(scanner.bytes_at(lsn, BLOCK_BYTES))?;
         // An extent from an earlier use of the file has a different LSN. An extent orphaned by a crash chains to one
         // before the corruption.
-        let is_next = header.lsn == lsn && header.prev_lsn >= damage.lsn;
-        prove_frames(&header, scanner.at(lsn, header.extent_bytes())).ok().filter(|_| is_next)?;
+        let is_next = header.lsn == lsn && header.prev_lsn >= corruption.lsn;
+        verify_frames(&header, scanner.bytes_at(lsn, header.extent_bytes())).ok().filter(|_| is_next)?;
         let ExtentHeader { prev_lsn, prev_header_crc, epoch, .. } = header;
         Some(LogEnd { end: lsn, prev_lsn, prev_header_crc, epoch })
     })
@@ -209,36 +209,36 @@ struct Scanner<'a> {
 
 /// The findings beyond the end of the extent chain.
 #[derive(Default)]
-struct Beyond {
+struct Lookahead {
     torn_count: u64,
     epoch_max: u32,
-    says_durable: Option<Lsn>,
+    durability_witness: Option<Lsn>,
     /// The first header whose epoch is not older than the end of the chain.
     first: Option<ExtentHeader>,
 }
 
 impl<'a> Scanner<'a> {
     fn new(image: &'a dyn LogImage, geometry: Geometry) -> Self {
-        let segments = image.segments().into_iter().filter(|segment| geometry.holds(*segment)).collect();
+        let segments = image.segments().into_iter().filter(|segment| geometry.is_addressable(*segment)).collect();
         Self { image, geometry, segments }
     }
 
-    fn has(&self, segment: SegmentNo) -> bool {
+    fn has_segment(&self, segment: SegmentNo) -> bool {
         self.segments.contains(&segment)
     }
 
     /// Returns at most `bytes_max` bytes at `lsn`, up to the end of the segment.
-    fn at(&self, lsn: Lsn, bytes_max: usize) -> &'a [u8] {
+    fn bytes_at(&self, lsn: Lsn, bytes_max: usize) -> &'a [u8] {
         let segment = self.geometry.segment(lsn);
-        if !self.has(segment) {
+        if !self.has_segment(segment) {
             return &[];
         }
         let offset = self.geometry.offset(lsn);
-        self.image.part(segment, offset..offset.saturating_add(bytes_max as u64))
+        self.image.range_bytes(segment, offset..offset.saturating_add(bytes_max as u64))
     }
 
     /// Returns the extent that continues the chain, either directly after `at` or at the start of the next segment.
-    fn next(&self, at: &LogEnd) -> Option<(ProvedExtent<'a>, u32)> {
+    fn next(&self, at: &LogEnd) -> Option<(VerifiedExtent<'a>, u32)> {
         self.continuation(at, at.end).or_else(|| self.continuation(at, self.next_segment(at.end)))
     }
 
@@ -248,71 +248,71 @@ impl<'a> Scanner<'a> {
         self.geometry.start(SegmentNo(last.0 + 1))
     }
 
-    fn continuation(&self, at: &LogEnd, lsn: Lsn) -> Option<(ProvedExtent<'a>, u32)> {
-        let (header, crc) = ExtentHeader::decode(self.at(lsn, BLOCK_BYTES))?;
+    fn continuation(&self, at: &LogEnd, lsn: Lsn) -> Option<(VerifiedExtent<'a>, u32)> {
+        let (header, crc) = ExtentHeader::decode(self.bytes_at(lsn, BLOCK_BYTES))?;
         let chained =
             header.lsn == lsn && header.prev_lsn == at.prev_lsn && header.prev_header_crc == at.prev_header_crc;
         let chained = chained || (header.lsn == lsn && Mutation::ChainNotChecked.is_on());
         if !chained || header.epoch < at.epoch {
             return None;
         }
-        let frames = prove_frames(&header, self.at(lsn, header.extent_bytes())).ok()?;
-        Some((ProvedExtent { header, frames }, crc))
+        let frames = verify_frames(&header, self.bytes_at(lsn, header.extent_bytes())).ok()?;
+        Some((VerifiedExtent { header, frames }, crc))
     }
 
     /// Searches for extents beyond the end of the chain: within the lookahead window of this segment and the next, and
     /// at the start of every later segment, because a missing segment may hide later data.
-    fn beyond(&self, at: &LogEnd) -> Beyond {
-        let mut beyond = Beyond { epoch_max: at.epoch, ..Beyond::default() };
+    fn look_ahead(&self, at: &LogEnd) -> Lookahead {
+        let mut lookahead = Lookahead { epoch_max: at.epoch, ..Lookahead::default() };
         let ahead_bytes = planted!(LOOK_AHEAD_BYTES, LookAheadShort => BLOCK_BYTES as u64);
-        for place in self.places_behind(at.end, ahead_bytes) {
-            let Some((header, _)) = ExtentHeader::decode(self.at(place, BLOCK_BYTES)) else { continue };
+        for lsn in self.candidate_lsns(at.end, ahead_bytes) {
+            let Some((header, _)) = ExtentHeader::decode(self.bytes_at(lsn, BLOCK_BYTES)) else { continue };
             // An extent from an earlier use of the file has a different LSN.
-            if header.lsn != place {
+            if header.lsn != lsn {
                 continue;
             }
-            beyond.epoch_max = beyond.epoch_max.max(header.epoch);
-            beyond.torn_count += 1;
+            lookahead.epoch_max = lookahead.epoch_max.max(header.epoch);
+            lookahead.torn_count += 1;
             if header.epoch >= at.epoch {
-                beyond.first.get_or_insert(header);
+                lookahead.first.get_or_insert(header);
                 if header.durable_lsn > at.end {
-                    beyond.says_durable.get_or_insert(header.lsn);
+                    lookahead.durability_witness.get_or_insert(header.lsn);
                 }
             }
         }
-        beyond
+        lookahead
     }
 
     /// Returns, in order, the positions from `lsn` onwards at which to look for an extent.
-    fn places_behind(&self, lsn: Lsn, ahead_bytes: u64) -> impl Iterator<Item = Lsn> {
+    fn candidate_lsns(&self, lsn: Lsn, ahead_bytes: u64) -> impl Iterator<Item = Lsn> {
         let next = self.next_segment(lsn);
-        let here = lsn.0..next.0.min(lsn.0 + ahead_bytes);
-        let there = next.0..self.geometry.end(self.geometry.segment(next)).0.min(next.0 + LOOK_AHEAD_BYTES);
+        let this_segment = lsn.0..next.0.min(lsn.0 + ahead_bytes);
+        let following_segment = next.0..self.geometry.end(self.geometry.segment(next)).0.min(next.0 + LOOK_AHEAD_BYTES);
         let starts = self.segments.iter().map(|segment| self.geometry.start(*segment));
         let mut later: Vec<_> = starts.filter(|start| *start > next).map(|start| start.0).collect();
         later.sort_unstable();
-        here.step_by(BLOCK_BYTES).chain(there.step_by(BLOCK_BYTES)).chain(later).map(Lsn)
+        this_segment.step_by(BLOCK_BYTES).chain(following_segment.step_by(BLOCK_BYTES)).chain(later).map(Lsn)
     }
 
     /// Returns the position of the corrupt extent that follows `at`.
     ///
     /// It is `at.end`, unless the first later header shows that the extent was at the start of the next segment, or the
     /// next segment is missing and `at.end` was never written.
-    fn damaged_place(&self, at: &LogEnd, first: Option<ExtentHeader>) -> Lsn {
+    fn corrupt_lsn(&self, at: &LogEnd, first: Option<ExtentHeader>) -> Lsn {
         let next = self.next_segment(at.end);
         let is_next =
             |header: ExtentHeader| header.prev_lsn == next || (header.lsn == next && header.prev_lsn == at.prev_lsn);
         let is_missing = || {
-            let is_blank = self.at(at.end, BLOCK_BYTES).iter().all(|byte| *byte == 0);
-            is_blank && self.geometry.offset(at.end) != 0 && !self.has(self.geometry.segment(next))
+            let is_blank = self.bytes_at(at.end, BLOCK_BYTES).iter().all(|byte| *byte == 0);
+            is_blank && self.geometry.offset(at.end) != 0 && !self.has_segment(self.geometry.segment(next))
         };
         if first.is_some_and(is_next) || is_missing() { next } else { at.end }
     }
 
-    fn damage(&self, at: &LogEnd, first: Option<ExtentHeader>, proof: String) -> Damage {
-        let lsn = self.damaged_place(at, first);
+    fn describe_corruption(&self, at: &LogEnd, first: Option<ExtentHeader>, evidence: String) -> Corruption {
+        let lsn = self.corrupt_lsn(at, first);
         let mut streams = Vec::new();
-        let bytes = self.at(lsn, usize::MAX);
+        let bytes = self.bytes_at(lsn, usize::MAX);
         let mut next = EXTENT_HEADER_BYTES;
         while let Some(Ok(frame)) = bytes.get(next..).map(FrameHeader::decode) {
             if matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
@@ -323,8 +323,8 @@ impl<'a> Scanner<'a> {
             next += frame.frame_bytes();
         }
         let segment = self.geometry.segment(lsn);
-        let (offset, is_missing) = (self.geometry.offset(lsn), !self.has(segment));
-        Damage { segment, offset, lsn, behind: at.end, proof, is_missing, streams }
+        let (offset, is_missing) = (self.geometry.offset(lsn), !self.has_segment(segment));
+        Corruption { segment, offset, lsn, valid_end: at.end, evidence, is_missing, streams }
     }
 }
 
@@ -338,10 +338,10 @@ pub fn is_segment_of(image: &dyn LogImage, segment: SegmentNo, expected: &Segmen
 #[must_use]
 pub fn format_of_segment(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> Option<u32> {
     let geometry = Geometry { segment_bytes: expected.segment_bytes };
-    if !geometry.holds(segment) || image.len(segment) != expected.segment_bytes {
+    if !geometry.is_addressable(segment) || image.len(segment) != expected.segment_bytes {
         return None;
     }
-    let header = SegmentHeader::decode(image.part(segment, 0..BLOCK_BYTES as u64))?;
+    let header = SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64))?;
     (header == SegmentHeader { segment, format: header.format, ..*expected }).then_some(header.format)
 }
 

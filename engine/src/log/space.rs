@@ -19,7 +19,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 
 /// Tracks the segments of one log: which exist, which are in use, and which to prepare next.
 #[derive(Debug)]
-pub struct Space {
+pub struct SegmentManager {
     geometry: Geometry,
     segments_max: u64,
     /// The segment in which recovery would start. Earlier segments are not replayed.
@@ -29,7 +29,7 @@ pub struct Space {
     /// Unreferenced segments, other than the current one, that recovery would not replay.
     free: BTreeSet<SegmentNo>,
     /// Unreferenced segments that recovery would replay.
-    waiting: BTreeSet<SegmentNo>,
+    awaiting_checkpoint: BTreeSet<SegmentNo>,
     /// For each segment that has a table, an upper bound on the live rows that point into it.
     rows: BTreeMap<SegmentNo, u64>,
     /// The segment whose table is being built. Rows will point into it even if its records die meanwhile.
@@ -40,24 +40,24 @@ pub struct Space {
     unlisted: BTreeSet<SegmentNo>,
     /// Segments that were evicted to the tier, with the number of rows that point into each. Their files may no longer
     /// exist.
-    elsewhere: BTreeMap<SegmentNo, u64>,
+    evicted: BTreeMap<SegmentNo, u64>,
     /// The segment that is being written.
     current: Option<SegmentNo>,
     /// Prepared, empty segments in order.
     ready: VecDeque<SegmentNo>,
     /// The segment that is being prepared. There is only one at a time, so that numbers are used in order.
-    preparing: Option<Prepare>,
+    preparing: Option<PrepareRequest>,
     /// A failed preparation whose recycled file still exists. It is retried before any other.
-    again: Option<Prepare>,
+    retry: Option<PrepareRequest>,
     /// The failure of the last attempt to create a file. Until an attempt succeeds, uncreated files do not count as
     /// free space.
-    making_failed: Option<PrepareFailure>,
+    create_failure: Option<PrepareFailure>,
     /// The failure of the last attempt to recycle a file, with the same effect for free segments.
-    recycling_failed: Option<PrepareFailure>,
+    recycle_failure: Option<PrepareFailure>,
     /// Time of the next attempt after a failure.
     retry_at_us: Option<u64>,
     /// Number of segments to keep prepared. It grows when the log writer has to wait.
-    ahead: usize,
+    ready_target: usize,
     /// True while the log writer waits for a segment.
     is_awaited: bool,
     /// True while the log may exceed `segments_max` by [`SPARE_SEGMENTS`].
@@ -68,7 +68,7 @@ pub struct Space {
 
 /// A request to prepare a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Prepare {
+pub struct PrepareRequest {
     /// The number of the new segment.
     pub segment: SegmentNo,
     /// The free segment whose file is reused, if any.
@@ -77,7 +77,7 @@ pub struct Prepare {
 
 /// The space usage of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct SegmentUsage {
     /// Number of existing segments.
     pub segments_count: u64,
     /// Number of existing segments that are free or prepared.
@@ -85,7 +85,7 @@ pub struct Usage {
     /// Maximum number of segments.
     pub segments_max: u64,
     /// See [`SegmentManager::free_bytes`].
-    pub room_bytes: u64,
+    pub free_bytes: u64,
 }
 
 /// The reason why a segment could not be prepared.
@@ -94,12 +94,12 @@ pub enum PrepareFailure {
     /// The file system is full. A recycled file still exists.
     NoSpace,
     /// The system is out of file descriptors or memory. A recycled file still exists.
-    NotNow,
+    Transient,
     /// The file is unusable, and has been removed if possible.
     Broken,
 }
 
-impl Space {
+impl SegmentManager {
     /// Returns the manager of a log that has the segments `written`, of which the last is current, followed by the
     /// prepared segments `ready`. Recovery would start in `replay_from`.
     #[must_use]
@@ -112,38 +112,38 @@ impl Space {
     ) -> Self {
         let live: BTreeMap<_, _> = written.into_iter().map(|segment| (segment, 0)).collect();
         let current = live.last_key_value().map(|(segment, _)| *segment);
-        let mut space = Self {
+        let mut manager = Self {
             geometry,
             segments_max,
             replay_from,
             free: BTreeSet::new(),
-            waiting: BTreeSet::new(),
+            awaiting_checkpoint: BTreeSet::new(),
             rows: BTreeMap::new(),
             pinned: None,
             emptied: BTreeSet::new(),
             unlisted: BTreeSet::new(),
-            elsewhere: BTreeMap::new(),
+            evicted: BTreeMap::new(),
             current,
             ready: ready.into(),
             preparing: None,
-            again: None,
-            making_failed: None,
-            recycling_failed: None,
+            retry: None,
+            create_failure: None,
+            recycle_failure: None,
             retry_at_us: None,
-            ahead: AHEAD_MIN,
+            ready_target: READY_MIN,
             is_awaited: false,
             is_stuck: false,
             recycle_through: SegmentNo(0),
             live,
         };
-        for segment in space.live.keys().copied().collect::<Vec<_>>() {
-            space.note_empty(segment);
+        for segment in manager.live.keys().copied().collect::<Vec<_>>() {
+            manager.reclassify(segment);
         }
-        space
+        manager
     }
 
     /// Moves a segment to the appropriate unreferenced set, unless it is current, pinned or still referenced.
-    fn note_empty(&mut self, segment: SegmentNo) {
+    fn reclassify(&mut self, segment: SegmentNo) {
         let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
         if is_in_use || self.live.get(&segment) != Some(&0) {
             return;
@@ -157,7 +157,7 @@ impl Space {
             None => {}
         }
         let is_replayed = segment >= self.replay_from;
-        if is_replayed { &mut self.waiting } else { &mut self.free }.insert(segment);
+        if is_replayed { &mut self.awaiting_checkpoint } else { &mut self.free }.insert(segment);
     }
 
     /// Records that an index entry points at `lsn`.
@@ -167,7 +167,7 @@ impl Space {
         *live += 1;
         if *live == 1 {
             self.free.remove(&segment);
-            self.waiting.remove(&segment);
+            self.awaiting_checkpoint.remove(&segment);
         }
     }
 
@@ -176,14 +176,14 @@ impl Space {
         let segment = self.geometry.segment(lsn);
         let live = self.live.get_mut(&segment).expect("a segment is not recycled while retained");
         *live = live.checked_sub(1).expect("every release has a matching retain");
-        self.note_empty(segment);
+        self.reclassify(segment);
     }
 
     /// Records that recovery now starts in `segment`, after a checkpoint was committed.
-    pub fn replay_from(&mut self, segment: SegmentNo) {
+    pub fn set_replay_start(&mut self, segment: SegmentNo) {
         self.replay_from = segment;
-        let still = self.waiting.split_off(&segment);
-        self.free.append(&mut std::mem::replace(&mut self.waiting, still));
+        let still_replayed = self.awaiting_checkpoint.split_off(&segment);
+        self.free.append(&mut std::mem::replace(&mut self.awaiting_checkpoint, still_replayed));
     }
 
     /// Pins a segment while its table is being built.
@@ -191,7 +191,7 @@ impl Space {
         assert!(self.pinned.is_none(), "only one table is built at a time");
         self.pinned = Some(segment);
         self.free.remove(&segment);
-        self.waiting.remove(&segment);
+        self.awaiting_checkpoint.remove(&segment);
     }
 
     /// Returns whether the table of this segment is being built.
@@ -203,17 +203,17 @@ impl Space {
     /// Unpins the segment whose table was being built.
     pub fn unpin(&mut self) {
         if let Some(segment) = self.pinned.take() {
-            self.note_empty(segment);
+            self.reclassify(segment);
         }
     }
 
     /// Sets the number of table rows that point into a segment, after its table was installed or its rows were
     /// recounted.
     pub fn set_rows(&mut self, segment: SegmentNo, rows_count: u64) {
-        if let Some(rows) = self.elsewhere.get_mut(&segment) {
+        if let Some(rows) = self.evicted.get_mut(&segment) {
             *rows = rows_count;
             if rows_count == 0 {
-                self.elsewhere.remove(&segment);
+                self.evicted.remove(&segment);
             }
             return;
         }
@@ -221,31 +221,31 @@ impl Space {
         self.rows.insert(segment, rows_count);
         // A segment with a table becomes free only after a checkpoint omits it, even if it has no live rows.
         self.free.remove(&segment);
-        self.waiting.remove(&segment);
+        self.awaiting_checkpoint.remove(&segment);
         // A count can rise again: streams that were lost to corruption return, and their dead rows then appear live.
         // But a segment that is still empty keeps its state, because a checkpoint may be about to free it.
         if !is_still_empty {
             self.emptied.remove(&segment);
             self.unlisted.remove(&segment);
         }
-        self.note_empty(segment);
+        self.reclassify(segment);
     }
 
     /// Returns the segments and row counts that a new checkpoint must list, and remembers which empty segments it
     /// omits.
-    pub fn list_rows(&mut self) -> impl Iterator<Item = (SegmentNo, u64)> + '_ {
+    pub fn begin_checkpoint(&mut self) -> impl Iterator<Item = (SegmentNo, u64)> + '_ {
         self.unlisted = self.emptied.clone();
         self.rows.iter().map(|(segment, rows)| (*segment, *rows)).filter(|(_, rows)| *rows > 0)
     }
 
     /// Records that the checkpoint has been committed, and that recovery now starts in `segment`.
-    pub fn listed(&mut self, segment: SegmentNo) {
+    pub fn on_checkpoint_committed(&mut self, segment: SegmentNo) {
         for empty in std::mem::take(&mut self.unlisted) {
             self.emptied.remove(&empty);
             self.rows.remove(&empty);
-            self.note_empty(empty);
+            self.reclassify(empty);
         }
-        self.replay_from(segment);
+        self.set_replay_start(segment);
     }
 
     /// Returns the segments that have a table, oldest first, each with its row count.
@@ -256,8 +256,8 @@ impl Space {
     /// Returns the segments that rows may point into, both local and evicted, oldest first.
     #[must_use]
     pub fn files(&self) -> Vec<SegmentNo> {
-        let mut files: Vec<_> = self.rows.keys().chain(self.elsewhere.keys()).copied().collect();
-        if !self.elsewhere.is_empty() {
+        let mut files: Vec<_> = self.rows.keys().chain(self.evicted.keys()).copied().collect();
+        if !self.evicted.is_empty() {
             files.sort_unstable();
             files.dedup();
         }
@@ -266,54 +266,65 @@ impl Space {
 
     /// Returns the first local segment after `after` that rows point into.
     #[must_use]
-    pub fn next_in_use(&self, behind: SegmentNo) -> Option<SegmentNo> {
-        self.rows.range(SegmentNo(behind.0 + 1)..).find(|(_, rows)| **rows > 0).map(|(segment, _)| *segment)
+    pub fn next_in_use(&self, after: SegmentNo) -> Option<SegmentNo> {
+        self.rows.range(SegmentNo(after.0 + 1)..).find(|(_, rows)| **rows > 0).map(|(segment, _)| *segment)
     }
 
     /// Evicts a segment whose records are in the tier, although rows still point into it. Returns false if it is still
     /// needed locally.
-    pub fn let_go(&mut self, segment: SegmentNo) -> bool {
+    pub fn evict(&mut self, segment: SegmentNo) -> bool {
         let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
         let Some(rows) = self.rows.get_mut(&segment).filter(|_| !is_in_use && self.live.get(&segment) == Some(&0))
         else {
             return false;
         };
-        self.elsewhere.insert(segment, std::mem::take(rows));
-        self.note_empty(segment);
+        self.evicted.insert(segment, std::mem::take(rows));
+        self.reclassify(segment);
         true
     }
 
     /// Returns the evicted segments, each with its row count.
     #[must_use]
-    pub const fn elsewhere(&self) -> &BTreeMap<SegmentNo, u64> {
-        &self.elsewhere
+    pub const fn evicted(&self) -> &BTreeMap<SegmentNo, u64> {
+        &self.evicted
     }
 
     /// Restores the evicted segments from a checkpoint.
-    pub fn hold_elsewhere(&mut self, elsewhere: BTreeMap<SegmentNo, u64>) {
-        self.elsewhere = elsewhere;
+    pub fn restore_evicted(&mut self, evicted: BTreeMap<SegmentNo, u64>) {
+        self.evicted = evicted;
     }
 
     /// Returns whether rows that point into a segment are usable, because the segment is local or evicted.
     #[must_use]
-    pub fn knows(&self, segment: SegmentNo) -> bool {
-        self.has(segment) || self.elsewhere.contains_key(&segment)
+    pub fn is_local_or_evicted(&self, segment: SegmentNo) -> bool {
+        self.contains(segment) || self.evicted.contains_key(&segment)
     }
 
     /// Describes the state for the simulator's diagnostics.
     #[must_use]
-    pub fn doing(&self) -> String {
-        let Self { live, rows, current, ready, waiting, emptied, elsewhere, replay_from, segments_max, .. } = self;
+    pub fn debug_state(&self) -> String {
+        let Self {
+            live,
+            rows,
+            current,
+            ready,
+            awaiting_checkpoint: waiting,
+            emptied,
+            evicted,
+            replay_from,
+            segments_max,
+            ..
+        } = self;
         format!(
             "entries {live:?}, rows {rows:?}, current {current:?}, ready {ready:?}, awaiting checkpoint \
-             {waiting:?}, emptied {emptied:?}, evicted {elsewhere:?}, replay from {replay_from:?}, limit \
+             {waiting:?}, emptied {emptied:?}, evicted {evicted:?}, replay from {replay_from:?}, limit \
              {segments_max}"
         )
     }
 
     /// Returns whether the segment exists and has been written.
     #[must_use]
-    pub fn has(&self, segment: SegmentNo) -> bool {
+    pub fn contains(&self, segment: SegmentNo) -> bool {
         self.live.contains_key(&segment)
     }
 
@@ -340,7 +351,7 @@ impl Space {
             // The writer has to wait, so keep more segments prepared. Waiting for the very first segment does not
             // count.
             if self.current.is_some() && !std::mem::replace(&mut self.is_awaited, true) {
-                self.ahead = (self.ahead + 1).min(AHEAD_MAX);
+                self.ready_target = (self.ready_target + 1).min(READY_MAX);
             }
             return None;
         };
@@ -348,7 +359,7 @@ impl Space {
         self.is_awaited = false;
         self.live.insert(next, 0);
         if let Some(before) = self.current.replace(next) {
-            self.note_empty(before);
+            self.reclassify(before);
         }
         Some(next)
     }
@@ -370,39 +381,39 @@ impl Space {
         self.current
     }
 
-    fn exist_count(&self) -> u64 {
-        let in_hand = u64::from(self.preparing.is_some()) + u64::from(self.again.is_some());
-        (self.live.len() + self.ready.len()) as u64 + in_hand
+    fn segments_count(&self) -> u64 {
+        let in_preparation = u64::from(self.preparing.is_some()) + u64::from(self.retry.is_some());
+        (self.live.len() + self.ready.len()) as u64 + in_preparation
     }
 
     /// Returns the space usage, given that the log ends at `end`.
     #[must_use]
-    pub fn usage(&self, end: Lsn) -> Usage {
-        Usage {
-            segments_count: self.exist_count(),
+    pub fn usage(&self, end: Lsn) -> SegmentUsage {
+        SegmentUsage {
+            segments_count: self.segments_count(),
             segments_free_count: (self.free.len() + self.ready.len()) as u64,
             segments_max: self.segments_max,
-            room_bytes: self.room_bytes(end),
+            free_bytes: self.free_bytes(end),
         }
     }
 
     /// Returns whether a checkpoint would free any segment. When space is low, that is a reason to write one.
     #[must_use]
     pub fn waits_for_checkpoint(&self) -> bool {
-        self.frees_by_checkpoint(true) > 0
+        self.freeable_by_checkpoint(true) > 0
     }
 
     /// Returns the number of segments that a checkpoint would free. `moves_replay` is true if it would advance the
     /// start of replay.
     #[must_use]
-    pub fn frees_by_checkpoint(&self, moves_replay: bool) -> u64 {
-        let waiting = if moves_replay { self.waiting.len() } else { 0 };
+    pub fn freeable_by_checkpoint(&self, moves_replay: bool) -> u64 {
+        let waiting = if moves_replay { self.awaiting_checkpoint.len() } else { 0 };
         (waiting + self.emptied.len()) as u64
     }
 
     /// Sets whether the log is stuck: full of dead data, with no space to relocate the live data. A stuck log may use
     /// the spare segments.
-    pub const fn stuck(&mut self, is_stuck: bool) {
+    pub const fn set_stuck(&mut self, is_stuck: bool) {
         self.is_stuck = is_stuck;
     }
 
@@ -410,94 +421,97 @@ impl Space {
     /// cleaner.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
-        self.exist_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
+        self.segments_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
     }
 
     /// Returns the bytes of spare segments that could still be created.
     #[must_use]
-    pub fn unmade_spare_bytes(&self) -> u64 {
-        if self.cannot_make() { 0 } else { SPARE_SEGMENTS * self.geometry.segment_bytes - self.spare_bytes() }
+    pub fn uncreated_spare_bytes(&self) -> u64 {
+        if self.cannot_create() { 0 } else { SPARE_SEGMENTS * self.geometry.segment_bytes - self.spare_bytes() }
     }
 
     /// Returns the next segment to prepare, if one is needed and available.
-    pub fn prepare(&mut self, now_us: u64) -> Option<Prepare> {
+    pub fn prepare(&mut self, now_us: u64) -> Option<PrepareRequest> {
         self.retry_at_us = self.retry_at_us.filter(|at| now_us < *at);
         if self.preparing.is_some() {
             return None;
         }
-        let is_time = self.retry_at_us.is_none();
-        let (recycles, makes) = if self.ready.len() < self.ahead {
+        let is_retry_due = self.retry_at_us.is_none();
+        let (may_recycle, should_create) = if self.ready.len() < self.ready_target {
             // Even after a failure to create a file, a segment that has become free can be recycled at once.
-            (is_time || self.recycling_failed.is_none(), is_time)
+            (is_retry_due || self.recycle_failure.is_none(), is_retry_due)
         } else {
             // Enough segments are prepared, but after a failure the space counts as free only once an attempt succeeds.
             // If the prepared segments are too few for an append, no write would trigger that attempt, and appends
             // would be rejected forever.
             let is_overdue = self.free.first().is_some_and(|oldest| *oldest <= self.recycle_through);
-            (is_time && (self.recycling_failed.is_some() || is_overdue), is_time && self.making_failed.is_some())
+            (
+                is_retry_due && (self.recycle_failure.is_some() || is_overdue),
+                is_retry_due && self.create_failure.is_some(),
+            )
         };
-        let recycled = if recycles { self.again.take().or_else(|| self.recycle()) } else { None };
+        let recycled = if may_recycle { self.retry.take().or_else(|| self.recycle()) } else { None };
         self.preparing = recycled.or_else(|| {
             let segments_max = self.segments_max + if self.is_stuck { SPARE_SEGMENTS } else { 0 };
-            let may_make = planted!(self.exist_count() < segments_max, SegmentsUnbounded => true);
-            (makes && may_make).then(|| Prepare { segment: self.next(), recycled: None })
+            let may_create = planted!(self.segments_count() < segments_max, SegmentsUnbounded => true);
+            (should_create && may_create).then(|| PrepareRequest { segment: self.next_segment_no(), recycled: None })
         });
         self.preparing
     }
 
-    fn recycle(&mut self) -> Option<Prepare> {
+    fn recycle(&mut self) -> Option<PrepareRequest> {
         let indexed = || self.live.keys().copied().find(|s| *s < self.replay_from && Some(*s) != self.current);
         let old = planted!(self.free.first().copied(), RecycledIndexed => indexed())?;
         self.free.remove(&old);
         self.live.remove(&old);
-        Some(Prepare { segment: self.next(), recycled: Some(old) })
+        Some(PrepareRequest { segment: self.next_segment_no(), recycled: Some(old) })
     }
 
-    fn next(&self) -> SegmentNo {
+    fn next_segment_no(&self) -> SegmentNo {
         let last = self.ready.back().copied().or(self.current);
         SegmentNo(last.map_or(1, |s| s.0 + 1))
     }
 
-    fn take_prepared(&mut self, segment: SegmentNo) -> Prepare {
+    fn take_prepared(&mut self, segment: SegmentNo) -> PrepareRequest {
         let prepare = self.preparing.take().expect("the segment was requested");
         assert_eq!(prepare.segment, segment, "one segment is prepared at a time");
         prepare
     }
 
     /// Records that a segment has been prepared.
-    pub fn prepared(&mut self, segment: SegmentNo) {
+    pub fn on_prepared(&mut self, segment: SegmentNo) {
         let prepare = self.take_prepared(segment);
-        *self.failed(prepare) = None;
+        *self.failure_slot(prepare) = None;
         self.ready.push_back(segment);
     }
 
     /// Records that a segment could not be prepared. A recycled file that still exists is retried. Any other request is
     /// dropped.
-    pub fn prepare_failed(&mut self, segment: SegmentNo, why: PrepareFailure, now_us: u64) {
+    pub fn on_prepare_failed(&mut self, segment: SegmentNo, failure: PrepareFailure, now_us: u64) {
         let prepare = self.take_prepared(segment);
         if Mutation::FailedSegmentUsed.is_on() {
             self.ready.push_back(segment);
         }
-        *self.failed(prepare) = Some(why);
-        let is_there = match why {
-            PrepareFailure::NoSpace | PrepareFailure::NotNow => !Mutation::FailedSegmentForgotten.is_on(),
+        *self.failure_slot(prepare) = Some(failure);
+        let file_exists = match failure {
+            PrepareFailure::NoSpace | PrepareFailure::Transient => !Mutation::FailedSegmentForgotten.is_on(),
             PrepareFailure::Broken => false,
         };
-        self.again = prepare.recycled.filter(|_| is_there).map(|_| prepare);
+        self.retry = prepare.recycled.filter(|_| file_exists).map(|_| prepare);
         self.retry_at_us = Some(now_us + RETRY_US);
     }
 
-    const fn failed(&mut self, prepare: Prepare) -> &mut Option<PrepareFailure> {
+    const fn failure_slot(&mut self, prepare: PrepareRequest) -> &mut Option<PrepareFailure> {
         match prepare.recycled {
-            Some(_) => &mut self.recycling_failed,
-            None => &mut self.making_failed,
+            Some(_) => &mut self.recycle_failure,
+            None => &mut self.create_failure,
         }
     }
 
     /// Returns whether the log is below its limit but the last attempt to create a segment failed.
     #[must_use]
-    pub fn cannot_make(&self) -> bool {
-        self.making_failed.is_some() && self.exist_count() < self.segments_max
+    pub fn cannot_create(&self) -> bool {
+        self.create_failure.is_some() && self.segments_count() < self.segments_max
     }
 
     /// Returns the time of the next attempt after a failure.
@@ -509,27 +523,27 @@ impl Space {
     /// Returns whether preparation is failing for lack of file descriptors or memory. In that case, a lack of free
     /// space does not mean that the log is full.
     #[must_use]
-    pub fn is_short_of_means(&self) -> bool {
-        let may_recycle = self.again.is_some() || !self.free.is_empty();
-        let may_make = self.exist_count() < self.segments_max;
-        (may_recycle && self.recycling_failed == Some(PrepareFailure::NotNow))
-            || (may_make && self.making_failed == Some(PrepareFailure::NotNow))
+    pub fn is_resource_exhausted(&self) -> bool {
+        let may_recycle = self.retry.is_some() || !self.free.is_empty();
+        let may_create = self.segments_count() < self.segments_max;
+        (may_recycle && self.recycle_failure == Some(PrepareFailure::Transient))
+            || (may_create && self.create_failure == Some(PrepareFailure::Transient))
     }
 
     /// Returns the bytes that can still be written after `end`. This includes segments that can be created or recycled,
     /// unless the last such attempt failed.
     #[must_use]
-    pub fn room_bytes(&self, end: Lsn) -> u64 {
+    pub fn free_bytes(&self, end: Lsn) -> u64 {
         let in_current = match self.current {
             Some(current) => self.geometry.end(current).0.saturating_sub(end.0),
             None => 0,
         };
-        let (making_fails, recycling_fails) = (self.making_failed.is_some(), self.recycling_failed.is_some());
-        let coming =
-            self.preparing.is_some_and(|p| if p.recycled.is_some() { !recycling_fails } else { !making_fails });
+        let (creation_fails, recycling_fails) = (self.create_failure.is_some(), self.recycle_failure.is_some());
+        let is_preparing_counted =
+            self.preparing.is_some_and(|p| if p.recycled.is_some() { !recycling_fails } else { !creation_fails });
         let recyclable = if recycling_fails { 0 } else { self.free.len() as u64 };
-        let makeable = if making_fails { 0 } else { self.segments_max.saturating_sub(self.exist_count()) };
-        let segments = self.ready.len() as u64 + u64::from(coming) + recyclable + makeable;
+        let creatable = if creation_fails { 0 } else { self.segments_max.saturating_sub(self.segments_count()) };
+        let segments = self.ready.len() as u64 + u64::from(is_preparing_counted) + recyclable + creatable;
         in_current + segments * self.geometry.segment_bytes
     }
 }
@@ -537,8 +551,8 @@ impl Space {
 /// Number of segments by which a stuck log may exceed its limit.
 pub const SPARE_SEGMENTS: u64 = 2;
 /// Bounds on the number of segments that are kept prepared.
-const AHEAD_MIN: usize = 2;
-const AHEAD_MAX: usize = 8;
+const READY_MIN: usize = 2;
+const READY_MAX: usize = 8;
 /// Delay after a failed preparation, in microseconds.
 const RETRY_US: u64 = 1_000_000;
 

@@ -6,23 +6,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use table::{Block, BlockAt, Builder, Built, FileId, Merge, Progress, Row, Table, TableId};
+use table::{Block, BlockId, BuiltTable, FileId, Merge, MergeProgress, Row, Table, TableBuilder, TableId};
 
 /// A job for the table builder.
 #[derive(Debug, Clone)]
 pub enum TableJob {
     /// Buffer these rows for the next table.
-    Rows(Vec<Row>),
+    AddRows(Vec<Row>),
     /// Build a durable table from the buffered rows, which may be in any order, and clear the buffer.
     Build(TableId),
     /// Merge several tables into one durable table.
     Merge(MergeJob),
     /// Durably replace the table list. All tables in the new list exist.
-    List(Bytes),
+    ReplaceList(Bytes),
     /// Remove these tables, which are no longer listed.
     Remove(Vec<TableId>),
     /// Discard the buffered rows, because their table will be rebuilt from the start.
-    Forget,
+    DiscardRows,
 }
 
 /// A merge (compaction) of several tables into one.
@@ -53,10 +53,10 @@ pub enum TableDone {
 ///
 /// If a row is invalid, which cannot happen for rows made from index entries.
 #[must_use]
-pub fn build(id: TableId, mut rows: Vec<Row>) -> Option<Built> {
-    rows.sort_unstable_by_key(|row| (row.key, std::cmp::Reverse(row.place)));
+pub fn build(id: TableId, mut rows: Vec<Row>) -> Option<BuiltTable> {
+    rows.sort_unstable_by_key(|row| (row.key, std::cmp::Reverse(row.location)));
     rows.dedup_by_key(|row| row.key);
-    let mut builder = Builder::new(id, 0);
+    let mut builder = TableBuilder::new(id, 0);
     for row in &rows {
         builder.push(row).expect("sorted rows from index entries are valid");
     }
@@ -71,26 +71,28 @@ impl MergeJob {
     /// Any error from `read` or `write`.
     pub fn perform<E>(
         &self,
-        mut read: impl FnMut(&Table, BlockAt) -> Result<Block, E>,
+        mut read: impl FnMut(&Table, BlockId) -> Result<Block, E>,
         mut write: impl FnMut(Vec<u8>) -> Result<(), E>,
-    ) -> Result<Option<Built>, E> {
-        let mut builder = Builder::new(self.id, self.level);
+    ) -> Result<Option<BuiltTable>, E> {
+        let mut builder = TableBuilder::new(self.id, self.level);
         // Recovery expects a table for each segment that its checkpoint lists, even if all of the segment's data has
         // since been moved.
         let all = self.inputs.iter().flat_map(|table| table.files()).map(|tally| tally.file);
-        all.filter(|file| self.files.binary_search(file).is_ok()).for_each(|file| builder.speak_for(file));
+        all.filter(|file| self.files.binary_search(file).is_ok()).for_each(|file| builder.cover_file(file));
         let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
-        let mut fetched: Option<(BlockAt, Block)> = None;
+        let mut fetched: Option<(BlockId, Block)> = None;
         loop {
-            let mut looks_left = LOOKS;
-            let has = |at: BlockAt| fetched.as_ref().filter(|(here, _)| *here == at).map(|(_, block)| block.clone());
-            match merge.step(has, |row| self.files.binary_search(&row.place.file).is_ok(), &mut looks_left) {
-                Progress::Need(at) => {
+            let mut budget = ROWS_PER_STEP;
+            let cached_block = |at: BlockId| {
+                fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
+            };
+            match merge.step(cached_block, |row| self.files.binary_search(&row.location.file).is_ok(), &mut budget) {
+                MergeProgress::NeedBlock(at) => {
                     let table = self.inputs.iter().find(|table| table.info().id == at.table);
                     fetched = Some((at, read(table.expect("a merge reads only its input tables"), at)?));
                 }
-                Progress::Paused => {}
-                Progress::Done => return Ok(merge.finish()),
+                MergeProgress::Paused => {}
+                MergeProgress::Done => return Ok(merge.finish()),
             }
             let bytes = merge.take();
             if !bytes.is_empty() {
@@ -101,4 +103,4 @@ impl MergeJob {
 }
 
 /// Number of rows to merge between two writes of the output.
-const LOOKS: u32 = 4096;
+const ROWS_PER_STEP: u32 = 4096;

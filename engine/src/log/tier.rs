@@ -8,9 +8,9 @@ use model::config::MeteredClass;
 use model::mutation::planted;
 use model::{GroupId, StreamId};
 use table::{Key, Row, Table};
-use tiering::{Change, Chunk, ChunkId, Failure, Known, Memory, Slice, Wanted};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery};
 
-use crate::format::extent::prove_from;
+use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::place::{Geometry, SegmentNo};
 
@@ -19,20 +19,20 @@ use crate::format::place::{Geometry, SegmentNo};
 pub enum TierJob {
     /// Build and upload chunks, up to the job's number of chunk IDs (see [`UploadJob::next_job`]). Each group has at
     /// most one such job at a time.
-    Store(Cut),
+    Upload(UploadJob),
     /// Read frames of a stream. The number identifies the read.
-    Read(u64, Wanted),
+    Read(u64, TierQuery),
     /// Update the tier reader's list of a group's chunks, in which reads look for records.
-    Know(GroupId, Change),
+    UpdateChunks(GroupId, ChunkListUpdate),
     /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
-    Look(GroupId, Chunk, Option<StreamId>),
+    ListStreams(GroupId, Chunk, Option<StreamId>),
     /// List the objects of a group that are so old that their uploader has either committed them to the group or never
     /// will.
-    List(GroupId),
+    ListGcCandidates(GroupId),
     /// Write the next part of a catalog. The last part makes the catalog current.
     Catalog(CatalogPart),
     /// Merge several chunks into one, and upload it.
-    Merge(Merge),
+    Merge(ChunkMergeJob),
     /// Upload appends whose acknowledgements wait for the upload.
     WriteThrough(WriteThrough),
     /// Delete these objects of a group, which no replica references.
@@ -61,15 +61,15 @@ impl BucketAccess {
 #[derive(Debug, Clone)]
 pub enum TierDone {
     /// The result of [`TierJob::Upload`]: the prefix of its chunks that was uploaded.
-    Stored(GroupId, Result<Vec<Stored>, String>),
+    Uploaded(GroupId, Result<Vec<UploadedChunk>, String>),
     /// The result of [`TierJob::Read`], with the read's number.
-    Read(u64, Result<Proved, Failure>),
+    Read(u64, Result<VerifiedFrames, TierError>),
     /// The result of [`TierJob::ListStreams`].
-    Looked(Result<Looked, String>),
+    StreamsListed(Result<ChunkStreams, String>),
     /// The result of [`TierJob::ListGcCandidates`].
-    Listed(Result<Listing, String>),
+    GcCandidatesListed(Result<Listing, String>),
     /// The result of [`TierJob::Catalog`].
-    Written(Result<(), String>),
+    CatalogWritten(Result<(), String>),
     /// The result of [`TierJob::Merge`].
     Merged(Result<Chunk, String>),
     /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
@@ -82,19 +82,19 @@ pub enum TierDone {
 /// Frames from the tier whose checksums have been verified. The tier's threads verify them, which spares the shard's
 /// thread and allows data that was corrupted in transit to be fetched again.
 #[derive(Debug, Clone)]
-pub struct Proved {
+pub struct VerifiedFrames {
     /// The frames with their payloads. Never empty.
     pub(crate) frames: Vec<(FrameHeader, Bytes)>,
     /// Total size of the frames in bytes.
     pub(crate) bytes: usize,
 }
 
-impl Proved {
+impl VerifiedFrames {
     /// Verifies the frames in `bytes`. Returns `None` if any is corrupt or there are none.
     #[must_use]
-    pub fn of(bytes: &Bytes) -> Option<Self> {
-        let (proved, _) = prove_from(bytes, 0).ok().filter(|(proved, _)| !proved.is_empty())?;
-        let frames = proved.iter().map(|(frame, payload, _)| (*frame, bytes.slice_ref(payload))).collect();
+    pub fn verify(bytes: &Bytes) -> Option<Self> {
+        let (verified, _) = verify_frames_from(bytes, 0).ok().filter(|(verified, _)| !verified.is_empty())?;
+        let frames = verified.iter().map(|(frame, payload, _)| (*frame, bytes.slice_ref(payload))).collect();
         Some(Self { frames, bytes: bytes.len() })
     }
 
@@ -103,14 +103,15 @@ impl Proved {
     /// # Errors
     ///
     /// If the chunks do not contain the frames, or the frames are corrupt.
-    pub fn find(memory: &Memory, known: &Known, wanted: Wanted) -> Result<Self, Failure> {
-        Self::of(&memory.find(known, wanted)?.frames).ok_or_else(|| Failure::Lost("the frames are corrupt".to_owned()))
+    pub fn find(memory: &MemoryChunkStore, known: &ChunkRegistry, wanted: TierQuery) -> Result<Self, TierError> {
+        Self::verify(&memory.find(known, wanted)?.frames)
+            .ok_or_else(|| TierError::Lost("the frames are corrupt".to_owned()))
     }
 }
 
 /// A block-aligned range of a segment that is read to build a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
+pub struct SegmentRange {
     /// Offset in the segment file, in bytes.
     pub offset: u64,
     /// Length in bytes.
@@ -121,7 +122,7 @@ pub struct Piece {
 
 /// A compaction of a group's chunks: several are merged into one, or one is rewritten without its dead records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Merge {
+pub struct ChunkMergeJob {
     /// The group.
     pub group: GroupId,
     /// The ID of the new chunk.
@@ -130,7 +131,7 @@ pub struct Merge {
     pub chunks: Vec<Chunk>,
     /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
     /// records are dead.
-    pub kept: Option<Arc<[(StreamId, u64)]>>,
+    pub live_streams: Option<Arc<[(StreamId, u64)]>>,
 }
 
 /// A write-through upload of appends to the Standard or Express streams of one group.
@@ -145,12 +146,12 @@ pub struct WriteThrough {
     /// The frames, each with its index row. May be empty.
     pub frames: Arc<Vec<(Row, Bytes)>>,
     /// The metadata of the streams that are new or changed.
-    pub note: Option<Note>,
+    pub note: Option<CatalogNote>,
 }
 
 /// An incremental catalog, which holds only the streams of a group that changed since the last full catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Note {
+pub struct CatalogNote {
     /// The applied index at which the note was written. A catalog that was started later supersedes the note.
     pub index: u64,
     /// The note, in the catalog format.
@@ -185,16 +186,16 @@ pub struct Listing {
 
 /// A page of the streams in a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Looked {
+pub struct ChunkStreams {
     /// The range of each stream in the chunk, in stream order.
-    pub streams: Vec<Slice>,
+    pub streams: Vec<StreamRange>,
     /// True if more streams follow.
     pub has_more: bool,
 }
 
 /// A job that uploads a group's records in one cold segment to the tier.
 #[derive(Debug, Clone)]
-pub struct Cut {
+pub struct UploadJob {
     /// The group.
     pub group: GroupId,
     /// The segment.
@@ -206,30 +207,30 @@ pub struct Cut {
     /// The ID of the first chunk.
     pub id: ChunkId,
     /// Number of consecutive chunk IDs, starting at `id`, that the job may use.
-    pub names_count: u32,
+    pub ids_count: u32,
     /// The tables that index the segment. They may also cover other segments.
     pub tables: Vec<Arc<Table>>,
     /// Another replica's copy of a row that is corrupt here, with the row's key.
-    pub lent: Option<(Key, Lent)>,
+    pub repair: Option<(Key, RepairFrames)>,
 }
 
 /// Frames from another replica, each with its index row. Empty if no replica has them.
-pub type Lent = Arc<Vec<(Row, Bytes)>>;
+pub type RepairFrames = Arc<Vec<(Row, Bytes)>>;
 
 /// The result of building one chunk of an [`UploadJob`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stored {
+pub struct UploadedChunk {
     /// The chunk, or `None` if there was nothing to upload.
     pub chunk: Option<Chunk>,
     /// If more rows remain, the key after which the next chunk starts.
     pub next: Option<Key>,
     /// The locally corrupt row before which the chunk ends, if any.
-    pub damaged: Option<Row>,
+    pub corrupt_row: Option<Row>,
     /// True if the chunk omits corrupt records that no replica has.
-    pub lacks_damaged: bool,
+    pub has_lost_records: bool,
 }
 
-impl Stored {
+impl UploadedChunk {
     /// Combines the results of the concurrent uploads of one job, given in chunk order.
     ///
     /// Only the chunks before the first failure count, so that the chunk list of a group never has a gap.

@@ -16,12 +16,12 @@ use crate::format::frame::FRAME_HEADER_BYTES;
 pub use crate::format::place::LogEnd;
 use crate::log::buffer::BufferPool;
 use crate::log::extent::OpenExtent;
-use crate::log::space::Space;
+use crate::log::space::SegmentManager;
 use crate::log::{Geometry, Lsn};
 
 /// An extent whose write is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct InFlight {
+struct InFlightExtent {
     before: LogEnd,
     lsn: Lsn,
     end: Lsn,
@@ -30,7 +30,7 @@ struct InFlight {
 
 /// A sealed extent that is ready to be written.
 #[derive(Debug)]
-pub struct Sealed {
+pub struct SealedExtent {
     /// The position of the extent.
     pub lsn: Lsn,
     /// The encoded extent.
@@ -45,19 +45,19 @@ pub struct LogWriter {
     open: OpenExtent,
     at: LogEnd,
     /// In LSN order.
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightExtent>,
     in_flight_max: usize,
     /// Bytes reserved in the open extent for the entries and hard states that sealing adds.
     seal_bytes: usize,
     /// The reservation of a shard that holds all groups. Local proposals leave this much, because a follower's shard
     /// may hold all groups.
-    seal_bytes_anywhere: usize,
+    seal_bytes_all_groups: usize,
     /// Minimum size in bytes at which an extent is written concurrently with others.
     parallel_bytes_min: usize,
     /// Invariant: the log is durable up to this position, and `durable_end <= at.end`.
     durable_end: Lsn,
     /// True if the last extent is empty, and only records that its predecessor is durable.
-    end_is_idle: bool,
+    ends_with_empty_extent: bool,
 }
 
 impl LogWriter {
@@ -76,8 +76,11 @@ impl LogWriter {
         (extent_bytes_max, groups_count, all_groups_count): (usize, usize, usize),
         in_flight_max: usize,
     ) -> Self {
-        let (seal_bytes, seal_bytes_anywhere) = (seal_bytes_max(groups_count), seal_bytes_max(all_groups_count));
-        assert!(seal_bytes_anywhere < extent_bytes_max / 2, "the sealing overhead must be less than half of an extent");
+        let (seal_bytes, seal_bytes_all_groups) = (seal_bytes_max(groups_count), seal_bytes_max(all_groups_count));
+        assert!(
+            seal_bytes_all_groups < extent_bytes_max / 2,
+            "the sealing overhead must be less than half of an extent"
+        );
         // The tail cache keeps large extents alive, so the pool only needs to cover the turnover.
         let pool = BufferPool::new(extent_bytes_max, in_flight_max + 2);
         let open = OpenExtent::new(&pool);
@@ -89,10 +92,10 @@ impl LogWriter {
             in_flight: VecDeque::new(),
             in_flight_max,
             seal_bytes,
-            seal_bytes_anywhere,
+            seal_bytes_all_groups,
             parallel_bytes_min: PARALLEL_BYTES_MIN.min(extent_bytes_max),
             durable_end: at.end,
-            end_is_idle: false,
+            ends_with_empty_extent: false,
         }
     }
 
@@ -103,20 +106,20 @@ impl LogWriter {
 
     /// Returns whether a locally proposed frame with this payload size fits, together with the sealing overhead.
     #[must_use]
-    pub const fn has_room_for(&self, payload_bytes_max: usize) -> bool {
-        self.open.has_room_for(payload_bytes_max + self.seal_bytes_anywhere)
+    pub const fn has_space_for(&self, payload_bytes_max: usize) -> bool {
+        self.open.has_space_for(payload_bytes_max + self.seal_bytes_all_groups)
     }
 
     /// Returns whether a payload replicated from another node fits, together with this shard's sealing overhead.
     #[must_use]
-    pub const fn has_room_for_another(&self, payload_bytes: usize) -> bool {
-        self.open.has_room_for(payload_bytes + self.seal_bytes)
+    pub const fn has_space_for_replicated(&self, payload_bytes: usize) -> bool {
+        self.open.has_space_for(payload_bytes + self.seal_bytes)
     }
 
     /// Returns the bytes of frames that fit in an extent, excluding the sealing overhead.
     #[must_use]
     pub const fn frames_bytes_max(&self) -> usize {
-        self.open.frames_bytes_max() - self.seal_bytes_anywhere - FRAME_HEADER_BYTES
+        self.open.frames_bytes_max() - self.seal_bytes_all_groups - FRAME_HEADER_BYTES
     }
 
     /// Returns whether the open extent is empty and no write is in flight.
@@ -127,8 +130,8 @@ impl LogWriter {
 
     /// Returns whether the last extent is empty, and only records that its predecessor is durable.
     #[must_use]
-    pub const fn end_is_idle(&self) -> bool {
-        self.end_is_idle
+    pub const fn ends_with_empty_extent(&self) -> bool {
+        self.ends_with_empty_extent
     }
 
     /// Returns whether the open extent has any frames.
@@ -167,15 +170,15 @@ impl LogWriter {
 
     /// Chooses the position of the open extent, and moves to the next segment if the extent and its sealing overhead do
     /// not fit. Returns `None` if no segment is prepared.
-    pub fn place(&mut self, space: &mut Space) -> Option<Lsn> {
+    pub fn allocate_lsn(&mut self, segments: &mut SegmentManager) -> Option<Lsn> {
         let bytes = (self.open.extent_bytes() + crate::log::round_up(self.seal_bytes)) as u64;
-        let fits = space.current().is_some_and(|segment| self.at.end.0 + bytes <= self.geometry.end(segment).0);
-        (fits || self.leave(space)).then_some(self.at.end)
+        let fits = segments.current().is_some_and(|segment| self.at.end.0 + bytes <= self.geometry.end(segment).0);
+        (fits || self.roll_segment(segments)).then_some(self.at.end)
     }
 
     /// Moves to the next segment, even if the current one has space left. Returns false if no segment is prepared.
-    pub fn leave(&mut self, space: &mut Space) -> bool {
-        let Some(next) = space.advance() else { return false };
+    pub fn roll_segment(&mut self, segments: &mut SegmentManager) -> bool {
+        let Some(next) = segments.advance() else { return false };
         self.at.end = self.geometry.start(next);
         true
     }
@@ -185,23 +188,24 @@ impl LogWriter {
     /// # Panics
     ///
     /// If there is no slot, or the extent does not fit in its segment.
-    pub fn seal(&mut self, written_ms: u64) -> Sealed {
+    pub fn seal(&mut self, written_ms: u64) -> SealedExtent {
         assert!(self.has_slot() || self.is_small_with(0), "the caller checks `may_seal` first");
         let durable_lsn = planted!(self.durable_lsn(), DurableLsnAhead => self.at.end);
         let header = ExtentHeader::at(self.at, durable_lsn, written_ms);
-        self.end_is_idle = self.open.is_empty();
+        self.ends_with_empty_extent = self.open.is_empty();
         let open = std::mem::replace(&mut self.open, OpenExtent::new(&self.pool));
         let (bytes, log) = open.seal(header);
         let end = log.end;
         assert!(end <= self.geometry.end(self.geometry.segment(header.lsn)), "an extent lies within its segment");
-        self.in_flight.push_back(InFlight { before: self.at, lsn: header.lsn, end, durable: false });
+        self.in_flight.push_back(InFlightExtent { before: self.at, lsn: header.lsn, end, durable: false });
         self.at = log;
-        Sealed { lsn: header.lsn, bytes }
+        SealedExtent { lsn: header.lsn, bytes }
     }
 
     /// Records that an extent is durable. Extents may complete in any order.
-    pub fn durable(&mut self, lsn: Lsn) {
-        let extent = self.in_flight.iter_mut().find(|e| e.lsn == lsn).expect("only an in-flight extent becomes durable");
+    pub fn mark_durable(&mut self, lsn: Lsn) {
+        let extent =
+            self.in_flight.iter_mut().find(|e| e.lsn == lsn).expect("only an in-flight extent becomes durable");
         assert!(!extent.durable, "an extent becomes durable once");
         extent.durable = true;
     }

@@ -11,15 +11,15 @@ use crate::metadata::Basin;
 
 /// The basin deletions that wait for their start time or for confirmations.
 #[derive(Debug, Default)]
-pub(crate) struct Drops {
+pub(crate) struct BasinDeletions {
     /// Ordered by the time of the first or next `DropBasin`, in seconds since the Unix epoch.
-    waiting: BTreeSet<(u32, BasinId)>,
-    drops: BTreeMap<BasinId, Drop>,
+    schedule: BTreeSet<(u32, BasinId)>,
+    deletions: BTreeMap<BasinId, BasinDeletion>,
 }
 
 /// The progress of one basin's deletion.
 #[derive(Debug)]
-struct Drop {
+struct BasinDeletion {
     name: BasinName,
     /// Time of the next `DropBasin`, in seconds since the Unix epoch.
     at_s: u32,
@@ -27,50 +27,50 @@ struct Drop {
     groups: Option<Vec<GroupId>>,
 }
 
-impl Drops {
+impl BasinDeletions {
     /// Schedules the deletion of a basin's streams if the basin is being deleted, unless that has already started.
-    pub(crate) fn list(&mut self, basin: &Basin) {
+    pub(crate) fn add(&mut self, basin: &Basin) {
         let Some(at_s) = basin.drop_at_s() else { return };
         let id = basin.info.id;
-        match self.drops.get(&id) {
-            Some(Drop { groups: Some(_), .. }) => return,
-            Some(Drop { at_s: listed_s, .. }) => drop(self.waiting.remove(&(*listed_s, id))),
+        match self.deletions.get(&id) {
+            Some(BasinDeletion { groups: Some(_), .. }) => return,
+            Some(BasinDeletion { at_s: listed_s, .. }) => drop(self.schedule.remove(&(*listed_s, id))),
             None => {}
         }
-        self.waiting.insert((at_s, id));
-        self.drops.insert(id, Drop { name: basin.info.name.clone(), at_s, groups: None });
+        self.schedule.insert((at_s, id));
+        self.deletions.insert(id, BasinDeletion { name: basin.info.name.clone(), at_s, groups: None });
     }
 
     /// Forgets a basin that has been purged.
     pub(crate) fn remove(&mut self, basin: &Basin) {
         let id = basin.info.id;
-        if let Some(Drop { at_s, .. }) = self.drops.remove(&id) {
-            self.waiting.remove(&(at_s, id));
+        if let Some(BasinDeletion { at_s, .. }) = self.deletions.remove(&id) {
+            self.schedule.remove(&(at_s, id));
         }
     }
 
     /// Returns a basin that is due, with the groups of `all` that have not confirmed, and schedules the next retry.
-    pub(crate) fn start(&mut self, now_s: u32, all: &[GroupId]) -> Option<(BasinId, &[GroupId])> {
-        let (at_s, id) = *self.waiting.first()?;
+    pub(crate) fn next_due(&mut self, now_s: u32, all: &[GroupId]) -> Option<(BasinId, &[GroupId])> {
+        let (at_s, id) = *self.schedule.first()?;
         if at_s > now_s {
             return None;
         }
-        self.waiting.remove(&(at_s, id));
-        let drop = self.drops.get_mut(&id).expect("a scheduled deletion is registered");
-        drop.at_s = now_s + AGAIN_S;
-        self.waiting.insert((drop.at_s, id));
+        self.schedule.remove(&(at_s, id));
+        let drop = self.deletions.get_mut(&id).expect("a scheduled deletion is registered");
+        drop.at_s = now_s + RETRY_S;
+        self.schedule.insert((drop.at_s, id));
         Some((id, drop.groups.get_or_insert_with(|| all.to_vec())))
     }
 
     /// Returns the next time at which [`BasinDeletions::next_due`] returns a basin.
     #[must_use]
     pub(crate) fn next_s(&self) -> Option<u32> {
-        self.waiting.first().map(|(at_s, _)| *at_s)
+        self.schedule.first().map(|(at_s, _)| *at_s)
     }
 
     /// Records that a group has dropped a basin's streams. Returns the basin's name if this was the last group.
-    pub(crate) fn dropped(&mut self, basin: BasinId, group: GroupId) -> Option<BasinName> {
-        let Drop { name, at_s, groups } = self.drops.get_mut(&basin)?;
+    pub(crate) fn on_group_confirmed(&mut self, basin: BasinId, group: GroupId) -> Option<BasinName> {
+        let BasinDeletion { name, at_s, groups } = self.deletions.get_mut(&basin)?;
         let groups = groups.as_mut()?;
         // Ignore duplicate confirmations. The basin must be purged only once, because a new basin may have its name by
         // then.
@@ -78,13 +78,13 @@ impl Drops {
         if !groups.is_empty() {
             return None;
         }
-        self.waiting.remove(&(*at_s, basin));
+        self.schedule.remove(&(*at_s, basin));
         Some(name.clone())
     }
 }
 
 /// Seconds after which `DropBasin` is resent to a group that has not confirmed.
-const AGAIN_S: u32 = 30;
+const RETRY_S: u32 = 30;
 
 #[cfg(test)]
 mod tests {
@@ -104,29 +104,33 @@ mod tests {
     }
 
     #[test]
-    fn basins_are_dropped_once_each_when_their_time_has_come() {
-        let mut drops = Drops::default();
-        drops.list(&basin(1, None));
-        assert_eq!(drops.next_s(), None, "not deleted");
-        drops.list(&basin(2, Some(19)));
-        assert_eq!(drops.next_s(), Some(20), "a second later");
-        drops.list(&basin(3, Some(9)));
-        assert_eq!(drops.next_s(), Some(10));
+    fn each_basin_is_dropped_once_when_it_is_due() {
+        let mut deletions = BasinDeletions::default();
+        deletions.add(&basin(1, None));
+        assert_eq!(deletions.next_s(), None, "not deleted");
+        deletions.add(&basin(2, Some(19)));
+        assert_eq!(deletions.next_s(), Some(20), "a second later");
+        deletions.add(&basin(3, Some(9)));
+        assert_eq!(deletions.next_s(), Some(10));
         let all = [GroupId(1), GroupId(2)];
-        assert_eq!(drops.start(9, &all), None);
-        assert_eq!(drops.start(10, &all), Some((BasinId(3), &all[..])));
-        assert_eq!(drops.start(10, &all), None);
-        drops.list(&basin(3, Some(9)));
-        assert_eq!(drops.next_s(), Some(20), "a deletion in progress is not rescheduled");
-        assert_eq!(drops.dropped(BasinId(3), GroupId(2)), None);
-        assert_eq!(drops.dropped(BasinId(3), GroupId(2)), None, "a duplicate confirmation is ignored");
-        assert_eq!(drops.start(20, &all), Some((BasinId(2), &all[..])));
-        assert_eq!(drops.start(10 + AGAIN_S, &all), Some((BasinId(3), &all[..1])), "an unconfirmed group is retried");
-        assert_eq!(drops.dropped(BasinId(3), GroupId(1)), Some(basin(3, None).info.name.clone()));
-        assert_eq!(drops.dropped(BasinId(3), GroupId(1)), None, "only once");
-        assert_eq!(drops.next_s(), Some(20 + AGAIN_S), "a finished deletion is not retried");
-        drops.remove(&basin(2, Some(19)));
-        drops.remove(&basin(3, Some(9)));
-        assert_eq!((drops.next_s(), drops.drops.len()), (None, 0));
+        assert_eq!(deletions.next_due(9, &all), None);
+        assert_eq!(deletions.next_due(10, &all), Some((BasinId(3), &all[..])));
+        assert_eq!(deletions.next_due(10, &all), None);
+        deletions.add(&basin(3, Some(9)));
+        assert_eq!(deletions.next_s(), Some(20), "a deletion in progress is not rescheduled");
+        assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(2)), None);
+        assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(2)), None, "a duplicate confirmation is ignored");
+        assert_eq!(deletions.next_due(20, &all), Some((BasinId(2), &all[..])));
+        assert_eq!(
+            deletions.next_due(10 + RETRY_S, &all),
+            Some((BasinId(3), &all[..1])),
+            "an unconfirmed group is retried"
+        );
+        assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(1)), Some(basin(3, None).info.name.clone()));
+        assert_eq!(deletions.on_group_confirmed(BasinId(3), GroupId(1)), None, "only once");
+        assert_eq!(deletions.next_s(), Some(20 + RETRY_S), "a finished deletion is not retried");
+        deletions.remove(&basin(2, Some(19)));
+        deletions.remove(&basin(3, Some(9)));
+        assert_eq!((deletions.next_s(), deletions.deletions.len()), (None, 0));
     }
 }

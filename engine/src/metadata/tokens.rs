@@ -10,13 +10,13 @@ use crate::event::TokenChange;
 
 /// All access tokens. This state belongs to the metadata group, and changes only when an entry is applied.
 #[derive(Debug, Default)]
-pub struct Tokens {
+pub struct AccessTokens {
     rows: BTreeMap<TokenId, Arc<AccessToken>>,
     /// The tokens with full permissions, indexed so that a revocation need not scan all tokens.
     administrators: BTreeSet<TokenId>,
 }
 
-impl Tokens {
+impl AccessTokens {
     /// Returns the token with this ID.
     #[must_use]
     pub fn get(&self, id: &TokenId) -> Option<&Arc<AccessToken>> {
@@ -76,7 +76,10 @@ impl Tokens {
     /// If an invariant is violated.
     pub(crate) fn check(&self) {
         let administrators = self.iter().filter(|token| token.is_administrator());
-        assert!(administrators.map(|token| &token.id).eq(&self.administrators), "the administrator index matches the tokens");
+        assert!(
+            administrators.map(|token| &token.id).eq(&self.administrators),
+            "the administrator index matches the tokens"
+        );
         assert!(self.rows.iter().all(|(id, token)| *id == token.id), "a token is stored under its ID");
     }
 }

@@ -5,7 +5,7 @@ use model::{Position, Rejected};
 use crate::event::ReadStart;
 
 /// Returns the sequence number at which a read starts, and the timestamp to seek from there, if any.
-pub(crate) fn begin(start: ReadStart, tail: Position, clamp: bool) -> Result<(u64, Option<u64>), Rejected> {
+pub(crate) fn resolve_start(start: ReadStart, tail: Position, clamp: bool) -> Result<(u64, Option<u64>), Rejected> {
     match start {
         ReadStart::SeqNum(seq_num) if seq_num > tail.seq_num && !clamp => Err(Rejected::Unwritten(tail)),
         ReadStart::SeqNum(seq_num) => Ok((seq_num.min(tail.seq_num), None)),
@@ -26,10 +26,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_begin_where_the_spec_says() {
+    fn start_positions_follow_the_s2_rules() {
         let tail = Position { seq_num: 10, timestamp: 500 };
         let unwritten = || Err(Rejected::Unwritten(tail));
-        let check = |start, clamp, expected| assert_eq!(begin(start, tail, clamp), expected, "{start:?} {clamp}");
+        let check =
+            |start, clamp, expected| assert_eq!(resolve_start(start, tail, clamp), expected, "{start:?} {clamp}");
         check(ReadStart::SeqNum(11), false, unwritten());
         check(ReadStart::SeqNum(11), true, Ok((10, None)));
         check(ReadStart::SeqNum(10), false, Ok((10, None)));

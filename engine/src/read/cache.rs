@@ -46,17 +46,17 @@ impl TailCache {
     /// Returns the extent that contains `lsn`. `hint` is its likely position in the cache, or 0. A wrong hint costs a
     /// binary search.
     #[must_use]
-    pub fn at(&self, lsn: Lsn, near: usize) -> Option<Cached<'_>> {
-        let holds =
+    pub fn at(&self, lsn: Lsn, hint: usize) -> Option<CachedExtent<'_>> {
+        let containing =
             |at: usize| self.extents.get(at).filter(|(start, e)| *start <= lsn && lsn.0 < start.0 + e.len() as u64);
-        let (at, searched, (start, extent)) = match holds(near) {
-            Some(found) => (near, false, found),
+        let (at, searched, (start, extent)) = match containing(hint) {
+            Some(found) => (hint, false, found),
             None => {
                 let at = self.extents.partition_point(|(start, _)| *start <= lsn).checked_sub(1)?;
-                (at, true, holds(at)?)
+                (at, true, containing(at)?)
             }
         };
-        Some(Cached { position: at, searched, start: *start, extent, memory_bytes: self.cost(extent) })
+        Some(CachedExtent { position: at, searched, start: *start, extent, memory_bytes: self.cost(extent) })
     }
 
     /// Returns whether `lsn` is not older than the oldest cached extent.
@@ -74,7 +74,7 @@ impl TailCache {
 
 /// An extent in the tail cache.
 #[derive(Debug)]
-pub struct Cached<'a> {
+pub struct CachedExtent<'a> {
     /// The extent's position in the cache.
     pub position: usize,
     /// True if the lookup needed a binary search.
@@ -96,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_keeps_the_newest_within_its_bound() {
+    fn the_cache_keeps_the_newest_extents_within_its_limit() {
         let mut cache = TailCache::new(3 * (100 + OVERHEAD_BYTES), 0);
         for place in 1..=5u64 {
             cache.push(Lsn(place * 1000), Bytes::from(vec![0; 100]));
         }
         assert!(!cache.covers(Lsn(2999)));
         assert!(cache.covers(Lsn(3000)));
-        let at = |lsn, near| cache.at(Lsn(lsn), near).map(|found| (found.start.0, found.searched));
+        let at = |lsn, hint| cache.at(Lsn(lsn), hint).map(|found| (found.start.0, found.searched));
         assert_eq!(at(4050, 1), Some((4000, false)));
         assert_eq!(at(4050, 0), Some((4000, true)));
         assert_eq!([at(10, 0), at(4100, 1), at(5100, 2)], [None; 3], "before, between and after the extents");

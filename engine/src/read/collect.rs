@@ -12,7 +12,7 @@ use model::stored::StoredRecords;
 use smallvec::SmallVec;
 
 use crate::event::{ReadBatch, ReadLimits};
-use crate::format::batch::{BatchPayload, UnknownBatch};
+use crate::format::batch::{BatchPayload, UnsupportedBatch};
 use crate::format::frame::{FLAG_SPARSE, FrameHeader};
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
@@ -27,12 +27,12 @@ pub enum Flow {
 
 /// The reason why a frame cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unreadable {
+pub enum UnreadableFrame {
     /// The records cannot be parsed, or the frame does not continue its stream, so the data is not the requested part
     /// of the log.
-    Damaged,
+    Corrupt,
     /// The frame uses a feature that this version does not support.
-    Unknown(UnknownBatch),
+    Unsupported(UnsupportedBatch),
 }
 
 /// Builds the reply to one read.
@@ -45,7 +45,7 @@ pub struct Collector {
     bytes_left: u64,
     until: Option<u64>,
     batches_max: usize,
-    by_age: bool,
+    split_by_age: bool,
     /// Arrival time of the current frame.
     arrived_s: u32,
     batches: Vec<ReadBatch>,
@@ -53,13 +53,13 @@ pub struct Collector {
     open_stored_bytes: usize,
     small: Vec<u8>,
     done: bool,
-    buffer: Buffer,
+    buffer: SourceBuffer,
     pinned_bytes: usize,
 }
 
 /// The buffer that the current frames are slices of, and the slices taken from it.
 #[derive(Debug, Default)]
-struct Buffer {
+struct SourceBuffer {
     memory_bytes: usize,
     taken_bytes: usize,
     /// The location of each slice: the index of its batch, and of the run in that batch.
@@ -68,7 +68,7 @@ struct Buffer {
 
 /// The output of a [`Collector`].
 #[derive(Debug, PartialEq, Eq)]
-pub struct Collected {
+pub struct CollectedRecords {
     /// The batches, none of which is empty.
     pub batches: Vec<ReadBatch>,
     /// The sequence number at which to continue.
@@ -102,30 +102,30 @@ impl Collector {
             bytes_left,
             until: limits.until,
             batches_max: limits.batches.max(1),
-            by_age: limits.by_age,
+            split_by_age: limits.split_by_age,
             arrived_s: 0,
             batches: Vec::new(),
             open: empty_batch(),
             open_stored_bytes: 0,
             small: Vec::new(),
             done: count_left == 0 || bytes_left == 0,
-            buffer: Buffer::default(),
+            buffer: SourceBuffer::default(),
             pinned_bytes: 0,
         }
     }
 
     /// Declares that the following frames are slices of a buffer of `memory_bytes`.
-    pub fn enter(&mut self, memory_bytes: usize) {
-        self.leave();
+    pub fn begin_buffer(&mut self, memory_bytes: usize) {
+        self.end_buffer();
         self.buffer.memory_bytes = memory_bytes;
     }
 
     /// Finishes the current buffer. Copies its slices if they are too small to justify pinning it.
-    fn leave(&mut self) {
-        let Buffer { memory_bytes, taken_bytes, slices } = &mut self.buffer;
-        let pays = *taken_bytes * PINNED_FACTOR_MAX >= *memory_bytes;
-        self.pinned_bytes += if pays && !slices.is_empty() { *memory_bytes } else { *taken_bytes };
-        for (batch, run) in slices.drain(..).filter(|_| !pays) {
+    fn end_buffer(&mut self) {
+        let SourceBuffer { memory_bytes, taken_bytes, slices } = &mut self.buffer;
+        let should_pin = *taken_bytes * PINNED_FACTOR_MAX >= *memory_bytes;
+        self.pinned_bytes += if should_pin && !slices.is_empty() { *memory_bytes } else { *taken_bytes };
+        for (batch, run) in slices.drain(..).filter(|_| !should_pin) {
             let run = &mut self.batches.get_mut(batch).unwrap_or(&mut self.open).runs[run];
             *run = Bytes::copy_from_slice(run);
         }
@@ -141,7 +141,7 @@ impl Collector {
 
     /// Returns whether all records below `seq_num` have been offered.
     #[must_use]
-    pub const fn has_come_to(&self, seq_num: u64) -> bool {
+    pub const fn has_reached(&self, seq_num: u64) -> bool {
         self.next >= seq_num
     }
 
@@ -150,7 +150,7 @@ impl Collector {
     /// # Errors
     ///
     /// If the frame is corrupt or unsupported, or records are missing between it and the previous frame.
-    pub fn offer(&mut self, frame: &FrameHeader, payload: &Bytes) -> Result<Flow, Unreadable> {
+    pub fn offer(&mut self, frame: &FrameHeader, payload: &Bytes) -> Result<Flow, UnreadableFrame> {
         if self.is_full() {
             return Ok(Flow::Full);
         }
@@ -158,10 +158,10 @@ impl Collector {
             return Ok(Flow::More);
         }
         if planted!(frame.first_seq_num > self.next, ReadHoleServed => false) {
-            return Err(Unreadable::Damaged);
+            return Err(UnreadableFrame::Corrupt);
         }
-        let is_apart = || frame.is_gap() || frame.arrived_s.abs_diff(self.open.arrived_s) > ENTRY_GAP_S_MAX;
-        if self.by_age && self.open.records_count > 0 && is_apart() {
+        let starts_new_batch = || frame.is_gap() || frame.arrived_s.abs_diff(self.open.arrived_s) > ENTRY_GAP_S_MAX;
+        if self.split_by_age && self.open.records_count > 0 && starts_new_batch() {
             self.close_batch();
         }
         self.arrived_s = frame.arrived_s;
@@ -169,8 +169,8 @@ impl Collector {
         let payload = match frame.is_plain() {
             true => payload,
             false => {
-                let taken_apart = BatchPayload::of(frame, payload).map_err(Unreadable::Unknown)?;
-                records = payload.slice(taken_apart.records_offset..);
+                let parsed = BatchPayload::parse(frame, payload).map_err(UnreadableFrame::Unsupported)?;
+                records = payload.slice(parsed.records_offset..);
                 &records
             }
         };
@@ -185,11 +185,11 @@ impl Collector {
         if !whole {
             return self.offer_records(frame, payload);
         }
-        if !self.make_room(count, metered, payload.len()) {
+        if !self.reserve(count, metered, payload.len()) {
             return Ok(Flow::Full);
         }
         let last = Position { seq_num: frame.end_seq_num() - 1, timestamp: frame.last_timestamp };
-        self.take(payload.clone(), count, metered, last);
+        self.push_run(payload.clone(), count, metered, last);
         Ok(self.flow())
     }
 
@@ -203,7 +203,7 @@ impl Collector {
         if self.is_full() { Flow::Full } else { Flow::More }
     }
 
-    fn offer_records(&mut self, frame: &FrameHeader, payload: &Bytes) -> Result<Flow, Unreadable> {
+    fn offer_records(&mut self, frame: &FrameHeader, payload: &Bytes) -> Result<Flow, UnreadableFrame> {
         let mut records = StoredRecords::new(payload);
         loop {
             let start = records.offset();
@@ -214,7 +214,7 @@ impl Collector {
                 }
                 return Ok(self.flow());
             };
-            let record = record.map_err(|_| Unreadable::Damaged)?;
+            let record = record.map_err(|_| UnreadableFrame::Corrupt)?;
             if record.position.seq_num < self.next {
                 continue;
             }
@@ -228,11 +228,11 @@ impl Collector {
                 self.done = true;
                 return Ok(Flow::Full);
             }
-            if !self.make_room(1, record.metered_bytes, record.stored_bytes) {
+            if !self.reserve(1, record.metered_bytes, record.stored_bytes) {
                 return Ok(Flow::Full);
             }
             let run = payload.slice(start..start + record.stored_bytes);
-            self.take(run, 1, record.metered_bytes, record.position);
+            self.push_run(run, 1, record.metered_bytes, record.position);
             if self.is_full() {
                 return Ok(Flow::Full);
             }
@@ -240,7 +240,7 @@ impl Collector {
     }
 
     /// Closes the open batch if the given records do not fit in it. Returns false if no further batch may be opened.
-    fn make_room(&mut self, count: u64, metered: u64, stored: usize) -> bool {
+    fn reserve(&mut self, count: u64, metered: u64, stored: usize) -> bool {
         let fits = self.open.records_count + count <= BATCH_RECORDS_MAX as u64
             && self.open.metered_bytes + metered <= BATCH_METERED_BYTES_MAX
             && self.open_stored_bytes + stored <= STORED_BYTES_MAX;
@@ -250,7 +250,7 @@ impl Collector {
         self.batches.len() < self.batches_max
     }
 
-    fn take(&mut self, run: Bytes, count: u64, metered: u64, last: Position) {
+    fn push_run(&mut self, run: Bytes, count: u64, metered: u64, last: Position) {
         assert!(last.seq_num >= self.next, "a record is delivered only once");
         self.open_stored_bytes += run.len();
         if run.len() < SMALL_RUN_BYTES {
@@ -288,10 +288,10 @@ impl Collector {
 
     /// Returns the collected records.
     #[must_use]
-    pub fn finish(mut self) -> Collected {
-        self.leave();
+    pub fn finish(mut self) -> CollectedRecords {
+        self.end_buffer();
         self.close_batch();
-        Collected {
+        CollectedRecords {
             batches: self.batches,
             next_seq_num: self.next,
             done: self.done,

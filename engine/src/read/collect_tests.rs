@@ -38,7 +38,7 @@ fn frame_at(first: u64, count: u64, body_bytes: usize, timestamp: fn(u64) -> u64
     (header, Bytes::from(out))
 }
 
-fn collect(frames: &[(FrameHeader, Bytes)], mut collector: Collector) -> Collected {
+fn collect(frames: &[(FrameHeader, Bytes)], mut collector: Collector) -> CollectedRecords {
     for (header, payload) in frames {
         if collector.offer(header, payload).expect("readable") == Flow::Full {
             break;
@@ -47,7 +47,7 @@ fn collect(frames: &[(FrameHeader, Bytes)], mut collector: Collector) -> Collect
     collector.finish()
 }
 
-fn shown(collected: &Collected) -> String {
+fn render(collected: &CollectedRecords) -> String {
     let mut numbers = Vec::new();
     for batch in &collected.batches {
         let bytes: Vec<u8> = batch.runs.concat();
@@ -64,12 +64,12 @@ fn shown(collected: &Collected) -> String {
 fn check(next: u64, seek: Option<u64>, tail: u64, limits: (Option<u64>, Option<u64>, Option<u64>), expected: &str) {
     let frames = [frame(0, 5, 2), frame(5, 5, 2), frame(10, 5, 2)];
     let (count, bytes, until) = limits;
-    let limits = ReadLimits { count, bytes, until, batches: 1, by_age: false };
-    assert_eq!(shown(&collect(&frames, Collector::new(next, seek, tail, limits))), expected);
+    let limits = ReadLimits { count, bytes, until, batches: 1, split_by_age: false };
+    assert_eq!(render(&collect(&frames, Collector::new(next, seek, tail, limits))), expected);
 }
 
 #[test]
-fn limits_cut_where_the_spec_says() {
+fn limits_follow_the_s2_rules() {
     check(0, None, 15, (None, None, None), "0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 next 15");
     check(3, None, 15, (Some(4), None, None), "3 4 5 6 next 7 done");
     check(3, None, 15, (Some(7), None, None), "3 4 5 6 7 8 9 next 10 done");
@@ -84,18 +84,18 @@ fn limits_cut_where_the_spec_says() {
 }
 
 #[test]
-fn the_largest_timestamp_is_not_before_itself() {
+fn until_is_exclusive_at_the_largest_timestamp() {
     let last = frame_at(0, 2, 2, |seq_num| if seq_num == 0 { 7 } else { u64::MAX });
     let collected = |until| {
         let limits = ReadLimits { until, batches: 1, ..ReadLimits::default() };
-        shown(&collect(std::slice::from_ref(&last), Collector::new(0, None, 2, limits)))
+        render(&collect(std::slice::from_ref(&last), Collector::new(0, None, 2, limits)))
     };
     assert_eq!(collected(Some(u64::MAX)), "0 next 1 done");
     assert_eq!(collected(None), "0 1 next 2");
 }
 
 #[test]
-fn a_timestamp_is_met_by_the_first_record_that_reaches_it() {
+fn a_seek_stops_at_the_first_record_that_reaches_the_timestamp() {
     check(0, Some(100), 15, (Some(2), None, None), "0 1 next 2 done");
     check(0, Some(171), 15, (Some(2), None, None), "8 9 next 10 done");
     check(0, Some(150), 15, (Some(1), None, None), "5 next 6 done");
@@ -103,15 +103,15 @@ fn a_timestamp_is_met_by_the_first_record_that_reaches_it() {
 }
 
 #[test]
-fn a_hole_is_told() {
+fn missing_records_are_reported_as_corruption() {
     let (first, later) = (frame(5, 5, 2), frame(20, 5, 2));
     let mut collector = Collector::new(7, None, 25, ReadLimits { batches: 1, ..ReadLimits::default() });
     assert_eq!(collector.offer(&first.0, &first.1), Ok(Flow::More));
-    assert_eq!(collector.offer(&later.0, &later.1), Err(Unreadable::Damaged));
+    assert_eq!(collector.offer(&later.0, &later.1), Err(UnreadableFrame::Corrupt));
 }
 
 #[test]
-fn numbers_whose_records_were_compacted_away_are_no_hole() {
+fn compacted_records_are_not_reported_as_missing() {
     let left = [frame(1, 1, 2), frame(3, 1, 2)];
     let header = FrameHeader { numbers_count: 5, flags: FLAG_SPARSE, metered_bytes: 20, ..frame(0, 5, 2).0 };
     let sparse = (header, Bytes::from([&left[0].1[..], &left[1].1].concat()));
@@ -119,26 +119,26 @@ fn numbers_whose_records_were_compacted_away_are_no_hole() {
     let frames = [sparse, frame(5, 5, 2), nothing_left];
     let collected = |next, count| {
         let limits = ReadLimits { count, batches: 1, ..ReadLimits::default() };
-        shown(&collect(&frames, Collector::new(next, None, 15, limits)))
+        render(&collect(&frames, Collector::new(next, None, 15, limits)))
     };
     assert_eq!(collected(0, None), "1 3 5 6 7 8 9 next 15");
     assert_eq!(collected(2, Some(2)), "3 5 next 6 done");
 }
 
 #[test]
-fn a_producer_is_no_record_and_what_is_unknown_is_said() {
+fn the_producer_is_skipped_and_unsupported_frames_are_rejected() {
     let producer = Producer { id: 1, sequence: 2, epoch: 3 }.encode();
     let (plain, records) = frame(0, 5, 2);
     let offer = |header: FrameHeader, payload: Vec<u8>| {
         let mut collector = Collector::new(0, None, 5, ReadLimits { batches: 1, ..ReadLimits::default() });
-        collector.offer(&header, &Bytes::from(payload)).map(|_| shown(&collector.finish()))
+        collector.offer(&header, &Bytes::from(payload)).map(|_| render(&collector.finish()))
     };
     let produced = offer(FrameHeader { flags: FLAG_PRODUCER, ..plain }, [&producer[..], &records].concat());
     assert_eq!(produced, Ok("0 1 2 3 4 next 5".to_owned()));
     let unknown = |header| offer(header, records.to_vec()).expect_err("an unsupported frame is rejected");
     let kind = unknown(FrameHeader { payload_kind: 2, ..plain });
-    assert_eq!(kind, Unreadable::Unknown(UnknownBatch::PayloadKind(2)));
-    assert_eq!(unknown(FrameHeader { flags: 8, ..plain }), Unreadable::Unknown(UnknownBatch::Flags(8)));
+    assert_eq!(kind, UnreadableFrame::Unsupported(UnsupportedBatch::PayloadKind(2)));
+    assert_eq!(unknown(FrameHeader { flags: 8, ..plain }), UnreadableFrame::Unsupported(UnsupportedBatch::Flags(8)));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn slices_that_are_less_than_a_quarter_of_their_buffer_are_copied() {
     let of_buffers = |buffer_bytes: [usize; 2]| {
         let mut collector = Collector::new(0, None, 9, limits);
         for (frames, buffer_bytes) in frames.chunks(2).zip(buffer_bytes) {
-            collector.enter(buffer_bytes);
+            collector.begin_buffer(buffer_bytes);
             for (header, payload) in frames {
                 assert_eq!(collector.offer(header, payload), Ok(Flow::More));
             }

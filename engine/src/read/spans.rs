@@ -6,33 +6,33 @@
 use bytes::Bytes;
 use model::{GroupId, StreamId};
 
-use crate::format::batch::UnknownBatch;
+use crate::format::batch::UnsupportedBatch;
 use crate::log::Lsn;
 use crate::read::cache::TailCache;
-use crate::read::collect::{Collector, Flow, Unreadable};
-use crate::read::walk::{Step, Walk};
+use crate::read::collect::{Collector, Flow, UnreadableFrame};
+use crate::read::walk::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
 
 /// The source of log bytes for a scan.
 #[derive(Debug)]
-pub enum Source<'a> {
+pub enum LogSource<'a> {
     /// The tail cache.
     Memory(&'a TailCache),
     /// A range that was read from the device, with its starting LSN.
-    Piece(Lsn, Bytes),
+    Disk(Lsn, Bytes),
 }
 
 /// The reason why a scan stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum ScanOutcome {
     /// The spans, or the source's part of them, are exhausted. The scan continues at this position.
-    Here(Lsn),
+    Exhausted(Lsn),
     /// The source ends within the frame at this position, which has at least this many bytes.
-    CutOff(Lsn, usize),
+    Truncated(Lsn, usize),
     /// The bytes at this position are corrupt.
-    Damaged(Lsn),
+    Corrupt(Lsn),
     /// The frame before this position is intact, but this version does not support it.
-    Unknown(Lsn, UnknownBatch),
+    Unsupported(Lsn, UnsupportedBatch),
     /// The step's budget is used up. The scan continues at this position.
     Paused(Lsn),
     /// The collector is full.
@@ -40,11 +40,11 @@ pub enum Ended {
 }
 
 /// A contiguous range of the log in memory.
-struct Chunk {
+struct LogWindow {
     start: Lsn,
     bytes: Bytes,
     /// The position hint for the next lookup. See [`LogSource::window_at`].
-    near: usize,
+    hint: usize,
 }
 
 /// Offers a stream's frames to `collector`, starting at `from` and staying within the spans of `entries`. `from` must
@@ -56,105 +56,108 @@ struct Chunk {
 pub fn gather<'a>(
     entries: impl IntoIterator<Item = &'a IndexEntry>,
     from: Lsn,
-    source: &Source<'_>,
-    whose: (GroupId, StreamId),
-    looks_left: &mut u32,
+    source: &LogSource<'_>,
+    stream_key: (GroupId, StreamId),
+    budget: &mut u32,
     collector: &mut Collector,
-) -> (Ended, u64) {
-    let mut chunk: Option<Chunk> = None;
+) -> (ScanOutcome, u64) {
+    let mut window: Option<LogWindow> = None;
     let mut last: Option<&IndexEntry> = None;
     for entry in entries {
-        let mut place = match last {
+        let mut position = match last {
             None => from.max(entry.lsn),
             // Sequence numbers are dense, so the previous span is missing records that the index lists. A retry would
             // find the same.
-            Some(last) if !collector.has_come_to(entry.first_seq_num) => {
-                return (Ended::Damaged(last.lsn), last.first_seq_num);
+            Some(last) if !collector.has_reached(entry.first_seq_num) => {
+                return (ScanOutcome::Corrupt(last.lsn), last.first_seq_num);
             }
             Some(_) => entry.lsn,
         };
         last = Some(entry);
-        while place < entry.end() {
-            let here = match chunk.take() {
-                Some(chunk) if chunk.holds(place) => chunk,
-                last => match source.chunk(place, last.map_or(0, |chunk| chunk.near), looks_left, collector) {
-                    Some(chunk) => chunk,
-                    None => return (Ended::Here(place), entry.first_seq_num),
+        while position < entry.end() {
+            let current = match window.take() {
+                Some(window) if window.contains(position) => window,
+                last => match source.window_at(position, last.map_or(0, |window| window.hint), budget, collector) {
+                    Some(window) => window,
+                    None => return (ScanOutcome::Exhausted(position), entry.first_seq_num),
                 },
             };
-            let proves = matches!(source, Source::Piece(..));
-            let mut walk = Walk::new(here.bytes.clone(), here.start, (place, entry.end()), proves, whose);
-            match walk_on(&mut walk, looks_left, collector) {
-                Ended::Here(lsn) if lsn > place => place = lsn,
-                ended @ (Ended::Here(_)
-                | Ended::CutOff(..)
-                | Ended::Damaged(_)
-                | Ended::Unknown(..)
-                | Ended::Paused(_)
-                | Ended::Full) => return (ended, entry.first_seq_num),
+            let verifies = matches!(source, LogSource::Disk(..));
+            let mut frames =
+                FrameIter::new(current.bytes.clone(), current.start, (position, entry.end()), verifies, stream_key);
+            match offer_frames(&mut frames, budget, collector) {
+                ScanOutcome::Exhausted(lsn) if lsn > position => position = lsn,
+                outcome @ (ScanOutcome::Exhausted(_)
+                | ScanOutcome::Truncated(..)
+                | ScanOutcome::Corrupt(_)
+                | ScanOutcome::Unsupported(..)
+                | ScanOutcome::Paused(_)
+                | ScanOutcome::Full) => return (outcome, entry.first_seq_num),
             }
-            chunk = Some(here);
+            window = Some(current);
         }
     }
     let (end, first_seq_num) = last.map_or((from, 0), |last| (last.end(), last.first_seq_num));
-    (Ended::Here(end.max(from)), first_seq_num)
+    (ScanOutcome::Exhausted(end.max(from)), first_seq_num)
 }
 
-fn walk_on(walk: &mut Walk, looks_left: &mut u32, collector: &mut Collector) -> Ended {
+fn offer_frames(frames: &mut FrameIter, budget: &mut u32, collector: &mut Collector) -> ScanOutcome {
     loop {
-        match walk.step(looks_left) {
-            Step::Frame(frame, payload) => match collector.offer(&frame, &payload) {
+        match frames.step(budget) {
+            FrameStep::Frame(frame, payload) => match collector.offer(&frame, &payload) {
                 Ok(Flow::More) => {}
-                Ok(Flow::Full) => return Ended::Full,
-                Err(Unreadable::Damaged) => return Ended::Damaged(walk.place()),
-                Err(Unreadable::Unknown(what)) => return Ended::Unknown(walk.place(), what),
+                Ok(Flow::Full) => return ScanOutcome::Full,
+                Err(UnreadableFrame::Corrupt) => return ScanOutcome::Corrupt(frames.position()),
+                Err(UnreadableFrame::Unsupported(unsupported)) => {
+                    return ScanOutcome::Unsupported(frames.position(), unsupported);
+                }
             },
-            Step::CutOff(lsn, bytes) => return Ended::CutOff(lsn, bytes),
-            Step::End(lsn) => return Ended::Here(lsn),
-            Step::Paused(lsn) => return Ended::Paused(lsn),
-            Step::Damaged(lsn) => return Ended::Damaged(lsn),
+            FrameStep::Truncated(lsn, bytes) => return ScanOutcome::Truncated(lsn, bytes),
+            FrameStep::End(lsn) => return ScanOutcome::Exhausted(lsn),
+            FrameStep::Paused(lsn) => return ScanOutcome::Paused(lsn),
+            FrameStep::Corrupt(lsn) => return ScanOutcome::Corrupt(lsn),
         }
     }
 }
 
-impl Chunk {
-    const fn holds(&self, place: Lsn) -> bool {
-        self.start.0 <= place.0 && place.0 < self.start.0 + self.bytes.len() as u64
+impl LogWindow {
+    const fn contains(&self, position: Lsn) -> bool {
+        self.start.0 <= position.0 && position.0 < self.start.0 + self.bytes.len() as u64
     }
 }
 
-impl Source<'_> {
+impl LogSource<'_> {
     /// Returns whether the source has the byte at `position`.
     #[must_use]
-    pub fn holds(&self, place: Lsn) -> bool {
+    pub fn contains(&self, position: Lsn) -> bool {
         match self {
-            Self::Memory(cache) => cache.covers(place),
-            Self::Piece(start, bytes) => *start <= place && place.0 < start.0 + bytes.len() as u64,
+            Self::Memory(cache) => cache.covers(position),
+            Self::Disk(start, bytes) => *start <= position && position.0 < start.0 + bytes.len() as u64,
         }
     }
 
     /// Returns the window that contains `position`. With the right `hint`, consecutive extents are found without a
     /// search.
-    fn chunk(&self, place: Lsn, near: usize, looks_left: &mut u32, collector: &mut Collector) -> Option<Chunk> {
+    fn window_at(&self, position: Lsn, hint: usize, budget: &mut u32, collector: &mut Collector) -> Option<LogWindow> {
         match self {
             Self::Memory(cache) => {
-                let found = cache.at(place, near)?;
+                let found = cache.at(position, hint)?;
                 if found.searched {
-                    *looks_left = looks_left.saturating_sub(LOOKS_OF_A_SEARCH);
+                    *budget = budget.saturating_sub(SEARCH_COST);
                 }
-                collector.enter(found.memory_bytes);
-                Some(Chunk { start: found.start, bytes: found.extent.clone(), near: found.position + 1 })
+                collector.begin_buffer(found.memory_bytes);
+                Some(LogWindow { start: found.start, bytes: found.extent.clone(), hint: found.position + 1 })
             }
-            Self::Piece(start, bytes) => {
-                if !self.holds(place) {
+            Self::Disk(start, bytes) => {
+                if !self.contains(position) {
                     return None;
                 }
-                collector.enter(bytes.len());
-                Some(Chunk { start: *start, bytes: bytes.clone(), near: 0 })
+                collector.begin_buffer(bytes.len());
+                Some(LogWindow { start: *start, bytes: bytes.clone(), hint: 0 })
             }
         }
     }
 }
 
 /// Cost of a cache search in frames. A search among a hundred thousand extents takes about as long as this many frames.
-const LOOKS_OF_A_SEARCH: u32 = 4;
+const SEARCH_COST: u32 = 4;

@@ -14,10 +14,10 @@ use smallvec::SmallVec;
 use crate::stream::index::IndexEntry;
 
 /// Identifies a stream within the shard.
-type Whose = (GroupId, StreamId);
+type StreamKey = (GroupId, StreamId);
 
 /// Index entries that are no longer retained.
-pub type Released = Vec<IndexEntry>;
+pub type ReleasedEntries = Vec<IndexEntry>;
 
 /// A trim command that has been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,11 +36,11 @@ pub struct Trim {
 
 /// The trimmed records of all streams that are still in their grace period.
 #[derive(Debug, Default)]
-pub struct Trimmed {
-    streams: BTreeMap<Whose, Kept>,
+pub struct TrimGrace {
+    streams: BTreeMap<StreamKey, RetainedTrims>,
     /// All trims in order of expiry, as the expiry time, the stream and the trim's number. Trims of deleted streams
     /// stay here until they expire.
-    order: VecDeque<(u64, Whose, u64)>,
+    order: VecDeque<(u64, StreamKey, u64)>,
     entries_count: usize,
     /// The sum of `cold_trims` over all streams.
     cold_trims: usize,
@@ -49,9 +49,9 @@ pub struct Trimmed {
 
 /// The retained trimmed records of one stream.
 #[derive(Debug)]
-pub struct Kept {
+pub struct RetainedTrims {
     /// The first sequence number that is still readable.
-    floor: u64,
+    first_readable: u64,
     /// Each entry with the sequence number after its last record. Records that are indexed in tables may lie between
     /// two entries.
     entries: VecDeque<(IndexEntry, u64)>,
@@ -61,7 +61,7 @@ pub struct Kept {
     cold_trims: usize,
 }
 
-impl Kept {
+impl RetainedTrims {
     /// Returns whether some retained records may be indexed only in tables.
     #[must_use]
     pub const fn is_cold(&self) -> bool {
@@ -85,75 +85,75 @@ impl Kept {
     }
 }
 
-impl Trimmed {
+impl TrimGrace {
     /// Returns the retained trims of a stream if its trimmed record `seq_num` is still readable.
     #[must_use]
-    pub fn of(&self, whose: Whose, seq_num: u64) -> Option<&Kept> {
-        self.streams.get(&whose).filter(|kept| kept.floor <= seq_num)
+    pub fn get(&self, key: StreamKey, seq_num: u64) -> Option<&RetainedTrims> {
+        self.streams.get(&key).filter(|retained| retained.first_readable <= seq_num)
     }
 
     /// Retains the entries that a trim removed. Returns the entries that had to be released to stay within the limits.
-    pub fn keep(
+    pub fn retain(
         &mut self,
         group: GroupId,
         trim: Trim,
         mut entries: SmallVec<[IndexEntry; 1]>,
         now_us: u64,
-    ) -> Released {
-        let whose = (group, trim.stream);
-        let mut released = Released::new();
+    ) -> ReleasedEntries {
+        let key = (group, trim.stream);
+        let mut released = ReleasedEntries::new();
         let mut from = trim.from;
         if entries.len() > ENTRIES_MAX {
             // Keep the newest entries, which the active readers have not read yet.
-            released = self.remove(whose);
+            released = self.remove(key);
             released.extend(entries.drain(..entries.len() - ENTRIES_MAX));
             from = entries[0].first_seq_num;
         }
         self.last_number += 1;
         self.entries_count += entries.len();
-        let kept = self.streams.entry(whose).or_insert_with(|| Kept {
-            floor: from,
+        let retained = self.streams.entry(key).or_insert_with(|| RetainedTrims {
+            first_readable: from,
             entries: VecDeque::new(),
             trims: VecDeque::new(),
             cold_trims: 0,
         });
-        kept.trims.push_back((self.last_number, entries.len(), trim.to));
+        retained.trims.push_back((self.last_number, entries.len(), trim.to));
         if trim.reaches_cold {
-            self.cold_trims += kept.trims.len() - std::mem::replace(&mut kept.cold_trims, kept.trims.len());
+            self.cold_trims += retained.trims.len() - std::mem::replace(&mut retained.cold_trims, retained.trims.len());
         }
         let ends: SmallVec<[u64; 1]> =
             entries.iter().skip(1).map(|entry| entry.first_seq_num).chain([trim.dropped_to]).collect();
-        kept.entries.extend(entries.into_iter().zip(ends));
-        self.order.push_back((now_us + GRACE_US, whose, self.last_number));
+        retained.entries.extend(entries.into_iter().zip(ends));
+        self.order.push_back((now_us + GRACE_US, key, self.last_number));
         while self.entries_count > ENTRIES_MAX || self.order.len() > TRIMS_MAX {
-            self.end_oldest(&mut released);
+            self.expire_oldest(&mut released);
         }
         released
     }
 
     /// Releases the trims whose grace period has ended.
-    pub fn expire(&mut self, now_us: u64) -> Released {
-        let mut released = Released::new();
+    pub fn expire(&mut self, now_us: u64) -> ReleasedEntries {
+        let mut released = ReleasedEntries::new();
         while self.order.front().is_some_and(|(end_us, ..)| *end_us <= now_us) {
-            self.end_oldest(&mut released);
+            self.expire_oldest(&mut released);
         }
         released
     }
 
     /// Releases every trim that pins log space through index entries or tables, and all older trims. Newer trims that
     /// pin nothing are kept. The flag is true if any log space was unpinned.
-    pub fn clear(&mut self) -> (Released, bool) {
-        let mut released = Released::new();
-        let frees = self.holds_log();
-        while self.holds_log() {
-            self.end_oldest(&mut released);
+    pub fn clear(&mut self) -> (ReleasedEntries, bool) {
+        let mut released = ReleasedEntries::new();
+        let frees = self.pins_log();
+        while self.pins_log() {
+            self.expire_oldest(&mut released);
         }
         (released, frees)
     }
 
     /// Returns whether retained records pin any part of the log.
     #[must_use]
-    pub const fn holds_log(&self) -> bool {
+    pub const fn pins_log(&self) -> bool {
         self.entries_count > 0 || self.cold_trims > 0
     }
 
@@ -166,16 +166,16 @@ impl Trimmed {
     /// Returns the first sequence number of a stream that any reader may still read. This is `trim_point` if nothing is
     /// retained.
     #[must_use]
-    pub fn floor(&self, whose: Whose, trim_point: u64) -> u64 {
-        self.streams.get(&whose).map_or(trim_point, |kept| kept.floor.min(trim_point))
+    pub fn first_readable_seq_num(&self, key: StreamKey, trim_point: u64) -> u64 {
+        self.streams.get(&key).map_or(trim_point, |retained| retained.first_readable.min(trim_point))
     }
 
     /// Releases all retained entries of a stream.
-    pub fn remove(&mut self, whose: Whose) -> Released {
-        let Some(kept) = self.streams.remove(&whose) else { return Released::new() };
-        self.entries_count -= kept.entries.len();
-        self.cold_trims -= kept.cold_trims;
-        kept.entries.into_iter().map(|(entry, _)| entry).collect()
+    pub fn remove(&mut self, key: StreamKey) -> ReleasedEntries {
+        let Some(retained) = self.streams.remove(&key) else { return ReleasedEntries::new() };
+        self.entries_count -= retained.entries.len();
+        self.cold_trims -= retained.cold_trims;
+        retained.entries.into_iter().map(|(entry, _)| entry).collect()
     }
 
     /// Returns the time at which [`TrimGrace::expire`] next has work.
@@ -184,22 +184,24 @@ impl Trimmed {
         self.order.front().map(|(end_us, ..)| *end_us)
     }
 
-    fn end_oldest(&mut self, released: &mut Released) {
-        let Some((_, whose, number)) = self.order.pop_front() else { return };
-        let Some(kept) = self.streams.get_mut(&whose) else { return };
+    fn expire_oldest(&mut self, released: &mut ReleasedEntries) {
+        let Some((_, key, number)) = self.order.pop_front() else { return };
+        let Some(retained) = self.streams.get_mut(&key) else { return };
         // If the stream was removed and trimmed again, its current trims have other numbers.
-        let Some((_, count, to)) = kept.trims.front().copied().filter(|(first, ..)| *first == number) else { return };
-        kept.trims.pop_front();
-        if kept.cold_trims > 0 {
-            kept.cold_trims -= 1;
+        let Some((_, count, to)) = retained.trims.front().copied().filter(|(first, ..)| *first == number) else {
+            return;
+        };
+        retained.trims.pop_front();
+        if retained.cold_trims > 0 {
+            retained.cold_trims -= 1;
             self.cold_trims -= 1;
         }
-        released.extend(kept.entries.drain(..count).map(|(entry, _)| entry));
+        released.extend(retained.entries.drain(..count).map(|(entry, _)| entry));
         self.entries_count -= count;
-        kept.floor = to;
-        if kept.trims.is_empty() {
-            assert!(kept.entries.is_empty(), "every retained entry belongs to a trim");
-            self.streams.remove(&whose);
+        retained.first_readable = to;
+        if retained.trims.is_empty() {
+            assert!(retained.entries.is_empty(), "every retained entry belongs to a trim");
+            self.streams.remove(&key);
         }
     }
 }
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
     use crate::log::Lsn;
 
-    const WHOSE: Whose = (GroupId(1), StreamId(7));
+    const KEY: StreamKey = (GroupId(1), StreamId(7));
 
     fn entries(firsts: impl IntoIterator<Item = u64>) -> SmallVec<[IndexEntry; 1]> {
         let entry = |first_seq_num: u64| IndexEntry {
@@ -232,63 +234,65 @@ mod tests {
         firsts.into_iter().map(entry).collect()
     }
 
-    fn keep(trimmed: &mut Trimmed, from: u64, to: u64, firsts: impl IntoIterator<Item = u64>, now_us: u64) -> usize {
-        trimmed
-            .keep(
-                WHOSE.0,
-                Trim { stream: WHOSE.1, from, to, reaches_cold: false, dropped_to: to },
+    fn keep(grace: &mut TrimGrace, from: u64, to: u64, firsts: impl IntoIterator<Item = u64>, now_us: u64) -> usize {
+        grace
+            .retain(
+                KEY.0,
+                Trim { stream: KEY.1, from, to, reaches_cold: false, dropped_to: to },
                 entries(firsts),
                 now_us,
             )
             .len()
     }
 
-    fn firsts(trimmed: &Trimmed, seq_num: u64) -> Option<Vec<u64>> {
-        let kept = trimmed.of(WHOSE, seq_num)?;
+    fn firsts(grace: &TrimGrace, seq_num: u64) -> Option<Vec<u64>> {
+        let retained = grace.get(KEY, seq_num)?;
         Some(
-            kept.entries_from(seq_num).map_or_else(Vec::new, |(entries, _)| entries.map(|e| e.first_seq_num).collect()),
+            retained
+                .entries_from(seq_num)
+                .map_or_else(Vec::new, |(entries, _)| entries.map(|e| e.first_seq_num).collect()),
         )
     }
 
     #[test]
-    fn what_a_trim_took_can_be_read_until_its_grace_is_over() {
-        let mut trimmed = Trimmed::default();
-        assert_eq!(keep(&mut trimmed, 2, 10, [0, 5], 0), 0);
-        assert_eq!(keep(&mut trimmed, 10, 12, [], 1), 0, "an entry that reaches beyond the trim stays in the index");
-        assert_eq!(keep(&mut trimmed, 12, 20, [10], 2), 0);
+    fn trimmed_records_are_readable_until_the_grace_period_ends() {
+        let mut grace = TrimGrace::default();
+        assert_eq!(keep(&mut grace, 2, 10, [0, 5], 0), 0);
+        assert_eq!(keep(&mut grace, 10, 12, [], 1), 0, "an entry that reaches beyond the trim stays in the index");
+        assert_eq!(keep(&mut grace, 12, 20, [10], 2), 0);
         assert_eq!(
-            [1, 2, 6, 19].map(|seq| firsts(&trimmed, seq)),
+            [1, 2, 6, 19].map(|seq| firsts(&grace, seq)),
             [None, Some(vec![0, 5, 10]), Some(vec![5, 10]), Some(vec![10])]
         );
-        assert_eq!((trimmed.next_us(), trimmed.expire(GRACE_US - 1).len()), (Some(GRACE_US), 0));
-        assert_eq!(trimmed.expire(GRACE_US).len(), 2);
-        assert_eq!([9, 10].map(|seq| firsts(&trimmed, seq)), [None, Some(vec![10])]);
-        assert_eq!(trimmed.expire(GRACE_US + 2).len(), 1);
-        assert!(trimmed.streams.is_empty() && trimmed.next_us().is_none() && trimmed.entries_count == 0);
+        assert_eq!((grace.next_us(), grace.expire(GRACE_US - 1).len()), (Some(GRACE_US), 0));
+        assert_eq!(grace.expire(GRACE_US).len(), 2);
+        assert_eq!([9, 10].map(|seq| firsts(&grace, seq)), [None, Some(vec![10])]);
+        assert_eq!(grace.expire(GRACE_US + 2).len(), 1);
+        assert!(grace.streams.is_empty() && grace.next_us().is_none() && grace.entries_count == 0);
     }
 
     #[test]
-    fn a_log_that_is_short_takes_no_trim_that_holds_nothing_of_it() {
-        let mut trimmed = Trimmed::default();
-        assert_eq!(keep(&mut trimmed, 0, 10, [0, 5], 0), 0);
-        assert_eq!(keep(&mut trimmed, 10, 12, [], 1), 0);
-        assert_eq!(trimmed.clear().0.len(), 2);
-        assert_eq!([9, 10].map(|seq| firsts(&trimmed, seq)), [None, Some(vec![])]);
-        assert_eq!((trimmed.clear().0.len(), trimmed.next_us()), (0, Some(GRACE_US + 1)));
-        assert_eq!(trimmed.expire(GRACE_US + 1).len(), 0);
-        assert!(trimmed.streams.is_empty());
+    fn clear_keeps_a_trim_that_pins_no_log_space() {
+        let mut grace = TrimGrace::default();
+        assert_eq!(keep(&mut grace, 0, 10, [0, 5], 0), 0);
+        assert_eq!(keep(&mut grace, 10, 12, [], 1), 0);
+        assert_eq!(grace.clear().0.len(), 2);
+        assert_eq!([9, 10].map(|seq| firsts(&grace, seq)), [None, Some(vec![])]);
+        assert_eq!((grace.clear().0.len(), grace.next_us()), (0, Some(GRACE_US + 1)));
+        assert_eq!(grace.expire(GRACE_US + 1).len(), 0);
+        assert!(grace.streams.is_empty());
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many() {
-        let mut trimmed = Trimmed::default();
+    fn the_oldest_trims_are_released_at_the_limit() {
+        let mut grace = TrimGrace::default();
         let max = ENTRIES_MAX as u64;
-        assert_eq!(keep(&mut trimmed, 0, 10, [0, 5], 0), 0);
-        assert_eq!(keep(&mut trimmed, 10, max + 9, 10..max + 9, 1), 2);
-        assert_eq!(trimmed.of(WHOSE, 9).map(|_| ()), None);
-        assert_eq!(keep(&mut trimmed, max + 9, 3 * max, max + 9..3 * max, 2), ENTRIES_MAX - 1 + ENTRIES_MAX - 9);
-        assert_eq!(firsts(&trimmed, 2 * max).map(|f| f.len()), Some(ENTRIES_MAX));
-        assert_eq!(trimmed.remove(WHOSE).len(), ENTRIES_MAX);
-        assert_eq!((trimmed.clear().0.len(), trimmed.entries_count), (0, 0));
+        assert_eq!(keep(&mut grace, 0, 10, [0, 5], 0), 0);
+        assert_eq!(keep(&mut grace, 10, max + 9, 10..max + 9, 1), 2);
+        assert_eq!(grace.get(KEY, 9).map(|_| ()), None);
+        assert_eq!(keep(&mut grace, max + 9, 3 * max, max + 9..3 * max, 2), ENTRIES_MAX - 1 + ENTRIES_MAX - 9);
+        assert_eq!(firsts(&grace, 2 * max).map(|f| f.len()), Some(ENTRIES_MAX));
+        assert_eq!(grace.remove(KEY).len(), ENTRIES_MAX);
+        assert_eq!((grace.clear().0.len(), grace.entries_count), (0, 0));
     }
 }

@@ -62,7 +62,7 @@ impl Waiters {
 
     /// Returns whether any reader waits on a stream.
     #[must_use]
-    pub fn wait_on(&self, stream: (GroupId, StreamId)) -> bool {
+    pub fn has_waiters(&self, stream: (GroupId, StreamId)) -> bool {
         self.by_stream.contains_key(&stream)
     }
 

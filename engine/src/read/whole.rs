@@ -9,35 +9,37 @@ use table::Row;
 use crate::event::ReadBatch;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, LOST};
 use crate::log::{Geometry, Lsn};
-use crate::read::walk::{Step, Walk};
+use crate::read::walk::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
 
 /// Returns all frames of a row after verifying them, or `None` if any is missing or corrupt.
-pub(crate) fn frames_of(
+pub(crate) fn read_row_frames(
     row: &Row,
     (base, piece): (Lsn, Bytes),
     geometry: Geometry,
-    looks_left: &mut u32,
+    budget: &mut u32,
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
-    let entry = IndexEntry::of_row(row, geometry);
-    let mut walk = Walk::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
+    let entry = IndexEntry::from_row(row, geometry);
+    let mut iter = FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
     // A row is copied completely or not at all, so do not pause.
-    let mut looks = u32::MAX;
-    let next = || if let Step::Frame(header, payload) = walk.step(&mut looks) { Some((header, payload)) } else { None };
-    let frames = whole_row(row, std::iter::from_fn(next))?;
-    *looks_left = looks_left.saturating_sub(u32::MAX - looks);
+    let mut unlimited = u32::MAX;
+    let next = || {
+        if let FrameStep::Frame(header, payload) = iter.step(&mut unlimited) { Some((header, payload)) } else { None }
+    };
+    let frames = select_row_frames(row, std::iter::from_fn(next))?;
+    *budget = budget.saturating_sub(u32::MAX - unlimited);
     Some(frames)
 }
 
 /// Selects the frames of a row from the frames of its stream in its span. Returns `None` if they are incomplete.
-pub(crate) fn whole_row(
+pub(crate) fn select_row_frames(
     row: &Row,
-    mut there: impl Iterator<Item = (FrameHeader, Bytes)>,
+    mut candidates: impl Iterator<Item = (FrameHeader, Bytes)>,
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
     let mut frames = Vec::with_capacity(row.frames_count as usize);
     let (mut next, mut bytes) = (row.key.first_seq_num, 0);
     while next < row.end_seq_num {
-        let (header, payload) = there.next()?;
+        let (header, payload) = candidates.next()?;
         // Skip frames that were moved into this segment. They are interleaved with the row's frames, but have lower
         // sequence numbers.
         if header.end_seq_num() <= next {
@@ -55,19 +57,20 @@ pub(crate) fn whole_row(
 
 /// Returns the intact frames of a corrupt row, with [`LOST`] frames in place of the missing records so that readers get
 /// an error for those.
-pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
+pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
     let (group, stream) = (row.key.group, row.key.stream);
     let gap = |from, to| {
         let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, (from, to));
         (FrameHeader { arrived_s: row.arrived_s, ..header }, Bytes::new())
     };
-    let entry = IndexEntry::of_row(row, geometry);
-    let mut walk = piece.map(|(base, piece)| Walk::new(piece, base, (entry.lsn, entry.end()), true, (group, stream)));
+    let entry = IndexEntry::from_row(row, geometry);
+    let mut iter =
+        piece.map(|(base, piece)| FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (group, stream)));
     let mut frames = Vec::new();
     let mut next = Position { seq_num: row.key.first_seq_num, timestamp: row.first_timestamp };
-    while let Some(walk) = &mut walk {
-        match walk.step(&mut u32::MAX.clone()) {
-            Step::Frame(header, payload) if (next.seq_num..row.end_seq_num).contains(&header.first_seq_num) => {
+    while let Some(iter) = &mut iter {
+        match iter.step(&mut u32::MAX.clone()) {
+            FrameStep::Frame(header, payload) if (next.seq_num..row.end_seq_num).contains(&header.first_seq_num) => {
                 let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
                 if first.seq_num > next.seq_num {
                     frames.push(gap(next, first));
@@ -75,10 +78,10 @@ pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geome
                 next = Position { seq_num: header.end_seq_num(), timestamp: header.last_timestamp };
                 frames.push((header, payload));
             }
-            Step::Frame(..) => {}
+            FrameStep::Frame(..) => {}
             // Only the payload is corrupt, so the header still locates the next frame.
-            Step::Damaged(place) if place < walk.place() => {}
-            Step::Damaged(_) | Step::CutOff(..) | Step::End(_) | Step::Paused(_) => break,
+            FrameStep::Corrupt(lsn) if lsn < iter.position() => {}
+            FrameStep::Corrupt(_) | FrameStep::Truncated(..) | FrameStep::End(_) | FrameStep::Paused(_) => break,
         }
     }
     if next.seq_num < row.end_seq_num {
@@ -91,27 +94,27 @@ pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geome
 /// is a header and its payload runs.
 ///
 /// Returns `None` if a batch cannot be converted, so that its records are not mistaken for a gap.
-pub(crate) fn frames_between(
-    whose: (GroupId, StreamId),
+pub(crate) fn batches_to_frames(
+    stream_key: (GroupId, StreamId),
     batches: &[ReadBatch],
     (from, end): (u64, Position),
 ) -> Option<Vec<(FrameHeader, &[Bytes])>> {
     let (mut frames, mut next) = (Vec::with_capacity(batches.len()), Position { seq_num: from, timestamp: 0 });
     let without_payload = |gap| (gap, &[][..]);
     for batch in batches {
-        let (header, runs) = frame_of(whose, batch)?;
+        let (header, runs) = batch_to_frame(stream_key, batch)?;
         let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
-        frames.extend(gaps(whose, next, first).map(without_payload));
+        frames.extend(gap_frames(stream_key, next, first).map(without_payload));
         next = Position { seq_num: header.end_seq_num(), timestamp: header.last_timestamp };
         frames.push((header, runs));
     }
-    frames.extend(gaps(whose, next, end).map(without_payload));
+    frames.extend(gap_frames(stream_key, next, end).map(without_payload));
     Some(frames)
 }
 
 /// Returns gap frames for sequence numbers without records. A range of more than `u32::MAX` numbers needs several
 /// frames.
-pub(crate) fn gaps(
+pub(crate) fn gap_frames(
     (group, stream): (GroupId, StreamId),
     first: Position,
     end: Position,
@@ -125,7 +128,7 @@ pub(crate) fn gaps(
     })
 }
 
-fn frame_of((group, stream): (GroupId, StreamId), batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
+fn batch_to_frame((group, stream): (GroupId, StreamId), batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
     let first = StoredRecords::new(batch.runs.first()?).next()?.ok()?.position;
     let payload_bytes = batch.runs.iter().map(Bytes::len).sum::<usize>();
     let header = FrameHeader {
@@ -149,13 +152,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_without_records_take_as_many_frames_as_they_need() {
+    fn a_large_gap_is_split_into_several_frames() {
         let end = Position { seq_num: 3 << 32, timestamp: 7 };
-        let frames = frames_between((GroupId(1), StreamId(2)), &[], (5, end)).expect("there are no batches to convert");
+        let frames =
+            batches_to_frames((GroupId(1), StreamId(2)), &[], (5, end)).expect("there are no batches to convert");
         let ends: Vec<u64> = frames.iter().map(|(frame, _)| frame.end_seq_num()).collect();
         let starts = frames.iter().map(|(frame, _)| frame.first_seq_num);
         assert!(starts.eq([5].into_iter().chain(ends[..ends.len() - 1].iter().copied())), "{ends:?}");
         assert_eq!((ends.last(), frames[0].0.first_timestamp), (Some(&end.seq_num), 7));
-        assert_eq!(frames_between((GroupId(1), StreamId(2)), &[], (9, Position { seq_num: 9, ..end })), Some(vec![]));
+        assert_eq!(
+            batches_to_frames((GroupId(1), StreamId(2)), &[], (9, Position { seq_num: 9, ..end })),
+            Some(vec![])
+        );
     }
 }

@@ -3,26 +3,30 @@
 use model::{Rejected, Unavailable};
 
 use crate::event::{ReadReply, Reply};
-use crate::read::collect::Collected;
+use crate::read::collect::CollectedRecords;
 use crate::stream::state::Stream;
 
 /// Returns the reply to a read at the tail: an empty reply if the reader may wait, otherwise an error (HTTP 416).
-pub(crate) fn at_tail(stream: &Stream, may_follow: bool) -> Reply {
-    if may_follow { Reply::Read(nothing_of(stream)) } else { Reply::Failed(Rejected::Unwritten(stream.tail).into()) }
+pub(crate) fn reply_at_tail(stream: &Stream, may_follow: bool) -> Reply {
+    if may_follow {
+        Reply::Read(empty_read_reply(stream))
+    } else {
+        Reply::Failed(Rejected::Unwritten(stream.tail).into())
+    }
 }
 
 /// Returns the retryable error for a reader that cannot be served now.
-pub(crate) fn busy() -> Reply {
+pub(crate) fn busy_reply() -> Reply {
     Reply::Failed(Unavailable::Busy { retry_after_ms: BUSY_RETRY_MS }.into())
 }
 
-pub(crate) fn answer_of(stream: &Stream, collected: Collected) -> Reply {
-    let Collected { batches, next_seq_num, done, pinned_bytes, .. } = collected;
+pub(crate) fn read_reply(stream: &Stream, collected: CollectedRecords) -> Reply {
+    let CollectedRecords { batches, next_seq_num, done, pinned_bytes, .. } = collected;
     let Stream { id, cipher, tail, .. } = *stream;
     Reply::Read(ReadReply { stream: id, cipher, batches, next_seq_num, tail, done, pinned_bytes })
 }
 
-pub(crate) const fn nothing_of(stream: &Stream) -> ReadReply {
+pub(crate) const fn empty_read_reply(stream: &Stream) -> ReadReply {
     let Stream { id, cipher, tail, .. } = *stream;
     let (next_seq_num, done, pinned_bytes) = (tail.seq_num, false, 0);
     ReadReply { stream: id, cipher, batches: Vec::new(), next_seq_num, tail, done, pinned_bytes }

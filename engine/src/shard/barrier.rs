@@ -16,32 +16,32 @@ use model::mutation::planted;
 
 use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::Shard;
-use crate::shard::follow::not_leading;
+use crate::shard::follow::not_leader_reply;
 
 /// The ReadIndex state of all groups that this node leads.
 #[derive(Debug, Default)]
-pub(crate) struct Barrier {
-    rounds: BTreeMap<usize, Rounds>,
+pub(crate) struct ReadIndexTracker {
+    rounds: BTreeMap<usize, ReadIndexRounds>,
     /// Requests without a reply, each with its group and the round that must be confirmed first.
     requests: BTreeMap<ReplyTo, (usize, u64)>,
     /// Groups with replies that wait for a round that has not started.
-    asking: BTreeSet<usize>,
+    needs_round: BTreeSet<usize>,
     /// Replies that wait for their round, by group.
     held: BTreeMap<usize, Vec<(ReplyTo, Reply)>>,
 }
 
 /// The round counters of one group, kept while this node leads the group.
 #[derive(Debug, Default)]
-struct Rounds {
-    begun: u64,
-    begun_us: u64,
-    answered: u64,
+struct ReadIndexRounds {
+    started: u64,
+    started_us: u64,
+    confirmed: u64,
 }
 
-impl Barrier {
+impl ReadIndexTracker {
     /// Registers a request for a group that this node leads.
-    pub(crate) fn came(&mut self, group: usize, to: ReplyTo) {
-        let next = self.rounds.entry(group).or_default().begun + 1;
+    pub(crate) fn register_request(&mut self, group: usize, to: ReplyTo) {
+        let next = self.rounds.entry(group).or_default().started + 1;
         self.requests.insert(to, (group, next));
     }
 
@@ -53,7 +53,7 @@ impl Barrier {
     ///
     /// The request stays registered, so that it is redirected if this node steps down while it reads from disk.
     pub(crate) fn skip_confirmation(&mut self, to: ReplyTo) {
-        if let Some((_, round)) = self.requests.get_mut(&to).filter(|(_, round)| *round != LOST) {
+        if let Some((_, round)) = self.requests.get_mut(&to).filter(|(_, round)| *round != DEPOSED_ROUND) {
             *round = 0;
         }
     }
@@ -68,11 +68,11 @@ impl Barrier {
     }
 
     /// Handles the loss of leadership. Every outstanding request is redirected, even if its reply is produced later.
-    fn lose(&mut self, group: usize) {
+    fn on_leadership_lost(&mut self, group: usize) {
         self.rounds.remove(&group);
-        self.asking.remove(&group);
-        for (_, round) in self.requests.values_mut().filter(|(of, _)| *of == group) {
-            *round = LOST;
+        self.needs_round.remove(&group);
+        for (_, round) in self.requests.values_mut().filter(|(request_group, _)| *request_group == group) {
+            *round = DEPOSED_ROUND;
         }
     }
 
@@ -82,13 +82,13 @@ impl Barrier {
     }
 
     /// Returns true if the reply must wait for a round. Otherwise, unregisters the request.
-    fn holds(&mut self, to: ReplyTo, reply: &Reply) -> bool {
+    fn must_hold(&mut self, to: ReplyTo, reply: &Reply) -> bool {
         let Some((group, round)) = self.requests.get(&to) else { return false };
-        let is_true_anyway = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
-        let answered = self.rounds.get(group).map_or(0, |rounds| rounds.answered);
-        if planted!(!is_true_anyway && answered < *round, DeposedLeaderReads => false) {
-            if self.rounds.get(group).is_some_and(|rounds| rounds.begun < *round) {
-                self.asking.insert(*group);
+        let needs_no_confirmation = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
+        let confirmed = self.rounds.get(group).map_or(0, |rounds| rounds.confirmed);
+        if planted!(!needs_no_confirmation && confirmed < *round, DeposedLeaderReads => false) {
+            if self.rounds.get(group).is_some_and(|rounds| rounds.started < *round) {
+                self.needs_round.insert(*group);
             }
             return true;
         }
@@ -99,57 +99,57 @@ impl Barrier {
 
 impl Shard {
     /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
-    pub(crate) fn ask_whether_leading(&mut self, effects: &mut Effects) {
-        if self.config.voters.is_sole() {
+    pub(crate) fn poll_read_index(&mut self, effects: &mut Effects) {
+        if self.config.voters.is_single_node() {
             return;
         }
-        let barrier = &mut self.peers.barrier;
-        for (to, reply) in effects.hold(|to, reply| barrier.holds(to, reply)) {
-            let (group, round) = *barrier.requests.get(&to).expect("only replies to registered requests are held");
-            if round == LOST {
-                barrier.requests.remove(&to);
-                effects.reply(to, not_leading());
+        let read_index = &mut self.peers.read_index;
+        for (to, reply) in effects.extract_replies(|to, reply| read_index.must_hold(to, reply)) {
+            let (group, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
+            if round == DEPOSED_ROUND {
+                read_index.requests.remove(&to);
+                effects.reply(to, not_leader_reply());
             } else {
-                barrier.held.entry(group).or_default().push((to, reply));
+                read_index.held.entry(group).or_default().push((to, reply));
             }
         }
         // Run one round per group at a time. Requests that arrive meanwhile share the next round.
-        let asking: Vec<usize> = barrier.asking.iter().copied().collect();
-        for group in asking {
-            let rounds = self.peers.barrier.rounds.entry(group).or_default();
-            if rounds.begun == rounds.answered {
-                (rounds.begun, rounds.begun_us) = (rounds.begun + 1, self.peers.step_us);
-                self.state.groups[group].replica.confirm(rounds.begun);
-                self.peers.barrier.asking.remove(&group);
-                self.hear(group, &mut Vec::new(), effects);
+        let needs_round: Vec<usize> = read_index.needs_round.iter().copied().collect();
+        for group in needs_round {
+            let rounds = self.peers.read_index.rounds.entry(group).or_default();
+            if rounds.started == rounds.confirmed {
+                (rounds.started, rounds.started_us) = (rounds.started + 1, self.peers.step_us);
+                self.state.groups[group].replica.read_index(rounds.started);
+                self.peers.read_index.needs_round.remove(&group);
+                self.handle_ready(group, &mut Vec::new(), effects);
             }
         }
     }
 
     /// Handles a quorum's confirmation that this node was the leader when `round` started.
-    pub(crate) fn still_leads(&mut self, group: usize, round: u64, effects: &mut Effects) {
-        let barrier = &mut self.peers.barrier;
-        let Some(rounds) = barrier.rounds.get_mut(&group) else { return };
-        rounds.answered = rounds.answered.max(round);
-        self.peers.waits.barrier.record(self.peers.step_us.saturating_sub(rounds.begun_us));
-        barrier.release(group, effects);
+    pub(crate) fn on_leadership_confirmed(&mut self, group: usize, round: u64, effects: &mut Effects) {
+        let read_index = &mut self.peers.read_index;
+        let Some(rounds) = read_index.rounds.get_mut(&group) else { return };
+        rounds.confirmed = rounds.confirmed.max(round);
+        self.peers.waits.read_index.record(self.peers.step_us.saturating_sub(rounds.started_us));
+        read_index.release(group, effects);
     }
 
     /// Fails the group's held replies with a redirect after this node has lost leadership.
-    pub(crate) fn leads_no_more(&mut self, group: usize, effects: &mut Effects) {
-        self.peers.barrier.lose(group);
-        self.peers.barrier.release(group, effects);
+    pub(crate) fn abort_read_index(&mut self, group: usize, effects: &mut Effects) {
+        self.peers.read_index.on_leadership_lost(group);
+        self.peers.read_index.release(group, effects);
     }
 
     /// Sends the reply for an applied entry. It is valid regardless of who leads, so it needs no ReadIndex round.
-    pub(crate) fn answer_done(&mut self, to: ReplyTo, reply: Reply, effects: &mut Effects) {
-        if !self.config.voters.is_sole() {
+    pub(crate) fn reply_committed(&mut self, to: ReplyTo, reply: Reply, effects: &mut Effects) {
+        if !self.config.voters.is_single_node() {
             // The reply cannot be in `held`, because this is the first reply to the request.
-            self.peers.barrier.requests.remove(&to);
+            self.peers.read_index.requests.remove(&to);
         }
         effects.reply(to, reply);
     }
 }
 
 /// The round that marks requests that were outstanding when this node lost leadership.
-const LOST: u64 = u64::MAX;
+const DEPOSED_ROUND: u64 = u64::MAX;

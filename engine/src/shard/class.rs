@@ -8,112 +8,120 @@
 
 use std::collections::BTreeSet;
 
-use model::claim::{Claim, Elsewhere, Ticket as ClaimTicket};
+use model::claim::{Claim, CreateToken as ClaimTicket, Redirect};
 use model::config::ResolvedStreamConfig;
 use model::mutation::planted;
 use model::{GroupId, Rejected, Unavailable};
 
-use crate::event::{ClassAsk, Effects, Reply, ReplyTo, StreamSpec, Target};
-use crate::shard::append::{Place, Refusal};
-use crate::shard::group::Ticket;
+use crate::event::{ClassRequest, Effects, Reply, ReplyTo, StreamSpec, Target};
+use crate::shard::append::{PendingFailure, StreamRef};
+use crate::shard::group::ApplyPoint;
 use crate::shard::{Shard, ShardConfig, work};
 
 /// The create tokens that a storage-class shard has issued. They expire when the shard changes owner, so they are not
 /// persisted.
 #[derive(Debug, Default)]
-pub(crate) struct Tickets {
-    given_count: u64,
+pub(crate) struct CreateTokens {
+    issued_count: u64,
     /// The tokens that can still create a stream.
-    open: BTreeSet<ClaimTicket>,
+    valid: BTreeSet<ClaimTicket>,
 }
 
 impl ShardConfig {
     /// Returns the class's group if this is a storage-class shard.
-    pub(crate) fn class(&self) -> Option<GroupId> {
-        self.routes.data_groups().first().copied().filter(|group| group.is_of_class())
+    pub(crate) fn class_group(&self) -> Option<GroupId> {
+        self.routes.data_groups().first().copied().filter(|group| group.is_class_group())
     }
 
     /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
     /// has a shard.
-    fn home_of(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
-        GroupId::of_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
+    fn class_group_for(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
+        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
     }
 }
 
 impl Shard {
     /// Returns the result of a name lookup, or a redirect if another group is responsible for the stream.
-    pub(crate) fn unless_elsewhere(&self, target: &Target, found: Option<Place>) -> Result<Option<Place>, Refusal> {
-        if target.group.is_of_class() {
-            if target.ticket.term() > self.state.groups[0].replica.term() {
+    pub(crate) fn redirect_if_claimed(
+        &self,
+        target: &Target,
+        found: Option<StreamRef>,
+    ) -> Result<Option<StreamRef>, PendingFailure> {
+        if target.group.is_class_group() {
+            if target.create_token.term() > self.state.groups[0].replica.term() {
                 // Another node has taken over the storage-class shard.
-                return Err((Unavailable::NotLeading.into(), Ticket::AT_ONCE));
+                return Err((Unavailable::NotLeader.into(), ApplyPoint::IMMEDIATE));
             }
-            let may_come = || self.tickets.open.contains(&target.ticket);
-            return if found.is_some() || may_come() { Ok(found) } else { Err(vacant()) };
+            let has_valid_token = || self.create_tokens.valid.contains(&target.create_token);
+            return if found.is_some() || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
         }
-        let Some(place) = found else { return Ok(None) };
-        let row = self.stream(place).agreed;
+        let Some(stream_ref) = found else { return Ok(None) };
+        let row = self.stream(stream_ref).applied;
         let Some(group) = row.config.claimed_by() else { return Ok(found) };
-        let claim = Claim { group, row: row.id, ticket: ClaimTicket(row.request_key.unwrap_or(0)) };
-        Err((Elsewhere::Claimed(claim).into(), self.ticket(place)))
+        let claim = Claim { group, row: row.id, create_token: ClaimTicket(row.request_key.unwrap_or(0)) };
+        Err((Redirect::Claimed(claim).into(), self.apply_point(stream_ref)))
     }
 
     /// Rejects the creation of a stream that belongs to another group. On a storage-class shard, this consumes the
     /// create token whether or not it succeeds.
-    pub(crate) fn take_in(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), Refusal> {
-        if !target.group.is_of_class() {
-            let home = self.config.home_of(&spec.config);
-            return home.map_or(Ok(()), |group| Err((Elsewhere::Unclaimed(group).into(), Ticket::AT_ONCE)));
+    pub(crate) fn check_stream_placement(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), PendingFailure> {
+        if !target.group.is_class_group() {
+            let home = self.config.class_group_for(&spec.config);
+            return home.map_or(Ok(()), |group| Err((Redirect::Unclaimed(group).into(), ApplyPoint::IMMEDIATE)));
         }
         let is_its_class = self.config.class_of(&spec.config) == target.group.class();
-        if self.spend_ticket(target) && is_its_class { Ok(()) } else { Err(vacant()) }
+        if self.consume_create_token(target) && is_its_class { Ok(()) } else { Err(vacant_failure()) }
     }
 
     /// Invalidates the request's create token. Returns true if the token was still valid.
-    pub(crate) fn spend_ticket(&mut self, target: &Target) -> bool {
-        let open = &mut self.tickets.open;
-        planted!(open.remove(&target.ticket), TicketUsedAgain => open.contains(&target.ticket))
+    pub(crate) fn consume_create_token(&mut self, target: &Target) -> bool {
+        let valid = &mut self.create_tokens.valid;
+        planted!(valid.remove(&target.create_token), CreateTokenReused => valid.contains(&target.create_token))
     }
 
     /// Rejects a configuration that would move a stream into or out of a storage class that has its own shard.
-    pub(crate) fn keeps_class(&self, place: Place, new: &ResolvedStreamConfig) -> Result<(), Refusal> {
-        let stays = self.config.class_of(self.stream(place).config()) == self.config.class_of(new);
-        if stays || (self.config.class().is_none() && self.config.home_of(new).is_none()) {
+    pub(crate) fn check_class_unchanged(
+        &self,
+        stream_ref: StreamRef,
+        new: &ResolvedStreamConfig,
+    ) -> Result<(), PendingFailure> {
+        let is_unchanged = self.config.class_of(self.stream(stream_ref).config()) == self.config.class_of(new);
+        if is_unchanged || (self.config.class_group().is_none() && self.config.class_group_for(new).is_none()) {
             return Ok(());
         }
-        let why = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the \
+        let reason = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the \
          records into it (`s2 read` piped into `s2 append`)";
-        Err((Rejected::Invalid(why.to_owned()).into(), self.ticket(place)))
+        Err((Rejected::Invalid(reason.to_owned()).into(), self.apply_point(stream_ref)))
     }
 
     /// Handles a request that only a storage-class shard receives.
-    pub(crate) fn ask_class(&mut self, to: ReplyTo, ask: ClassAsk, effects: &mut Effects) {
+    pub(crate) fn handle_class_request(&mut self, to: ReplyTo, request: ClassRequest, effects: &mut Effects) {
         let group = &self.state.groups[0];
-        match ask {
-            ClassAsk::Ticket => {
-                let Tickets { given_count, open } = &mut self.tickets;
-                let ticket = ClaimTicket(ClaimTicket::first(group.replica.term()).0 + *given_count);
-                *given_count += 1;
-                open.insert(ticket);
-                if open.len() > OPEN_MAX {
-                    open.pop_first();
+        match request {
+            ClassRequest::CreateToken => {
+                let CreateTokens { issued_count, valid } = &mut self.create_tokens;
+                let token = ClaimTicket(ClaimTicket::first(group.replica.term()).0 + *issued_count);
+                *issued_count += 1;
+                valid.insert(token);
+                if valid.len() > VALID_TOKENS_MAX {
+                    valid.pop_first();
                 }
-                effects.reply(to, Reply::Ticket(ticket));
+                effects.reply(to, Reply::CreateToken(token));
             }
-            ClassAsk::Streams { basin_id, names } => {
-                self.work.add((1 + names.len() as u64) * work::LISTED);
-                let catalog = &group.agreed.catalog;
+            ClassRequest::Streams { basin_id, names } => {
+                self.work.add((1 + names.len() as u64) * work::LIST_COST);
+                let catalog = &group.applied.catalog;
                 let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
                 effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
-            ClassAsk::Storage(of) => self.meter_storage(to, of, effects),
+            ClassRequest::Storage(scope) => self.meter_storage(to, scope, effects),
         }
     }
 }
 
-fn vacant() -> Refusal {
-    (Elsewhere::Vacant.into(), Ticket::AT_ONCE)
+fn vacant_failure() -> PendingFailure {
+    (Redirect::Vacant.into(), ApplyPoint::IMMEDIATE)
 }
 
 /// The maximum number of valid create tokens. Beyond it the oldest is invalidated, and its holder requests another.
-const OPEN_MAX: usize = 1 << 16;
+const VALID_TOKENS_MAX: usize = 1 << 16;

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use model::claim::{Claim, Elsewhere, Ticket};
+use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{Patch, StreamReconfiguration};
 use model::{Failure, GroupId, Rejected, ResolvedStreamConfig, Routes, StreamConfig, Unavailable};
 
 use super::ShardConfig;
-use super::rig::{Disk, Rig, config, spec, target};
-use crate::event::{ClassAsk, Op, Reply, StreamSpec, Target};
+use super::rig::{MemoryDisk, Rig, config, spec, target};
+use crate::event::{ClassRequest, Op, Reply, StreamSpec, Target};
 
 const CLASS: GroupId = GroupId::STANDARD;
 
-fn names() -> Rig {
+fn name_shard() -> Rig {
     let routes = config().routes.with_classes(&[CLASS]);
-    Rig::recover_with(ShardConfig { routes, ..config() }, Disk::default()).expect("an empty disk recovers").0
+    Rig::recover_with(ShardConfig { routes, ..config() }, MemoryDisk::default()).expect("an empty disk recovers").0
 }
 
-fn class(disk: Disk) -> Rig {
-    Rig::recover_with(ShardConfig { routes: Routes::of_class(CLASS), ..config() }, disk).expect("the log is intact").0
+fn class_shard(disk: MemoryDisk) -> Rig {
+    Rig::recover_with(ShardConfig { routes: Routes::for_class(CLASS), ..config() }, disk).expect("the log is intact").0
 }
 
 fn of_class(name: &str) -> StreamSpec {
@@ -26,13 +26,16 @@ fn of_class(name: &str) -> StreamSpec {
     StreamSpec { config: Arc::new(config.resolve(&StreamConfig::default())), cipher: None }
 }
 
-fn ticket(class: &mut Rig) -> Ticket {
-    let Reply::Ticket(ticket) = class.ask(Op::OfClass { group: CLASS, ask: ClassAsk::Ticket }) else { panic!() };
-    ticket
+fn issue_token(class: &mut Rig) -> CreateToken {
+    let Reply::CreateToken(token) = class.request(Op::Class { group: CLASS, request: ClassRequest::CreateToken })
+    else {
+        panic!()
+    };
+    token
 }
 
-fn shown(ticket: Ticket) -> Target {
-    Target { group: CLASS, ticket, ..target("s") }
+fn target_with_token(token: CreateToken) -> Target {
+    Target { group: CLASS, create_token: token, ..target("s") }
 }
 
 fn failure(reply: Reply) -> Option<Failure> {
@@ -40,89 +43,104 @@ fn failure(reply: Reply) -> Option<Failure> {
 }
 
 fn create(rig: &mut Rig, target: Target, spec: StreamSpec) -> Option<Failure> {
-    failure(rig.ask(Op::CreateStream { target, spec, request_key: None }))
+    failure(rig.request(Op::CreateStream { target, spec, request_key: None }))
 }
 
 fn tail(rig: &mut Rig, target: Target) -> Option<Failure> {
-    failure(rig.ask(Op::CheckTail { target, create: None }))
+    failure(rig.request(Op::CheckTail { target, create: None }))
 }
 
-const VACANT: Option<Failure> = Some(Failure::Elsewhere(Elsewhere::Vacant));
+const VACANT: Option<Failure> = Some(Failure::Redirect(Redirect::Vacant));
 
 #[test]
-fn a_claim_keeps_its_name_from_all_others_until_it_is_deleted_as_what_it_is() {
-    let mut names = names();
-    assert_eq!(create(&mut names, target("s"), of_class("standard")), Some(Elsewhere::Unclaimed(CLASS).into()));
-    assert_eq!(create(&mut names, target("e"), of_class("express")), None, "Express has no shard in this configuration");
-    let claim = StreamSpec { config: Arc::new(ResolvedStreamConfig::of_claim(CLASS)), cipher: None };
-    assert_eq!(failure(names.ask(Op::CreateStream { target: target("s"), spec: claim, request_key: Some(7) })), None);
+fn claim_reserves_its_name_until_deleted_by_incarnation() {
+    let mut names = name_shard();
+    assert_eq!(create(&mut names, target("s"), of_class("standard")), Some(Redirect::Unclaimed(CLASS).into()));
+    assert_eq!(
+        create(&mut names, target("e"), of_class("express")),
+        None,
+        "Express has no shard in this configuration"
+    );
+    let claim = StreamSpec { config: Arc::new(ResolvedStreamConfig::for_claim(CLASS)), cipher: None };
+    assert_eq!(
+        failure(names.request(Op::CreateStream { target: target("s"), spec: claim, request_key: Some(7) })),
+        None
+    );
     // A server without storage classes does not treat the claim as a stream either.
     let mut names = Rig::recover(names.disk).expect("the log is intact").0;
-    let told = create(&mut names, target("s"), spec());
-    let Some(Failure::Elsewhere(Elsewhere::Claimed(Claim { group: CLASS, row, ticket: Ticket(7) }))) = told else {
-        panic!("{told:?}")
+    let redirect = create(&mut names, target("s"), spec());
+    let Some(Failure::Redirect(Redirect::Claimed(Claim { group: CLASS, row, create_token: CreateToken(7) }))) =
+        redirect
+    else {
+        panic!("{redirect:?}")
     };
-    assert_eq!(failure(names.append("s", &[b"x"])), told);
-    assert_eq!(failure(names.ask(Op::DeleteStream { target: target("s") })), told);
-    assert_eq!(failure(names.ask(Op::DeleteStream { target: Target { incarnation: Some(row), ..target("s") } })), None);
-    names.pass(5000);
+    assert_eq!(failure(names.append("s", &[b"x"])), redirect);
+    assert_eq!(failure(names.request(Op::DeleteStream { target: target("s") })), redirect);
+    assert_eq!(
+        failure(names.request(Op::DeleteStream { target: Target { incarnation: Some(row), ..target("s") } })),
+        None
+    );
+    names.advance_time(5000);
     assert_eq!(create(&mut names, target("s"), spec()), None);
 }
 
 #[test]
-fn a_ticket_is_good_for_one_stream() {
-    let mut class = class(Disk::default());
-    assert_eq!(create(&mut class, shown(Ticket::default()), of_class("standard")), VACANT);
-    let first = ticket(&mut class);
-    assert!(matches!(tail(&mut class, shown(first)), Some(Failure::Rejected(Rejected::StreamNotFound(..)))));
-    assert_eq!(create(&mut class, shown(first), of_class("standard")), None);
-    assert_eq!(failure(class.ask(Op::DeleteStream { target: shown(first) })), None);
-    class.pass(5000);
-    assert_eq!(create(&mut class, shown(first), of_class("standard")), VACANT);
+fn create_token_is_single_use() {
+    let mut class = class_shard(MemoryDisk::default());
+    assert_eq!(create(&mut class, target_with_token(CreateToken::default()), of_class("standard")), VACANT);
+    let first = issue_token(&mut class);
+    assert!(matches!(
+        tail(&mut class, target_with_token(first)),
+        Some(Failure::Rejected(Rejected::StreamNotFound(..)))
+    ));
+    assert_eq!(create(&mut class, target_with_token(first), of_class("standard")), None);
+    assert_eq!(failure(class.request(Op::DeleteStream { target: target_with_token(first) })), None);
+    class.advance_time(5000);
+    assert_eq!(create(&mut class, target_with_token(first), of_class("standard")), VACANT);
 }
 
 #[test]
-fn a_ticket_is_spent_whenever_somebody_is_told_that_its_claim_may_go() {
-    let mut class = class(Disk::default());
-    let for_another_class = ticket(&mut class);
-    assert_eq!(create(&mut class, shown(for_another_class), spec()), VACANT);
-    assert_eq!(create(&mut class, shown(for_another_class), of_class("standard")), VACANT);
-    let (old, new) = (ticket(&mut class), ticket(&mut class));
-    assert_eq!(create(&mut class, shown(old), of_class("standard")), None);
-    assert_eq!(failure(class.ask(Op::DeleteStream { target: shown(new) })), None);
-    class.pass(5000);
-    assert_eq!(create(&mut class, shown(new), of_class("standard")), VACANT);
+fn create_token_is_consumed_by_any_reply_that_releases_its_claim() {
+    let mut class = class_shard(MemoryDisk::default());
+    let for_another_class = issue_token(&mut class);
+    assert_eq!(create(&mut class, target_with_token(for_another_class), spec()), VACANT);
+    assert_eq!(create(&mut class, target_with_token(for_another_class), of_class("standard")), VACANT);
+    let (old, new) = (issue_token(&mut class), issue_token(&mut class));
+    assert_eq!(create(&mut class, target_with_token(old), of_class("standard")), None);
+    assert_eq!(failure(class.request(Op::DeleteStream { target: target_with_token(new) })), None);
+    class.advance_time(5000);
+    assert_eq!(create(&mut class, target_with_token(new), of_class("standard")), VACANT);
 }
 
 #[test]
-fn tickets_end_with_their_owner_and_an_earlier_owner_says_nothing_of_later_ones() {
-    let mut zombie = class(Disk::default());
-    let old = ticket(&mut zombie);
-    let mut next = class(zombie.disk.clone());
-    let new = ticket(&mut next);
-    assert_eq!(create(&mut next, shown(old), of_class("standard")), VACANT);
-    assert_eq!(create(&mut next, shown(new), of_class("standard")), None);
-    assert_eq!(tail(&mut zombie, shown(new)), Some(Unavailable::NotLeading.into()));
-    assert_eq!(tail(&mut class(next.disk), shown(new)), None, "the stream outlives its create token");
+fn create_tokens_expire_with_their_owner_and_a_stale_owner_redirects() {
+    let mut zombie = class_shard(MemoryDisk::default());
+    let old = issue_token(&mut zombie);
+    let mut next = class_shard(zombie.disk.clone());
+    let new = issue_token(&mut next);
+    assert_eq!(create(&mut next, target_with_token(old), of_class("standard")), VACANT);
+    assert_eq!(create(&mut next, target_with_token(new), of_class("standard")), None);
+    assert_eq!(tail(&mut zombie, target_with_token(new)), Some(Unavailable::NotLeader.into()));
+    assert_eq!(tail(&mut class_shard(next.disk), target_with_token(new)), None, "the stream outlives its create token");
 }
 
 #[test]
-fn no_stream_changes_into_or_out_of_a_class_that_has_a_shard() {
+fn stream_cannot_move_into_or_out_of_a_class_with_a_shard() {
     let changed = |rig: &mut Rig, target: Target, class: &str| {
         let change = StreamReconfiguration { storage_class: Patch::Set(class.into()), ..Default::default() };
-        let patched = failure(rig.ask(Op::ReconfigureStream {
+        let patched = failure(rig.request(Op::ReconfigureStream {
             target: target.clone(),
             change,
             defaults: StreamConfig::default(),
         }));
-        assert_eq!(failure(rig.ask(Op::EnsureStream { target, spec: of_class(class) })), patched);
-        patched.is_none_or(|why| !why.to_string().contains("copy the records"))
+        assert_eq!(failure(rig.request(Op::EnsureStream { target, spec: of_class(class) })), patched);
+        patched.is_none_or(|error| !error.to_string().contains("copy the records"))
     };
-    let mut names = names();
+    let mut names = name_shard();
     assert_eq!(create(&mut names, target("s"), spec()), None);
     assert!(!changed(&mut names, target("s"), "standard") && changed(&mut names, target("s"), "express"));
-    let mut class = class(Disk::default());
-    let target = shown(ticket(&mut class));
+    let mut class = class_shard(MemoryDisk::default());
+    let target = target_with_token(issue_token(&mut class));
     assert_eq!(create(&mut class, target.clone(), of_class("standard")), None);
     assert!(changed(&mut class, target.clone(), "standard") && !changed(&mut class, target, "native"));
 }

@@ -17,59 +17,59 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::{GroupId, StreamId};
-use table::{Key, Place, Row};
+use table::{FileOffset, Key, Row};
 
 use crate::event::{Effect, Effects, LogReadId, Now, ReadFailure};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::read::whole::frames_of;
+use crate::read::whole::read_row_frames;
 use crate::shard::Shard;
-use crate::shard::append::Purpose;
-use crate::shard::borrow::Mender;
-use crate::shard::read::Waiting;
-use crate::shard::work::{COPIED_BYTES, LEFT, STAGED};
+use crate::shard::append::WritePurpose;
+use crate::shard::borrow::RowRewriter;
+use crate::shard::read::ReadConsumer;
+use crate::shard::work::{COPIED_BYTES_PER_UNIT, FLUSH_COST, STAGE_COST};
 use crate::stream::index::IndexEntry;
 
 /// The live data in a segment, as counted by a liveness scan.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Live {
+pub(crate) struct SegmentLiveness {
     pub(crate) rows_count: u64,
     /// The size of the live frames.
     pub(crate) bytes: u64,
     /// True if some of the data must not be relocated yet.
-    pub(crate) is_held: bool,
+    pub(crate) is_pinned: bool,
 }
 
 /// The level of free space in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum FreeSpaceLevel {
     /// At least half of the log is free.
     Plenty,
-    Some,
+    Moderate,
     /// Appends will soon be rejected.
-    Tight,
+    Low,
 }
 
 /// A batch of live rows to relocate. A liveness scan collects each batch in key order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Gathering {
+pub(crate) struct RelocationBatch {
     /// The segments whose rows are collected.
     victims: BTreeSet<SegmentNo>,
     /// The last key of the previous batch.
     after: Option<Key>,
     rows: Vec<Row>,
-    portion_rows: usize,
+    batch_rows: usize,
     /// True if more rows remain than fit in this batch.
     has_more: bool,
 }
 
-impl Gathering {
+impl RelocationBatch {
     /// Offers a live row that the scan has visited.
-    pub(crate) fn pass(&mut self, row: &Row) {
-        if !self.victims.contains(&SegmentNo(row.place.file.0)) || self.after.is_some_and(|after| row.key <= after) {
+    pub(crate) fn offer_row(&mut self, row: &Row) {
+        if !self.victims.contains(&SegmentNo(row.location.file.0)) || self.after.is_some_and(|after| row.key <= after) {
             return;
         }
-        if self.rows.len() < self.portion_rows {
+        if self.rows.len() < self.batch_rows {
             self.rows.push(*row);
         } else {
             self.has_more = true;
@@ -89,11 +89,11 @@ impl Gathering {
 #[derive(Debug, Default)]
 pub(crate) struct Cleaner {
     /// The batch that the next scan should collect.
-    wanted: Gathering,
+    next_batch: RelocationBatch,
     /// The rows to relocate, in reverse log order.
-    todo: Vec<Row>,
+    queue: Vec<Row>,
     /// The most recently read range of the log, with its start LSN.
-    piece: Option<(Lsn, Bytes)>,
+    buffer: Option<(Lsn, Bytes)>,
     is_reading: bool,
     /// The earliest time for the next read after a failure.
     retry_at_us: Option<u64>,
@@ -102,7 +102,7 @@ pub(crate) struct Cleaner {
     /// The source segments of those rows.
     open_sources: BTreeSet<SegmentNo>,
     /// The relocated rows, by destination segment, until that segment's table is active.
-    moved: BTreeMap<SegmentNo, Moved>,
+    moved: BTreeMap<SegmentNo, RelocatedRows>,
     moved_count: usize,
     /// The rate limiter's balance in bytes and the time of its last refill. A long row can make it negative.
     credit: (i64, u64),
@@ -112,54 +112,54 @@ pub(crate) struct Cleaner {
     /// Segments that contain rows that cannot be relocated. They are left as they are.
     stuck: BTreeSet<SegmentNo>,
     /// Segments that are skipped until the next scan. See [`SegmentLiveness::is_pinned`].
-    held: BTreeSet<SegmentNo>,
+    pinned: BTreeSet<SegmentNo>,
     /// Segments with corruption. They are cleaned regardless of free space, and their corrupt records are fetched from
     /// another replica.
-    damaged: BTreeSet<SegmentNo>,
+    corrupt: BTreeSet<SegmentNo>,
     /// Segments with corruption that have no table yet.
-    suspects: BTreeSet<SegmentNo>,
+    corrupt_unindexed: BTreeSet<SegmentNo>,
     /// A row and its frames, as fetched from another replica.
-    lent: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
+    fetched: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
 }
 
 /// The rows that were relocated to one segment.
 #[derive(Debug)]
-struct Moved {
+struct RelocatedRows {
     rows: Vec<Row>,
     /// The segments that the rows came from.
     sources: BTreeSet<SegmentNo>,
     /// A reference into the segment, which keeps it from being freed before its table is active.
-    held: Lsn,
+    retained_lsn: Lsn,
 }
 
 impl Cleaner {
     /// Returns the batch that the next scan should collect, or `None` while rows are still queued.
-    pub(crate) fn wanted(&self) -> Option<&Gathering> {
-        Some(&self.wanted).filter(|wanted| !wanted.victims.is_empty() && self.todo.is_empty())
+    pub(crate) fn next_batch(&self) -> Option<&RelocationBatch> {
+        Some(&self.next_batch).filter(|next_batch| !next_batch.victims.is_empty() && self.queue.is_empty())
     }
 
     /// Marks a segment as corrupt, so that it is repaired from another replica. Segments up to `indexed_through` have
     /// tables.
-    pub(crate) fn suspect(&mut self, segment: SegmentNo, left: SegmentNo) {
-        let of = if segment <= left { &mut self.damaged } else { &mut self.suspects };
-        of.insert(segment);
+    pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo, indexed_through: SegmentNo) {
+        let set = if segment <= indexed_through { &mut self.corrupt } else { &mut self.corrupt_unindexed };
+        set.insert(segment);
     }
 
     /// Returns true if a scan is needed because a corrupt segment can be cleaned.
-    pub(crate) fn has_damage(&self) -> bool {
-        self.todo.is_empty() && self.damaged.iter().any(|segment| self.wants_mending(*segment))
+    pub(crate) fn has_repairable_corruption(&self) -> bool {
+        self.queue.is_empty() && self.corrupt.iter().any(|segment| self.needs_repair(*segment))
     }
 
     /// Returns true if a segment is corrupt and has not yet been cleaned as far as possible. Tables reflect the
     /// cleaning only later.
-    fn wants_mending(&self, segment: SegmentNo) -> bool {
-        self.damaged.contains(&segment) && self.may_move(segment)
+    fn needs_repair(&self, segment: SegmentNo) -> bool {
+        self.corrupt.contains(&segment) && self.may_move(segment)
     }
 
     /// Returns true if a segment may be chosen as a victim. A segment that was just cleaned is excluded, or its rows
     /// would be relocated twice.
     fn may_move(&self, segment: SegmentNo) -> bool {
-        !self.stuck.contains(&segment) && !self.held.contains(&segment) && !self.was_moved(segment)
+        !self.stuck.contains(&segment) && !self.pinned.contains(&segment) && !self.was_moved(segment)
     }
 
     /// Returns true if rows were relocated out of a segment and the tables do not reflect that yet.
@@ -169,44 +169,50 @@ impl Cleaner {
     }
 
     /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
-    pub(crate) fn lend(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
+    pub(crate) fn on_row_fetched(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
         self.is_reading = false;
-        self.lent = Some((row, frames));
+        self.fetched = Some((row, frames));
     }
 
     /// Chooses victim segments from the liveness of each indexed segment and the level of free space. Keeps the number
     /// of relocated rows within `rows_max` where possible.
-    pub(crate) fn choose(&mut self, live: &BTreeMap<SegmentNo, Live>, segment_bytes: u64, room: Room, rows_max: usize) {
-        self.wanted = Gathering { portion_rows: rows_max.min(TODO_MAX), ..Gathering::default() };
-        if !self.todo.is_empty() || self.moved_count >= rows_max {
+    pub(crate) fn choose_victims(
+        &mut self,
+        live: &BTreeMap<SegmentNo, SegmentLiveness>,
+        segment_bytes: u64,
+        free_space: FreeSpaceLevel,
+        rows_max: usize,
+    ) {
+        self.next_batch = RelocationBatch { batch_rows: rows_max.min(BATCH_ROWS_MAX), ..RelocationBatch::default() };
+        if !self.queue.is_empty() || self.moved_count >= rows_max {
             return;
         }
-        let held: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
+        let occupied: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
         let (live_bytes, all_bytes) =
-            (held.iter().map(|(_, l)| l.bytes).sum::<u64>(), held.len() as u64 * segment_bytes);
+            (occupied.iter().map(|(_, l)| l.bytes).sum::<u64>(), occupied.len() as u64 * segment_bytes);
         // If the log is mostly live or has plenty of space, clean only nearly empty segments. Relocated data is mixed
         // with new appends and has to be relocated again once those are dead.
-        let part_max = match room {
-            Room::Tight if live_bytes < all_bytes / PART * ENOUGH_LIVE => TIGHT_LIVE_MAX,
-            Room::Some if live_bytes < all_bytes / PART * ENOUGH_LIVE => LIVE_MAX,
-            Room::Tight | Room::Some | Room::Plenty => ALWAYS_LIVE_MAX,
+        let live_fraction_max = match free_space {
+            FreeSpaceLevel::Low if live_bytes < all_bytes / FRACTION_SCALE * OVERALL_LIVE_MAX => LOW_SPACE_LIVE_MAX,
+            FreeSpaceLevel::Moderate if live_bytes < all_bytes / FRACTION_SCALE * OVERALL_LIVE_MAX => LIVE_MAX,
+            FreeSpaceLevel::Low | FreeSpaceLevel::Moderate | FreeSpaceLevel::Plenty => ALWAYS_LIVE_MAX,
         };
-        self.held = live.iter().filter(|(_, live)| live.is_held).map(|(segment, _)| *segment).collect();
+        self.pinned = live.iter().filter(|(_, live)| live.is_pinned).map(|(segment, _)| *segment).collect();
         self.stuck.retain(|segment| live.contains_key(segment));
-        self.damaged.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
-        let is_damaged = |segment: &SegmentNo| self.wants_mending(*segment);
-        let is_sparse = |live: &Live| live.bytes < segment_bytes / PART * part_max;
+        self.corrupt.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
+        let is_corrupt = |segment: &SegmentNo| self.needs_repair(*segment);
+        let is_sparse = |live: &SegmentLiveness| live.bytes < segment_bytes / FRACTION_SCALE * live_fraction_max;
         let mut sparse: Vec<_> =
-            held.into_iter().filter(|(s, l)| (is_sparse(l) || is_damaged(s)) && self.may_move(**s)).collect();
-        sparse.sort_unstable_by_key(|(segment, live)| (!is_damaged(segment), live.bytes, **segment));
+            occupied.into_iter().filter(|(s, l)| (is_sparse(l) || is_corrupt(s)) && self.may_move(**s)).collect();
+        sparse.sort_unstable_by_key(|(segment, live)| (!is_corrupt(segment), live.bytes, **segment));
         let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
         for (segment, live) in sparse {
             rows_count += live.rows_count;
             // A full log gains nothing from fewer than two victims.
             let rows_max = if victims.len() < 2 {
-                rows_max.saturating_mul(PAIR_PARTS).max(PAIR_ROWS_MIN)
+                rows_max.saturating_mul(PAIR_FACTOR).max(PAIR_ROWS_MIN)
             } else {
-                rows_max.min(TODO_MAX)
+                rows_max.min(BATCH_ROWS_MAX)
             };
             if rows_count > rows_max as u64 && !victims.is_empty() {
                 break;
@@ -216,29 +222,29 @@ impl Cleaner {
         }
         // In a full log, the destination segment may have to be closed before it is full. Require a net gain of one
         // segment even then.
-        let mends = victims.iter().any(|segment| self.damaged.contains(segment));
-        if mends || gained >= if room == Room::Tight { segment_bytes } else { segment_bytes / 2 } {
-            self.wanted.victims = victims;
+        let repairs = victims.iter().any(|segment| self.corrupt.contains(segment));
+        if repairs || gained >= if free_space == FreeSpaceLevel::Low { segment_bytes } else { segment_bytes / 2 } {
+            self.next_batch.victims = victims;
         }
     }
 
     /// Queues a batch of rows. If more remain, the next scan collects them.
-    pub(crate) fn take(&mut self, portion: Gathering) {
-        assert!(self.todo.is_empty(), "rows are collected only while the cleaner's queue is empty");
-        let Gathering { victims, mut rows, portion_rows, has_more, .. } = portion;
-        self.wanted = match rows.last() {
+    pub(crate) fn enqueue_batch(&mut self, batch: RelocationBatch) {
+        assert!(self.queue.is_empty(), "rows are collected only while the cleaner's queue is empty");
+        let RelocationBatch { victims, mut rows, batch_rows, has_more, .. } = batch;
+        self.next_batch = match rows.last() {
             Some(last) if has_more => {
-                Gathering { victims, after: Some(last.key), portion_rows, ..Gathering::default() }
+                RelocationBatch { victims, after: Some(last.key), batch_rows, ..RelocationBatch::default() }
             }
-            Some(_) | None => Gathering::default(),
+            Some(_) | None => RelocationBatch::default(),
         };
-        rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.place));
-        self.todo = rows;
+        rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.location));
+        self.queue = rows;
     }
 
     /// Removes a stream's rows from the queue.
-    pub(crate) fn forget(&mut self, (group, stream): (GroupId, StreamId)) {
-        self.todo.retain(|row| !row.key.is_of(group, stream));
+    pub(crate) fn forget_stream(&mut self, (group, stream): (GroupId, StreamId)) {
+        self.queue.retain(|row| !row.key.belongs_to(group, stream));
     }
 
     /// Returns the rows that were relocated to a segment.
@@ -248,51 +254,55 @@ impl Cleaner {
 
     /// Releases the rows relocated to a segment whose table has become active. Returns the reference held in that
     /// segment, if any.
-    pub(crate) fn let_go(&mut self, segment: SegmentNo) -> Option<Lsn> {
-        self.damaged.extend(self.suspects.take(&segment));
+    pub(crate) fn release_relocated(&mut self, segment: SegmentNo) -> Option<Lsn> {
+        self.corrupt.extend(self.corrupt_unindexed.take(&segment));
         let moved = self.moved.remove(&segment)?;
         self.moved_count -= moved.rows.len();
-        Some(moved.held)
+        Some(moved.retained_lsn)
     }
 
     /// Returns the memory used by queued and relocated rows.
     pub(crate) fn memory_bytes(&self) -> usize {
-        (self.todo.capacity() + self.moved_count) * size_of::<Row>()
+        (self.queue.capacity() + self.moved_count) * size_of::<Row>()
     }
 
-    fn earn(&mut self, now: Now, bytes_per_s: u64) {
+    fn refill_credit(&mut self, now: Now, bytes_per_s: u64) {
         let earned = now.mono_us.saturating_sub(self.credit.1).min(1_000_000) * bytes_per_s / 1_000_000;
         self.credit = ((self.credit.0 + earned.cast_signed()).min(CREDIT_BYTES_MAX), now.mono_us);
     }
 
     /// Returns true if the cleaner has rows to relocate and is not waiting for anything.
     fn is_ready(&self, now: Now) -> bool {
-        !self.todo.is_empty() && !self.is_reading && self.retry_at_us.is_none_or(|at| at <= now.mono_us)
+        !self.queue.is_empty() && !self.is_reading && self.retry_at_us.is_none_or(|at| at <= now.mono_us)
     }
 
     /// Describes the cleaner's state for the simulator's diagnostics.
-    pub(crate) fn doing(&self) -> String {
-        let Self { wanted, todo, is_reading, retry_at_us, moved, credit, stuck, .. } = self;
+    pub(crate) fn debug_state(&self) -> String {
+        let Self { next_batch, queue, is_reading, retry_at_us, moved, credit, stuck, .. } = self;
         let moved: Vec<_> = moved.iter().map(|(segment, moved)| (segment.0, moved.rows.len())).collect();
         format!(
-            "cleaning {wanted:?}, {} rows of {} B to move, reading {is_reading}, retry at {retry_at_us:?}, \
+            "cleaning {next_batch:?}, {} rows of {} B to move, reading {is_reading}, retry at {retry_at_us:?}, \
              moved {moved:?}, credit {credit:?}, stuck {stuck:?}",
-            todo.len(),
-            todo.iter().map(|row| u64::from(row.frames_bytes)).sum::<u64>()
+            queue.len(),
+            queue.iter().map(|row| u64::from(row.frames_bytes)).sum::<u64>()
         )
     }
 
     /// Checks the invariants that hold between steps.
-    pub(crate) fn check(&self, has: impl Fn(SegmentNo) -> bool) {
+    pub(crate) fn check_invariants(&self, segment_exists: impl Fn(SegmentNo) -> bool) {
         assert_eq!(self.moved_count, self.moved.values().map(|moved| moved.rows.len()).sum::<usize>());
         for (segment, moved) in &self.moved {
-            assert!(has(*segment), "segment {} was freed before its table recorded the relocated rows", segment.0);
             assert!(
-                moved.rows.iter().all(|row| row.place.file.0 == segment.0),
+                segment_exists(*segment),
+                "segment {} was freed before its table recorded the relocated rows",
+                segment.0
+            );
+            assert!(
+                moved.rows.iter().all(|row| row.location.file.0 == segment.0),
                 "a relocated row must point into its destination segment"
             );
         }
-        assert!(self.todo.is_sorted_by_key(|row| std::cmp::Reverse(row.place)));
+        assert!(self.queue.is_sorted_by_key(|row| std::cmp::Reverse(row.location)));
     }
 }
 
@@ -303,103 +313,106 @@ impl Shard {
             return;
         }
         self.cleaner.retry_at_us = None;
-        self.cleaner.earn(now, self.bytes_to_move_per_s());
-        if self.tables_wait_for_others() {
+        self.cleaner.refill_credit(now, self.bytes_to_move_per_s());
+        if self.is_indexing_blocked_on_commit() {
             // Relocating now would consume space without freeing any.
             self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
             return;
         }
-        let (mut left_bytes, mut left_looks) = (PORTION_BYTES, LOOKS_MAX);
-        while let Some(row) = self.cleaner.todo.last().copied() {
-            if self.cleaner.credit.0 < CREDIT_BYTES_MIN || left_bytes == 0 || left_looks == 0 {
+        let (mut bytes_budget, mut frames_budget) = (BYTES_PER_EXTENT, FRAMES_SCANNED_MAX);
+        while let Some(row) = self.cleaner.queue.last().copied() {
+            if self.cleaner.credit.0 < CREDIT_BYTES_MIN || bytes_budget == 0 || frames_budget == 0 {
                 return;
             }
-            self.work.add(LEFT);
-            left_looks = left_looks.saturating_sub(1);
-            let lent = self.cleaner.lent.as_ref().filter(|(of, _)| *of == row).map(|(_, frames)| frames);
-            let bytes = lent.map_or(row.frames_bytes as usize, |frames| {
+            self.work.add(FLUSH_COST);
+            frames_budget = frames_budget.saturating_sub(1);
+            let fetched =
+                self.cleaner.fetched.as_ref().filter(|(fetched_row, _)| *fetched_row == row).map(|(_, frames)| frames);
+            let bytes = fetched.map_or(row.frames_bytes as usize, |frames| {
                 frames.iter().map(|(_, payload)| FRAME_HEADER_BYTES + payload.len()).sum()
             });
-            let room = self.space.room_bytes(self.writer.end());
-            if !self.is_there(&row) {
-                self.cleaner.todo.pop();
+            let free_bytes = self.space.free_bytes(self.writer.end());
+            if !self.is_row_live(&row) {
+                self.cleaner.queue.pop();
                 continue;
             }
             if bytes > self.writer.frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
-                self.give_up(&row);
+                self.skip_unmovable_row(&row);
                 continue;
             }
-            if !self.writer.has_room_for(bytes) || !self.has_space(room.saturating_sub(bytes as u64), Purpose::Moving) {
+            if !self.writer.has_space_for(bytes)
+                || !self.has_space(free_bytes.saturating_sub(bytes as u64), WritePurpose::Cleaner)
+            {
                 return;
             }
-            if let Some((_, frames)) = self.cleaner.lent.take_if(|(of, _)| *of == row) {
+            if let Some((_, frames)) = self.cleaner.fetched.take_if(|(fetched_row, _)| *fetched_row == row) {
                 if frames.is_empty() {
-                    self.give_up(&row);
+                    self.skip_unmovable_row(&row);
                 } else {
-                    self.cleaner.todo.pop();
-                    self.stats.mended_rows_total += 1;
-                    left_bytes = left_bytes.saturating_sub(bytes);
+                    self.cleaner.queue.pop();
+                    self.stats.repaired_rows_total += 1;
+                    bytes_budget = bytes_budget.saturating_sub(bytes);
                     self.move_row(row, &frames);
                 }
                 continue;
             }
-            let Some((base, piece)) =
-                self.cleaner.piece.clone().filter(|(base, piece)| holds(*base, piece, &row, self.geometry))
+            let Some((base, buffer)) =
+                self.cleaner.buffer.clone().filter(|(base, buffer)| contains_row(*base, buffer, &row, self.geometry))
             else {
-                return self.read_to_move(&row, effects);
+                return self.read_for_cleaner(&row, effects);
             };
-            match frames_of(&row, (base, piece), self.geometry, &mut left_looks) {
+            match read_row_frames(&row, (base, buffer), self.geometry, &mut frames_budget) {
                 Some(frames) => {
-                    self.cleaner.todo.pop();
-                    left_bytes = left_bytes.saturating_sub(bytes);
+                    self.cleaner.queue.pop();
+                    bytes_budget = bytes_budget.saturating_sub(bytes);
                     self.move_row(row, &frames);
                 }
                 // The segment has been reused, or is corrupt.
-                None => return self.borrow_to_move(row, effects),
+                None => return self.fetch_row_for_cleaner(row, effects),
             }
         }
-        self.cleaner.todo = Vec::new();
-        self.cleaner.piece = None;
+        self.cleaner.queue = Vec::new();
+        self.cleaner.buffer = None;
     }
 
     /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
     /// nor any later one gets a table until then.
-    fn tables_wait_for_others(&self) -> bool {
+    fn is_indexing_blocked_on_commit(&self) -> bool {
         self.geometry.segment(self.applied_to()) < self.geometry.segment(self.applied_end)
     }
 
     /// Returns the cleaner's rate limit, which doubles each time the free space halves. With plenty of space, cleaning
     /// must not affect append latency.
     fn bytes_to_move_per_s(&self) -> u64 {
-        if self.is_tight() {
-            return TIGHT_BYTES_PER_S;
+        if self.is_space_low() {
+            return LOW_SPACE_BYTES_PER_S;
         }
-        let room_mib = (self.space.room_bytes(self.writer.end()) >> 20).max(1);
-        (BYTES_PER_S * (self.half_bytes() >> 20) / room_mib).clamp(BYTES_PER_S, TIGHT_BYTES_PER_S)
+        let free_mib = (self.space.free_bytes(self.writer.end()) >> 20).max(1);
+        (BYTES_PER_S * (self.half_capacity_bytes() >> 20) / free_mib).clamp(BYTES_PER_S, LOW_SPACE_BYTES_PER_S)
     }
 
     /// Returns half of the log's capacity.
-    pub(crate) const fn half_bytes(&self) -> u64 {
+    pub(crate) const fn half_capacity_bytes(&self) -> u64 {
         self.config.segments_max * self.geometry.segment_bytes / 2
     }
 
     /// Chooses the next victims from the result of a liveness scan.
-    pub(crate) fn choose_to_move(&mut self, live: &BTreeMap<SegmentNo, Live>) {
+    pub(crate) fn choose_cleaner_victims(&mut self, live: &BTreeMap<SegmentNo, SegmentLiveness>) {
         if self.config.has_tier {
             // With a tier, uploaded segments are evicted instead. Other records must stay in their entries' segments,
             // because upload progress is tracked by segment.
-            self.cleaner.damaged.clear();
+            self.cleaner.corrupt.clear();
             return;
         }
         let segment_bytes = self.geometry.segment_bytes;
-        let has_plenty = self.space.room_bytes(self.writer.end()) >= self.half_bytes();
-        let room = match self.is_tight() {
-            true => Room::Tight,
-            false if has_plenty => Room::Plenty,
-            false => Room::Some,
+        let has_plenty = self.space.free_bytes(self.writer.end()) >= self.half_capacity_bytes();
+        let free_space = match self.is_space_low() {
+            true => FreeSpaceLevel::Low,
+            false if has_plenty => FreeSpaceLevel::Plenty,
+            false => FreeSpaceLevel::Moderate,
         };
-        let rows_max = (self.config.index_bytes_max / MOVED_PART / size_of::<Row>()).max(MOVED_MIN);
-        self.cleaner.choose(live, segment_bytes, room, rows_max);
+        let rows_max = (self.config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
+        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max);
     }
 
     /// Returns the time at which to close the destination segment early.
@@ -407,22 +420,22 @@ impl Shard {
     /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
     /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
     /// must free several victims.
-    fn leaves_segment_us(&self) -> Option<u64> {
+    fn close_segment_at_us(&self) -> Option<u64> {
         let moved = self.cleaner.moved.get(&self.space.current()?)?;
-        if !self.cleaner.todo.is_empty() || self.cleaner.wanted.after.is_some() || !self.space.has_ready() {
+        if !self.cleaner.queue.is_empty() || self.cleaner.next_batch.after.is_some() || !self.space.has_ready() {
             return None;
         }
-        if self.tables_wait_for_others() {
+        if self.is_indexing_blocked_on_commit() {
             return None;
         }
-        let room = self.space.room_bytes(self.writer.end());
-        if !self.has_space(room, Purpose::Data) {
-            return Some(self.next_turn_us());
+        let free_bytes = self.space.free_bytes(self.writer.end());
+        if !self.has_space(free_bytes, WritePurpose::Data) {
+            return Some(self.next_idle_write_us());
         }
         let emptied = moved.sources.difference(&self.cleaner.stuck).count();
-        let mends = !moved.sources.is_disjoint(&self.cleaner.damaged);
-        let can_spare = self.has_space(room.saturating_sub(self.geometry.segment_bytes), Purpose::Data);
-        ((emptied >= SOURCES_MIN || mends) && can_spare).then_some(self.cleaner.moved_us + LEAVE_US)
+        let repairs = !moved.sources.is_disjoint(&self.cleaner.corrupt);
+        let can_spare = self.has_space(free_bytes.saturating_sub(self.geometry.segment_bytes), WritePurpose::Data);
+        ((emptied >= SOURCES_MIN || repairs) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
     }
 
     /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect, and
@@ -430,31 +443,33 @@ impl Shard {
     ///
     /// The cleaner's reserve suffices for one run of the process. Relocations that a crash interrupts waste space,
     /// however, and several crashes in a row can exhaust the reserve.
-    pub(crate) fn is_stuck(&self) -> bool {
-        if self.cleaner.todo.is_empty() && self.cleaner.moved.is_empty() {
+    pub(crate) fn is_cleaner_stuck(&self) -> bool {
+        if self.cleaner.queue.is_empty() && self.cleaner.moved.is_empty() {
             return false;
         }
-        let room = self.space.room_bytes(self.writer.end());
-        let lacks_room = match self.cleaner.todo.last() {
-            Some(row) => !self.has_space(room.saturating_sub(row.frames_bytes.into()), Purpose::Moving),
-            None => !self.space.has_ready() && !self.has_space(room, Purpose::Data),
+        let free_bytes = self.space.free_bytes(self.writer.end());
+        let lacks_space = match self.cleaner.queue.last() {
+            Some(row) => !self.has_space(free_bytes.saturating_sub(row.frames_bytes.into()), WritePurpose::Cleaner),
+            None => !self.space.has_ready() && !self.has_space(free_bytes, WritePurpose::Data),
         };
-        lacks_room && !self.is_being_emptied()
+        lacks_space && !self.is_reclaiming_space()
     }
 
     /// Returns true if the records of a row are still live.
-    fn is_there(&self, row: &Row) -> bool {
-        let whose = (row.key.group, row.key.stream);
-        let stream = self.state.group(whose.0).and_then(|at| self.state.groups[at].agreed.catalog.get(whose.1));
-        let floor = stream.map(|stream| self.trimmed.floor(whose, stream.trim_point));
-        self.space.has(SegmentNo(row.place.file.0)) && floor.is_some_and(|floor| row.end_seq_num > floor)
+    fn is_row_live(&self, row: &Row) -> bool {
+        let stream_key = (row.key.group, row.key.stream);
+        let stream =
+            self.state.group_index(stream_key.0).and_then(|at| self.state.groups[at].applied.catalog.get(stream_key.1));
+        let retained_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
+        self.space.contains(SegmentNo(row.location.file.0))
+            && retained_from.is_some_and(|retained_from| row.end_seq_num > retained_from)
     }
 
     /// Skips the next row, which cannot be relocated, and excludes its segment from cleaning.
-    fn give_up(&mut self, row: &Row) {
-        self.cleaner.todo.pop();
-        self.cleaner.stuck.insert(SegmentNo(row.place.file.0));
-        self.stats.unmovable_rows_total += 1;
+    fn skip_unmovable_row(&mut self, row: &Row) {
+        self.cleaner.queue.pop();
+        self.cleaner.stuck.insert(SegmentNo(row.location.file.0));
+        self.stats.cleaner_failed_rows_total += 1;
     }
 
     fn move_row(&mut self, row: Row, frames: &[(FrameHeader, Bytes)]) {
@@ -467,17 +482,17 @@ impl Shard {
         }
         let start = start.expect("a row has at least one frame");
         let bytes = end - start;
-        self.work.add(frames.len() as u64 * STAGED + bytes as u64 / COPIED_BYTES as u64);
+        self.work.add(frames.len() as u64 * STAGE_COST + bytes as u64 / COPIED_BYTES_PER_UNIT as u64);
         self.cleaner.credit.0 -= i64::from(bytes);
-        self.stats.moved_bytes_total += u64::from(bytes);
-        let place = Place { offset: u64::from(start), ..row.place };
+        self.stats.cleaner_moved_bytes_total += u64::from(bytes);
+        let place = FileOffset { offset: u64::from(start), ..row.location };
         let frames_count = u32::try_from(frames.len()).expect("an extent's frame count fits in u32");
-        self.cleaner.open.push(Row { place, span_bytes: bytes, frames_bytes: bytes, frames_count, ..row });
-        self.cleaner.open_sources.insert(SegmentNo(row.place.file.0));
+        self.cleaner.open.push(Row { location: place, span_bytes: bytes, frames_bytes: bytes, frames_count, ..row });
+        self.cleaner.open_sources.insert(SegmentNo(row.location.file.0));
     }
 
     /// Assigns final positions to the moved frames in the open extent, which is being sealed at `lsn`.
-    pub(crate) fn place_moved(&mut self, now: Now, lsn: Lsn) {
+    pub(crate) fn assign_moved_frames(&mut self, now: Now, lsn: Lsn) {
         self.cleaner.sealed_us = now.mono_us;
         if self.cleaner.open.is_empty() {
             return;
@@ -485,12 +500,12 @@ impl Shard {
         let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
         let file = table::FileId(segment.0);
         let rows = std::mem::take(&mut self.cleaner.open).into_iter();
-        let rows = rows.map(|row| Row { place: Place { file, offset: offset + row.place.offset }, ..row });
+        let rows = rows.map(|row| Row { location: FileOffset { file, offset: offset + row.location.offset }, ..row });
         let Self { cleaner, space, tables, .. } = self;
         let moved = cleaner.moved.entry(segment).or_insert_with(|| {
             space.retain(lsn);
             tables.expect_rows(segment);
-            Moved { rows: Vec::new(), sources: BTreeSet::new(), held: lsn }
+            RelocatedRows { rows: Vec::new(), sources: BTreeSet::new(), retained_lsn: lsn }
         });
         moved.sources.append(&mut cleaner.open_sources);
         cleaner.moved_us = now.mono_us;
@@ -502,29 +517,29 @@ impl Shard {
     /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
     /// were relocated.
     pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
-        let Some(at) = self.state.group(group) else { return };
-        if let Some(stream) = self.state.groups[at].agreed.catalog.get_mut(stream) {
+        let Some(at) = self.state.group_index(group) else { return };
+        if let Some(stream) = self.state.groups[at].applied.catalog.get_mut(stream) {
             stream.index.widen_cold(segment);
         }
     }
 
     /// Fetches the next row from another replica, because it is corrupt locally.
-    fn borrow_to_move(&mut self, row: Row, effects: &mut Effects) {
+    fn fetch_row_for_cleaner(&mut self, row: Row, effects: &mut Effects) {
         self.cleaner.is_reading = true;
-        self.cleaner.piece = None;
-        self.borrow_row(row, Mender::Cleaner, effects);
+        self.cleaner.buffer = None;
+        self.fetch_row_from_peer(row, RowRewriter::Cleaner, effects);
     }
 
-    fn read_to_move(&mut self, row: &Row, effects: &mut Effects) {
-        let first = IndexEntry::of_row(row, self.geometry).lsn;
+    fn read_for_cleaner(&mut self, row: &Row, effects: &mut Effects) {
+        let first = IndexEntry::from_row(row, self.geometry).lsn;
         let segment = self.geometry.segment(first);
         let base = Lsn(first.0 - first.0 % BLOCK_BYTES as u64);
         // Read extra, so that nearby rows need no further read.
-        let wanted = (first.0 - base.0 + u64::from(row.span_bytes)).max(PIECE_BYTES);
-        let len = wanted.next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
-        self.last_read += 1;
-        let id = LogReadId(self.last_read);
-        self.reads.insert(id, Waiting::Mover(base));
+        let wanted_bytes = (first.0 - base.0 + u64::from(row.span_bytes)).max(READ_BYTES);
+        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
+        self.last_read_id += 1;
+        let id = LogReadId(self.last_read_id);
+        self.reads.insert(id, ReadConsumer::Cleaner(base));
         self.cleaner.is_reading = true;
         self.stats.log_reads_total += 1;
         let (offset, len) = (self.geometry.offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
@@ -532,7 +547,7 @@ impl Shard {
     }
 
     /// Handles the completion of a log read for the cleaner.
-    pub(crate) fn piece_to_move(
+    pub(crate) fn on_cleaner_read(
         &mut self,
         now: Now,
         base: Lsn,
@@ -541,24 +556,24 @@ impl Shard {
     ) {
         self.cleaner.is_reading = false;
         match result {
-            Ok(bytes) => self.cleaner.piece = Some((base, bytes)),
-            Err(ReadFailure::NotNow(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
+            Ok(bytes) => self.cleaner.buffer = Some((base, bytes)),
+            Err(ReadFailure::Transient(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
             Err(ReadFailure::Device(_)) => {
-                if let Some(row) = self.cleaner.todo.last().copied() {
-                    self.borrow_to_move(row, effects);
+                if let Some(row) = self.cleaner.queue.last().copied() {
+                    self.fetch_row_for_cleaner(row, effects);
                 }
             }
         }
     }
 
     /// Writes an extent of only moved frames if nothing else has been written for a while.
-    pub(crate) fn move_alone(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn write_cleaner_extent(&mut self, now: Now, effects: &mut Effects) {
         if self.next_move_us(now).is_none_or(|at| at > now.mono_us) {
             return;
         }
         self.move_frames(now, effects);
-        let is_due = self.leaves_segment_us().is_some_and(|at| at <= now.mono_us) && self.writer.may_seal();
-        if is_due && self.writer.leave(&mut self.space) {
+        let is_due = self.close_segment_at_us().is_some_and(|at| at <= now.mono_us) && self.writer.may_seal();
+        if is_due && self.writer.roll_segment(&mut self.space) {
             self.seal(now, effects);
         }
     }
@@ -568,71 +583,71 @@ impl Shard {
         if self.is_draining {
             return None;
         }
-        if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.todo.is_empty()) {
+        if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.queue.is_empty()) {
             return Some(retry_at_us);
         }
         if !self.writer.may_seal() {
             // The completion of the extent in flight polls the cleaner again.
             return None;
         }
-        let moves_us = self.cleaner.is_ready(now).then(|| self.next_turn_us());
-        moves_us.into_iter().chain(self.leaves_segment_us()).min()
+        let moves_us = self.cleaner.is_ready(now).then(|| self.next_idle_write_us());
+        moves_us.into_iter().chain(self.close_segment_at_us()).min()
     }
 
     /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.
-    fn next_turn_us(&self) -> u64 {
-        let pause_us = if self.is_tight() { TIGHT_PAUSE_US } else { PAUSE_US };
-        (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + TIGHT_PAUSE_US)
+    fn next_idle_write_us(&self) -> u64 {
+        let pause_us = if self.is_space_low() { LOW_SPACE_PAUSE_US } else { PAUSE_US };
+        (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + LOW_SPACE_PAUSE_US)
     }
 }
 
-fn holds(base: Lsn, piece: &Bytes, row: &Row, geometry: Geometry) -> bool {
-    let entry = IndexEntry::of_row(row, geometry);
-    entry.lsn >= base && entry.end().0 <= base.0 + piece.len() as u64
+fn contains_row(base: Lsn, buffer: &Bytes, row: &Row, geometry: Geometry) -> bool {
+    let entry = IndexEntry::from_row(row, geometry);
+    entry.lsn >= base && entry.end().0 <= base.0 + buffer.len() as u64
 }
 
 /// The denominator of the live fractions below.
-const PART: u64 = 16;
+const FRACTION_SCALE: u64 = 16;
 /// Once half of the log is used, segments with a live fraction below this are cleaned.
 const LIVE_MAX: u64 = 8;
 /// When space is low, segments with a live fraction below this are cleaned.
-const TIGHT_LIVE_MAX: u64 = 12;
+const LOW_SPACE_LIVE_MAX: u64 = 12;
 /// The two thresholds above apply only while the overall live fraction is below this.
-const ENOUGH_LIVE: u64 = 10;
+const OVERALL_LIVE_MAX: u64 = 10;
 /// Segments with a live fraction below this are always cleaned.
 const ALWAYS_LIVE_MAX: u64 = 2;
 /// The maximum number of rows in one batch.
-const TODO_MAX: usize = 128 << 10;
+const BATCH_ROWS_MAX: usize = 128 << 10;
 /// A full log needs two victims, so the first two may exceed the row limit by this factor, and may always have
 /// `PAIR_ROWS_MIN` rows.
-const PAIR_PARTS: usize = 2;
-const PAIR_ROWS_MIN: usize = 2 * TODO_MAX;
+const PAIR_FACTOR: usize = 2;
+const PAIR_ROWS_MIN: usize = 2 * BATCH_ROWS_MAX;
 /// Relocated rows may use one part in this many of the index memory until they are in a table, but always
 /// `MOVED_ROWS_MIN` rows.
-const MOVED_PART: usize = 4;
-const MOVED_MIN: usize = 256;
+const MOVED_MEMORY_DIVISOR: usize = 4;
+const MOVED_ROWS_MIN: usize = 256;
 /// The bytes relocated per extent. No further row is started beyond this.
-const PORTION_BYTES: usize = 64 << 10;
+const BYTES_PER_EXTENT: usize = 64 << 10;
 /// The number of frames scanned per call, which the last row may exceed.
-const LOOKS_MAX: u32 = 2048;
+const FRAMES_SCANNED_MAX: u32 = 2048;
 /// The cleaner's rate while half of the log is free. At this rate, reads and writes use 1% of a disk that syncs 400
 /// MiB/s. `LOW_SPACE_BYTES_PER_S` applies when space is low.
 const BYTES_PER_S: u64 = 2 << 20;
-const TIGHT_BYTES_PER_S: u64 = 64 << 20;
+const LOW_SPACE_BYTES_PER_S: u64 = 64 << 20;
 /// The rate limiter's maximum balance. `CREDIT_BYTES_MIN` is the balance needed to start a row.
 const CREDIT_BYTES_MAX: i64 = 256 << 10;
 const CREDIT_BYTES_MIN: i64 = 8 << 10;
 /// Rows that span more log than this are not relocated.
 const SPAN_BYTES_MAX: u32 = 4 << 20;
 /// The minimum size of a log read.
-const PIECE_BYTES: u64 = 256 << 10;
+const READ_BYTES: u64 = 256 << 10;
 /// The idle time after which a cleaner-only extent is written, so that occasional appends rarely wait behind one.
 const PAUSE_US: u64 = 50_000;
-const TIGHT_PAUSE_US: u64 = 2_000;
+const LOW_SPACE_PAUSE_US: u64 = 2_000;
 /// The number of victims that must become free to justify closing the destination segment early.
 const SOURCES_MIN: usize = 3;
 /// The time without relocations after which the destination segment may be closed early.
-const LEAVE_US: u64 = 5_000_000;
+const CLOSE_IDLE_US: u64 = 5_000_000;
 /// The delay after a failed read.
 const RETRY_US: u64 = 1_000_000;
 

@@ -13,14 +13,14 @@ fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
             assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
             return;
         };
-        rig.pass(100);
+        rig.advance_time(100);
     }
-    panic!("the log stayed full: {}", rig.shard.doing());
+    panic!("the log stayed full: {}", rig.shard.debug_state());
 }
 
 fn trim_all(rig: &mut Rig, stream: &str, up_to: u64) {
     let trim = command("trim", &up_to.to_be_bytes());
-    let reply = rig.ask(Op::Append(append_op(stream, trim)));
+    let reply = rig.request(Op::Append(append_op(stream, trim)));
     assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
 }
 
@@ -33,7 +33,7 @@ fn fill(rig: &mut Rig, rounds: std::ops::Range<u64>) {
             append(rig, "bulk", &body);
         }
         trim_all(rig, "bulk", u64::MAX >> 1);
-        rig.pass(500);
+        rig.advance_time(500);
     }
 }
 
@@ -50,21 +50,21 @@ fn one_live_record_does_not_keep_a_segment() {
     let mut rig = Rig::new();
     // The log may have eight segments, of which six can hold data.
     fill(&mut rig, 0..24);
-    assert!(rig.shard.stats().moved_bytes_total > 0);
+    assert!(rig.shard.stats().cleaner_moved_bytes_total > 0);
     check_kept(&mut rig, 0..24);
     // Relocated records survive a crash and can be relocated again.
     let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
     check_kept(&mut rig, 0..24);
     fill(&mut rig, 24..48);
     check_kept(&mut rig, 0..48);
-    assert_eq!(rig.shard.stats().unmovable_rows_total, 0);
+    assert_eq!(rig.shard.stats().cleaner_failed_rows_total, 0);
 }
 
 #[test]
-fn what_was_moved_is_trimmed_and_deleted_like_anything_else() {
+fn relocated_records_can_be_trimmed() {
     let mut rig = Rig::new();
     fill(&mut rig, 0..12);
-    assert!(rig.shard.stats().moved_bytes_total > 0);
+    assert!(rig.shard.stats().cleaner_moved_bytes_total > 0);
     for round in 0..12 {
         trim_all(&mut rig, &format!("kept-{round}"), 1);
     }
@@ -76,20 +76,20 @@ fn what_was_moved_is_trimmed_and_deleted_like_anything_else() {
 }
 
 #[test]
-fn a_frame_is_moved_with_all_that_it_had() {
+fn relocation_preserves_a_frames_contents() {
     let mut rig = Rig::new();
-    let reply = rig.ask(Op::Append(append_op("kept", batch(&[b"a", b"", b"c"]))));
+    let reply = rig.request(Op::Append(append_op("kept", batch(&[b"a", b"", b"c"]))));
     assert!(matches!(reply, Reply::Appended(_)));
     let before = rig.read_all("kept", 0);
     fill(&mut rig, 0..12);
-    let moved = rig.shard.stats().moved_bytes_total;
+    let moved = rig.shard.stats().cleaner_moved_bytes_total;
     assert!(moved > 0);
     assert_eq!(rig.read_all("kept", 0), before);
     assert_eq!(rig.read_all("kept", 2), before[2..]);
 }
 
 #[test]
-fn a_log_that_is_full_of_what_has_died_since_is_emptied() {
+fn full_log_of_dead_records_is_cleaned() {
     let mut rig = Rig::new();
     let body = vec![b'x'; 500_000];
     let mut kept_count = 0;
@@ -104,7 +104,7 @@ fn a_log_that_is_full_of_what_has_died_since_is_emptied() {
     assert!(kept_count > 5, "each segment should have a live record: {kept_count}");
     // No appends or trims follow this one.
     trim_all(&mut rig, "bulk", u64::MAX >> 1);
-    rig.pass(20_000);
+    rig.advance_time(20_000);
     for _ in 0..30 {
         append(&mut rig, "more", &body);
     }
@@ -112,7 +112,7 @@ fn a_log_that_is_full_of_what_has_died_since_is_emptied() {
 }
 
 #[test]
-fn a_full_log_is_emptied_of_more_rows_than_are_moved_in_one_go() {
+fn full_log_is_cleaned_in_several_batches() {
     let mut rig = Rig::new();
     // This limits a batch to 256 rows.
     rig.shard.config.index_bytes_max = 1;
@@ -129,7 +129,7 @@ fn a_full_log_is_emptied_of_more_rows_than_are_moved_in_one_go() {
         }
     }
     trim_all(&mut rig, "bulk", u64::MAX >> 1);
-    rig.pass(20_000);
+    rig.advance_time(20_000);
     for _ in 0..30 {
         append(&mut rig, "more", &body);
     }
@@ -138,7 +138,7 @@ fn a_full_log_is_emptied_of_more_rows_than_are_moved_in_one_go() {
 }
 
 #[test]
-fn a_log_that_few_write_to_is_cleaned_too() {
+fn idle_log_is_cleaned() {
     let mut rig = Rig::new();
     let body = vec![b'x'; 500_000];
     for round in 0..4 {
@@ -150,10 +150,10 @@ fn a_log_that_few_write_to_is_cleaned_too() {
     trim_all(&mut rig, "bulk", u64::MAX >> 1);
     let before = rig.shard.stats();
     // No more writes follow, and the log has enough free space.
-    rig.pass(600_000);
+    rig.advance_time(600_000);
     let after = rig.shard.stats();
     assert_eq!(after.log_full, 0);
     let in_use = |stats: &crate::shard::ShardStats| stats.segments_count - stats.segments_free_count;
-    assert!(in_use(&before) >= 4 && in_use(&after) <= 2, "{before:?} {after:?} {}", rig.shard.doing());
+    assert!(in_use(&before) >= 4 && in_use(&after) <= 2, "{before:?} {after:?} {}", rig.shard.debug_state());
     check_kept(&mut rig, 0..4);
 }

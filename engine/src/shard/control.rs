@@ -14,11 +14,11 @@ use crate::event::{
 };
 use crate::metadata::Basin;
 use crate::shard::Shard;
-use crate::shard::append::{Place, Purpose, Refusal, deleting, not_found};
-use crate::shard::group::Ticket;
+use crate::shard::append::{PendingFailure, StreamRef, WritePurpose, not_found, stream_deleting};
+use crate::shard::group::ApplyPoint;
 use crate::shard::state::now_s;
-use crate::shard::timer::Chore;
-use crate::stream::ahead::Outlook;
+use crate::shard::timer::BackgroundTask;
+use crate::stream::ahead::PendingStatus;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
@@ -32,24 +32,24 @@ impl Shard {
         request_key: Option<u64>,
         effects: &mut Effects,
     ) {
-        let existing = match self.live_place(target) {
+        let existing = match self.find_live_stream(target) {
             Ok(existing) => existing,
-            Err(refusal) => return self.fail(to, refusal, effects),
+            Err(failure) => return self.fail(to, failure, effects),
         };
-        let Some(place) = existing else {
-            if let Err(refusal) = self.stage_create(now, target, spec, request_key, Some(to)) {
-                self.fail(to, refusal, effects);
+        let Some(stream_ref) = existing else {
+            if let Err(failure) = self.stage_create(now, target, spec, request_key, Some(to)) {
+                self.fail(to, failure, effects);
             }
             return;
         };
-        let stream = self.stream(place);
-        let reply = if request_key.is_some() && stream.agreed.request_key == request_key {
-            Reply::Stream(stream.agreed.info(), Provision::Noop)
+        let stream = self.stream(stream_ref);
+        let reply = if request_key.is_some() && stream.applied.request_key == request_key {
+            Reply::Stream(stream.applied.info(), Provision::Noop)
         } else {
             Reply::Failed(Rejected::StreamExists(target.basin.clone(), target.stream.clone()).into())
         };
-        let ticket = planted!(self.ticket(place), CreateRepeatedEarly => Ticket::AT_ONCE);
-        self.reply_after(ticket, to, reply, effects);
+        let apply_point = planted!(self.apply_point(stream_ref), CreateRepeatedEarly => ApplyPoint::IMMEDIATE);
+        self.reply_after(apply_point, to, reply, effects);
     }
 
     pub(crate) fn ensure_stream(
@@ -60,22 +60,22 @@ impl Shard {
         spec: StreamSpec,
         effects: &mut Effects,
     ) {
-        match self.live_place(target) {
-            Err(refusal) => self.fail(to, refusal, effects),
+        match self.find_live_stream(target) {
+            Err(failure) => self.fail(to, failure, effects),
             Ok(None) => {
-                if let Err(refusal) = self.stage_create(now, target, spec, None, Some(to)) {
-                    self.fail(to, refusal, effects);
+                if let Err(failure) = self.stage_create(now, target, spec, None, Some(to)) {
+                    self.fail(to, failure, effects);
                 }
             }
-            Ok(Some(place)) => {
-                let stream = self.stream(place);
-                let (info, ticket) = (stream.agreed.info(), self.ticket(place));
+            Ok(Some(stream_ref)) => {
+                let stream = self.stream(stream_ref);
+                let (info, apply_point) = (stream.applied.info(), self.apply_point(stream_ref));
                 if *stream.config() == spec.config {
-                    self.reply_after(ticket, to, Reply::Stream(info, Provision::Noop), effects);
-                } else if let Err(refusal) = self.keeps_class(place, &spec.config) {
-                    self.fail(to, refusal, effects);
-                } else if self.may_use_space(Purpose::Change, to, effects) {
-                    self.stage_configure(place, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
+                    self.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop), effects);
+                } else if let Err(failure) = self.check_class_unchanged(stream_ref, &spec.config) {
+                    self.fail(to, failure, effects);
+                } else if self.may_use_space(WritePurpose::Control, to, effects) {
+                    self.stage_configure(stream_ref, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
                 }
             }
         }
@@ -89,14 +89,14 @@ impl Shard {
         defaults: &StreamConfig,
         effects: &mut Effects,
     ) {
-        match self.existing_place(target) {
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(place) => {
-                let config = Arc::new(change.of_stream(self.stream(place).config(), defaults));
-                if let Err(refusal) = self.keeps_class(place, &config) {
-                    self.fail(to, refusal, effects);
-                } else if self.may_use_space(Purpose::Change, to, effects) {
-                    self.stage_configure(place, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
+        match self.require_stream(target) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(stream_ref) => {
+                let config = Arc::new(change.apply_to_resolved(self.stream(stream_ref).config(), defaults));
+                if let Err(failure) = self.check_class_unchanged(stream_ref, &config) {
+                    self.fail(to, failure, effects);
+                } else if self.may_use_space(WritePurpose::Control, to, effects) {
+                    self.stage_configure(stream_ref, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
                 }
             }
         }
@@ -104,83 +104,83 @@ impl Shard {
 
     fn stage_configure(
         &mut self,
-        (group, id): Place,
+        (group, id): StreamRef,
         config: Arc<ResolvedStreamConfig>,
         reply: Option<(ReplyTo, Reply)>,
     ) {
         let index = self.state.groups[group].next_index();
         // New appends use the new configuration immediately.
-        let (ahead, agreed) = self.state.groups[group].faces();
-        ahead.streams.configure(&agreed.catalog, id, Arc::clone(&config), index);
+        let (pending, applied) = self.state.groups[group].pending_and_applied();
+        pending.streams.configure(&applied.catalog, id, Arc::clone(&config), index);
         self.stage_control(group, ControlOp::ConfigureStream { id, config }, reply);
     }
 
     pub(crate) fn get_stream_config(&mut self, to: ReplyTo, target: &Target, effects: &mut Effects) {
-        match self.existing_place(target) {
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(place) => {
-                let stream = self.stream(place);
-                let (config, ticket) = (Arc::clone(stream.config()), self.ticket(place));
-                let ticket = planted!(ticket, ConfigToldEarly => Ticket::AT_ONCE);
-                self.reply_after(ticket, to, Reply::StreamConfig(config), effects);
+        match self.require_stream(target) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(stream_ref) => {
+                let stream = self.stream(stream_ref);
+                let (config, apply_point) = (Arc::clone(stream.config()), self.apply_point(stream_ref));
+                let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::IMMEDIATE);
+                self.reply_after(apply_point, to, Reply::StreamConfig(config), effects);
             }
         }
     }
 
     pub(crate) fn delete_stream(&mut self, now: Now, to: ReplyTo, target: &Target, effects: &mut Effects) {
-        let place = match self.find(target) {
-            Ok(Some(place)) => place,
-            Ok(None) => return self.fail(to, (not_found(target), Ticket::AT_ONCE), effects),
-            Err(refusal) => return self.fail(to, refusal, effects),
+        let stream_ref = match self.find_stream(target) {
+            Ok(Some(stream_ref)) => stream_ref,
+            Ok(None) => return self.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects),
+            Err(failure) => return self.fail(to, failure, effects),
         };
         // After this reply the requester releases its claim, which may be newer than the one this stream was created
         // for.
-        self.spend_ticket(target);
-        match self.stream(place).outlook() {
-            Outlook::Creating | Outlook::Active => {
-                if self.may_use_space(Purpose::Room, to, effects) {
-                    self.stage_delete(now, place, Some((to, Reply::Done)));
+        self.consume_create_token(target);
+        match self.stream(stream_ref).status() {
+            PendingStatus::Creating | PendingStatus::Active => {
+                if self.may_use_space(WritePurpose::Reclaim, to, effects) {
+                    self.stage_delete(now, stream_ref, Some((to, Reply::Done)));
                 }
             }
-            Outlook::DeletingSoon | Outlook::DeletingUnseen | Outlook::Deleting => {
-                let ticket = planted!(self.ticket(place), DeleteRepeatedEarly => Ticket::AT_ONCE);
-                self.reply_after(ticket, to, Reply::Done, effects)
+            PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
+                let apply_point = planted!(self.apply_point(stream_ref), DeleteRepeatedEarly => ApplyPoint::IMMEDIATE);
+                self.reply_after(apply_point, to, Reply::Done, effects)
             }
         }
     }
 
-    pub(crate) fn stage_delete(&mut self, now: Now, (group, id): Place, reply: Option<(ReplyTo, Reply)>) {
+    pub(crate) fn stage_delete(&mut self, now: Now, (group, id): StreamRef, reply: Option<(ReplyTo, Reply)>) {
         let index = self.state.groups[group].next_index();
-        let (ahead, agreed) = self.state.groups[group].faces();
-        ahead.streams.delete(&agreed.catalog, id, index);
+        let (pending, applied) = self.state.groups[group].pending_and_applied();
+        pending.streams.delete(&applied.catalog, id, index);
         self.stage_control(group, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
     }
 
     /// Returns the stream if it exists. Fails if it is being deleted.
-    fn live_place(&self, target: &Target) -> Result<Option<Place>, Refusal> {
-        let Some(place) = self.find(target)? else { return Ok(None) };
-        match self.stream(place).outlook() {
-            Outlook::Creating | Outlook::Active => Ok(Some(place)),
-            Outlook::DeletingSoon | Outlook::DeletingUnseen | Outlook::Deleting => {
-                Err((deleting(target), self.ticket(place)))
+    fn find_live_stream(&self, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
+        let Some(stream_ref) = self.find_stream(target)? else { return Ok(None) };
+        match self.stream(stream_ref).status() {
+            PendingStatus::Creating | PendingStatus::Active => Ok(Some(stream_ref)),
+            PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
+                Err((stream_deleting(target), self.apply_point(stream_ref)))
             }
         }
     }
 
-    pub(crate) fn existing_place(&self, target: &Target) -> Result<Place, Refusal> {
-        self.live_place(target)?.ok_or_else(|| (not_found(target), Ticket::AT_ONCE))
+    pub(crate) fn require_stream(&self, target: &Target) -> Result<StreamRef, PendingFailure> {
+        self.find_live_stream(target)?.ok_or_else(|| (not_found(target), ApplyPoint::IMMEDIATE))
     }
 
     /// Returns the basin if it exists. Fails if it is being deleted.
-    fn live_basin(&self, name: &BasinName) -> Result<Option<(&Basin, Ticket)>, Refusal> {
+    fn find_live_basin(&self, name: &BasinName) -> Result<Option<(&Basin, ApplyPoint)>, PendingFailure> {
         if self.is_draining {
-            return Err((model::Unavailable::Draining.into(), Ticket::AT_ONCE));
+            return Err((model::Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
         }
         match self.state.groups[METADATA].basin(name) {
-            Some((basin, touched)) if basin.info.deleted_at_ms.is_some() => {
-                Err((Rejected::BasinDeleting(name.clone()).into(), in_metadata(touched)))
+            Some((basin, last_change_index)) if basin.info.deleted_at_ms.is_some() => {
+                Err((Rejected::BasinDeleting(name.clone()).into(), metadata_apply_point(last_change_index)))
             }
-            other => Ok(other.map(|(basin, touched)| (basin, in_metadata(touched)))),
+            other => Ok(other.map(|(basin, last_change_index)| (basin, metadata_apply_point(last_change_index)))),
         }
     }
 
@@ -193,16 +193,16 @@ impl Shard {
         request_key: Option<u64>,
         effects: &mut Effects,
     ) {
-        match self.live_basin(&name) {
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(None) => self.make_basin(now, to, name, config, request_key, effects),
-            Ok(Some((basin, ticket))) => {
+        match self.find_live_basin(&name) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(None) => self.create_new_basin(now, to, name, config, request_key, effects),
+            Ok(Some((basin, apply_point))) => {
                 let reply = if request_key.is_some() && basin.request_key == request_key {
                     Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop)
                 } else {
                     Reply::Failed(Failure::Rejected(Rejected::BasinExists(name)))
                 };
-                self.reply_after(ticket, to, reply, effects);
+                self.reply_after(apply_point, to, reply, effects);
             }
         }
     }
@@ -215,16 +215,16 @@ impl Shard {
         config: BasinConfig,
         effects: &mut Effects,
     ) {
-        match self.live_basin(&name) {
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(None) => self.make_basin(now, to, name, config, None, effects),
-            Ok(Some((basin, ticket))) if basin.info.config == config => {
+        match self.find_live_basin(&name) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(None) => self.create_new_basin(now, to, name, config, None, effects),
+            Ok(Some((basin, apply_point))) if basin.info.config == config => {
                 let reply = Reply::Basin(BasinInfo::clone(&basin.info), Provision::Noop);
-                self.reply_after(ticket, to, reply, effects);
+                self.reply_after(apply_point, to, reply, effects);
             }
             Ok(Some((basin, _))) => {
                 let (info, key) = (BasinInfo { config, ..BasinInfo::clone(&basin.info) }, basin.request_key);
-                if self.may_use_space(Purpose::Change, to, effects) {
+                if self.may_use_space(WritePurpose::Control, to, effects) {
                     self.stage_basin(info, key, to, Provision::Updated);
                 }
             }
@@ -238,13 +238,13 @@ impl Shard {
         change: BasinReconfiguration,
         effects: &mut Effects,
     ) {
-        match self.live_basin(name) {
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(None) => self.fail(to, (Rejected::BasinNotFound(name.clone()).into(), Ticket::AT_ONCE), effects),
+        match self.find_live_basin(name) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(None) => self.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::IMMEDIATE), effects),
             Ok(Some((basin, _))) => {
                 let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
                 change.apply(&mut info.config);
-                if self.may_use_space(Purpose::Change, to, effects) {
+                if self.may_use_space(WritePurpose::Control, to, effects) {
                     self.stage_basin(info, key, to, Provision::Updated);
                 }
             }
@@ -252,15 +252,15 @@ impl Shard {
     }
 
     pub(crate) fn delete_basin(&mut self, now: Now, to: ReplyTo, name: &BasinName, effects: &mut Effects) {
-        match self.live_basin(name) {
+        match self.find_live_basin(name) {
             // Deletion is idempotent.
-            Err((Failure::Rejected(_), ticket)) => self.reply_after(ticket, to, Reply::Done, effects),
-            Err(refusal) => self.fail(to, refusal, effects),
-            Ok(None) => self.fail(to, (Rejected::BasinNotFound(name.clone()).into(), Ticket::AT_ONCE), effects),
+            Err((Failure::Rejected(_), apply_point)) => self.reply_after(apply_point, to, Reply::Done, effects),
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(None) => self.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::IMMEDIATE), effects),
             Ok(Some((basin, _))) => {
                 let info = BasinInfo { deleted_at_ms: Some(now.wall_ms), ..BasinInfo::clone(&basin.info) };
                 let basin = Basin { info: Arc::new(info), request_key: basin.request_key };
-                if self.may_use_space(Purpose::Room, to, effects) {
+                if self.may_use_space(WritePurpose::Reclaim, to, effects) {
                     self.stage_put_basin(basin, Some((to, Reply::Done)));
                 }
             }
@@ -268,7 +268,7 @@ impl Shard {
     }
 
     /// Creates a basin with an unused name, unless the basin limit has been reached.
-    fn make_basin(
+    fn create_new_basin(
         &mut self,
         now: Now,
         to: ReplyTo,
@@ -277,17 +277,21 @@ impl Shard {
         request_key: Option<u64>,
         effects: &mut Effects,
     ) {
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        let (count, index) = ahead.basins.count(&agreed.metadata);
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (count, index) = pending.basins.count(&applied.metadata);
         let basins_max = self.config.basins_max;
         if count >= basins_max {
-            return self.fail(to, (Rejected::TooManyBasins { basins_max }.into(), in_metadata(index)), effects);
+            return self.fail(
+                to,
+                (Rejected::TooManyBasins { basins_max }.into(), metadata_apply_point(index)),
+                effects,
+            );
         }
-        if !self.may_use_space(Purpose::Data, to, effects) {
+        if !self.may_use_space(WritePurpose::Data, to, effects) {
             return;
         }
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        let id = ahead.basins.allocate(&agreed.metadata);
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let id = pending.basins.allocate(&applied.metadata);
         let info = BasinInfo { id, name, config, created_at_ms: now.wall_ms, deleted_at_ms: None };
         self.stage_basin(info, request_key, to, Provision::Created);
     }
@@ -302,27 +306,27 @@ impl Shard {
         let group = &mut self.state.groups[METADATA];
         let index = group.next_index();
         if Mutation::DropBeforeDurable.is_on() {
-            group.lead().drops.list(&basin);
+            group.leader_state().basin_deletions.add(&basin);
         }
-        let (ahead, agreed) = group.faces();
-        ahead.basins.put(&agreed.metadata, basin, index);
+        let (pending, applied) = group.pending_and_applied();
+        pending.basins.put(&applied.metadata, basin, index);
         self.stage_control(METADATA, op, reply);
     }
 
     /// On the metadata leader, requests all data groups to drop the streams of basins whose deletion is durable and
     /// visible. Repeats the request to groups that have not confirmed it for a while.
     pub(crate) fn drop_basins(&mut self, now: Now, effects: &mut Effects) {
-        let Some(metadata) = self.state.group(GroupId::METADATA) else { return };
-        let Some(lead) = &mut self.state.groups[metadata].lead else { return };
+        let Some(metadata) = self.state.group_index(GroupId::METADATA) else { return };
+        let Some(lead) = &mut self.state.groups[metadata].leader_state else { return };
         let now_s = now_s(now);
-        if lead.drops.next_s().is_none_or(|at_s| at_s > now_s) {
+        if lead.basin_deletions.next_s().is_none_or(|at_s| at_s > now_s) {
             return;
         }
         let routes = &self.config.routes;
         let all: Vec<_> =
             routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
         for _ in 0..DROPS_MAX {
-            let Some((basin, groups)) = lead.drops.start(now_s, &all) else { return };
+            let Some((basin, groups)) = lead.basin_deletions.next_due(now_s, &all) else { return };
             self.work.add(groups.len() as u64);
             for to in groups {
                 effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });
@@ -330,30 +334,32 @@ impl Shard {
         }
     }
 
-    pub(crate) fn group_message(&mut self, now: Now, to: GroupId, message: GroupMessage, effects: &mut Effects) {
+    pub(crate) fn on_group_message(&mut self, now: Now, to: GroupId, message: GroupMessage, effects: &mut Effects) {
         // The message can be dropped: its sender retries with the group's current leader.
-        let Some(at) = self.state.group(to) else { return };
-        if self.state.groups[at].lead.is_none() {
+        let Some(at) = self.state.group_index(to) else { return };
+        if self.state.groups[at].leader_state.is_none() {
             return;
         }
         match message {
             GroupMessage::DropBasin(basin) if self.state.has_dropped(at, basin) => {
-                self.tell_dropped(at, basin, effects);
+                self.notify_basin_dropped(at, basin, effects);
             }
-            GroupMessage::DropBasin(basin) => self.chores.push_back(Chore::DropBasin(at, basin)),
+            GroupMessage::DropBasin(basin) => self.background_tasks.push_back(BackgroundTask::DropBasin(at, basin)),
             GroupMessage::BasinDropped(basin, group) => {
-                if let Some(name) = self.state.groups[at].lead().drops.dropped(basin, group) {
-                    self.chores.push_back(Chore::PurgeBasin(name));
+                if let Some(name) =
+                    self.state.groups[at].leader_state().basin_deletions.on_group_confirmed(basin, group)
+                {
+                    self.background_tasks.push_back(BackgroundTask::PurgeBasin(name));
                 }
             }
         }
-        self.do_chores(now, effects);
+        self.run_background_tasks(now, effects);
     }
 
     /// Immediately fails the readers that wait on a basin's streams, after a group has applied the basin's drop.
-    pub(crate) fn close_readers_of(&mut self, group: GroupId, basin: BasinId, effects: &mut Effects) {
-        let at = self.state.group(group).expect("applied entries belong to a group of this shard");
-        let catalog = &self.state.groups[at].agreed.catalog;
+    pub(crate) fn close_basin_readers(&mut self, group: GroupId, basin: BasinId, effects: &mut Effects) {
+        let at = self.state.group_index(group).expect("applied entries belong to a group of this shard");
+        let catalog = &self.state.groups[at].applied.catalog;
         let waited_on = self.waiters.streams_of(group);
         let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
         for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
@@ -363,15 +369,15 @@ impl Shard {
     }
 
     /// Removes a bounded number of streams of a deleted basin.
-    pub(crate) fn take_out_streams(&mut self, now: Now, effects: &mut Effects) {
-        let streams_max = planted!(TAKE_OUT_MAX, DropInOneStep => usize::MAX);
-        let Some((group, basin, change)) = self.state.take_out(streams_max) else { return };
-        self.carry(self.state.groups[group].id, change, now.mono_us, effects);
-        self.tell_dropped(group, basin, effects);
+    pub(crate) fn remove_dropped_streams(&mut self, now: Now, effects: &mut Effects) {
+        let streams_max = planted!(REMOVED_STREAMS_MAX, DropInOneStep => usize::MAX);
+        let Some((group, basin, change)) = self.state.remove_dropped_streams(streams_max) else { return };
+        self.propagate_change(self.state.groups[group].id, change, now.mono_us, effects);
+        self.notify_basin_dropped(group, basin, effects);
     }
 
     /// Notifies the metadata group once a group has dropped a basin and removed all of its streams.
-    pub(crate) fn tell_dropped(&self, group: usize, basin: BasinId, effects: &mut Effects) {
+    pub(crate) fn notify_basin_dropped(&self, group: usize, basin: BasinId, effects: &mut Effects) {
         if self.state.has_dropped(group, basin) {
             let message = GroupMessage::BasinDropped(basin, self.state.groups[group].id);
             effects.push(Effect::SendGroup { to: GroupId::METADATA, message });
@@ -380,8 +386,8 @@ impl Shard {
 }
 
 /// Returns the apply point of an entry of the metadata group.
-pub(crate) const fn in_metadata(index: u64) -> Ticket {
-    Ticket { group: METADATA, index }
+pub(crate) const fn metadata_apply_point(index: u64) -> ApplyPoint {
+    ApplyPoint { group: METADATA, index }
 }
 
 /// Merges the name-ordered stream lists of several groups into one page. Also returns whether more streams follow.
@@ -405,4 +411,4 @@ const DROPS_MAX: usize = 64;
 /// The index of the metadata group on its shard. It comes first because it has the lowest group ID.
 pub(crate) const METADATA: usize = 0;
 /// The maximum number of streams removed per step. That blocks appends and reads for a few hundred microseconds.
-const TAKE_OUT_MAX: usize = 128;
+const REMOVED_STREAMS_MAX: usize = 128;

@@ -12,19 +12,19 @@ use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::BLOCK_BYTES;
 
 #[test]
-fn a_segment_without_its_header_is_damage_where_the_log_may_go_on() {
+fn segment_without_header_is_corruption_where_the_log_may_continue() {
     let mut rig = Rig::new();
-    rig.ask(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
+    rig.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
     let mut disk = rig.disk;
     // No later segment refers to it.
     disk.segments.retain(|segment, _| *segment == SegmentNo(1));
     disk.segments.get_mut(&SegmentNo(1)).expect("the first")[5] ^= 1;
-    let refusal = Rig::recover(disk).err().expect("recovery should fail");
-    assert!(refusal.text.contains("0000000000000001.seg does not begin with a valid header"), "{refusal}");
+    let error = Rig::recover(disk).err().expect("recovery should fail");
+    assert!(error.text.contains("0000000000000001.seg does not begin with a valid header"), "{error}");
 }
 
 #[test]
-fn a_file_whose_number_is_no_segments_is_passed_over() {
+fn file_with_an_invalid_segment_number_is_ignored() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     // Any program could create a file named `ffffffffffffffff.seg`.
@@ -37,22 +37,22 @@ fn a_file_whose_number_is_no_segments_is_passed_over() {
 }
 
 #[test]
-fn the_largest_epoch_on_the_disk_stops_no_start() {
+fn maximum_epoch_on_disk_does_not_prevent_startup() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     rig.settle();
     let end = rig.shard.writer.end();
     let offset = usize::try_from(rig.shard.geometry.offset(end)).expect("a segment is small");
     let file = rig.disk.segments.get_mut(&rig.shard.geometry.segment(end)).expect("written");
-    let (mut stray, _) = ExtentHeader::decode(&file[BLOCK_BYTES..]).expect("the first extent");
-    (stray.epoch, stray.lsn, stray.durable_lsn) = (u32::MAX, end, Lsn(0));
-    file[offset..offset + EXTENT_HEADER_BYTES].copy_from_slice(&stray.encode().0);
+    let (mut orphan, _) = ExtentHeader::decode(&file[BLOCK_BYTES..]).expect("the first extent");
+    (orphan.epoch, orphan.lsn, orphan.durable_lsn) = (u32::MAX, end, Lsn(0));
+    file[offset..offset + EXTENT_HEADER_BYTES].copy_from_slice(&orphan.encode().0);
     let (mut rig, recovered) = Rig::recover(rig.disk).expect("nothing marks the extent as durable");
     assert_eq!((recovered.torn_count, rig.read_all("s", 0).len()), (1, 1));
 }
 
 #[test]
-fn a_batch_whose_numbers_overflow_is_a_contradiction() {
+fn batch_with_overflowing_sequence_numbers_is_invalid() {
     let mut frame = FrameHeader { payload_kind: 1, ..FrameHeader::new(FrameKind::Batch, model::GroupId(0)) };
     (frame.first_seq_num, frame.numbers_count) = (u64::MAX - 1, 1);
     assert!(replay::batch_op(&frame, &[], 0).is_some());
@@ -61,7 +61,7 @@ fn a_batch_whose_numbers_overflow_is_a_contradiction() {
 }
 
 #[test]
-fn damage_of_what_was_durable_is_refused_by_name() {
+fn corruption_of_durable_data_fails_with_file_and_stream_names() {
     let mut rig = Rig::new();
     rig.append("precious", &[b"first"]);
     rig.append("precious", &[b"0123456789"]);
@@ -75,13 +75,13 @@ fn damage_of_what_was_durable_is_refused_by_name() {
     }
     let (mut rig, recovered) =
         Rig::recover_with(ShardConfig { accept_data_loss: true, ..config() }, disk).expect("accepted");
-    assert!(recovered.lost.is_some());
+    assert!(recovered.discarded_corruption.is_some());
     assert!(matches!(rig.append("precious", &[b"again"]), Reply::Appended(_)));
     Rig::recover(rig.disk).expect("the log is intact after truncation");
 }
 
 #[test]
-fn damage_at_the_start_of_a_segment_is_not_looked_for_in_the_one_before() {
+fn corruption_at_a_segment_start_is_attributed_to_that_segment() {
     let mut rig = Rig::new();
     while rig.shard.space.current() < Some(SegmentNo(2)) {
         rig.append("s", &[&vec![7; 900_000]]);
@@ -95,15 +95,15 @@ fn damage_at_the_start_of_a_segment_is_not_looked_for_in_the_one_before() {
         assert!(error.contains("segment 0000000000000002.seg"), "{part}: {error}");
         let accepting = ShardConfig { accept_data_loss: true, ..config() };
         let (mut rig, _) = Rig::recover_with(accepting, disk).expect("accepted");
-        let left = rig.read_all("s", 0).len();
+        let remaining = rig.read_all("s", 0).len();
         rig.append("s", &[b"again"]);
         let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact after truncation");
-        assert_eq!(rig.read_all("s", 0).len(), left + 1);
+        assert_eq!(rig.read_all("s", 0).len(), remaining + 1);
     }
 }
 
 #[test]
-fn a_log_is_cut_in_a_segment_that_has_its_table_as_well() {
+fn log_can_be_truncated_in_an_indexed_segment() {
     let mut rig = Rig::new();
     rig.shard.config.checkpoint_log_bytes = u64::MAX;
     for number in 0..30 {
@@ -115,20 +115,20 @@ fn a_log_is_cut_in_a_segment_that_has_its_table_as_well() {
     disk.segments.get_mut(&SegmentNo(2)).expect("the segment exists")[4 << 20] ^= 1;
     let accepting = ShardConfig { accept_data_loss: true, ..config() };
     let (mut rig, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
-    assert!(recovered.lost.is_some() && recovered.relist.is_some());
-    let left = rig.read_all("s", 0).len();
-    assert!((8..16).contains(&left), "{left}");
+    assert!(recovered.discarded_corruption.is_some() && recovered.new_table_list.is_some());
+    let remaining = rig.read_all("s", 0).len();
+    assert!((8..16).contains(&remaining), "{remaining}");
     rig.append("s", &[b"again"]);
     let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact after truncation");
-    assert_eq!(rig.read_all("s", 0).len(), left + 1);
+    assert_eq!(rig.read_all("s", 0).len(), remaining + 1);
 }
 
 #[test]
-fn an_id_that_lost_damage_gave_is_not_given_again() {
+fn id_assigned_in_a_truncated_entry_is_not_reused() {
     let mut rig = Rig::new();
     let create = |rig: &mut Rig, name: &str| {
         let basin = model::BasinName::try_from(name).expect("valid");
-        match rig.ask(Op::CreateBasin { basin, config: BasinConfig::default(), request_key: None }) {
+        match rig.request(Op::CreateBasin { basin, config: BasinConfig::default(), request_key: None }) {
             Reply::Basin(info, _) => info.id.0,
             other => panic!("{other:?}"),
         }
@@ -140,7 +140,7 @@ fn an_id_that_lost_damage_gave_is_not_given_again() {
     disk.segments.get_mut(&segment).expect("exists")[offset] ^= 1;
     let accepting = ShardConfig { accept_data_loss: true, ..config() };
     let (mut accepted, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
-    assert!(recovered.lost.is_some());
+    assert!(recovered.discarded_corruption.is_some());
     // The run that accepted the loss may not have assigned any ID.
     let (mut later, _) = Rig::recover(accepted.disk.clone()).expect("the log is intact after truncation");
     for rig in [&mut accepted, &mut later] {
@@ -149,17 +149,17 @@ fn an_id_that_lost_damage_gave_is_not_given_again() {
 }
 
 #[test]
-fn damage_of_the_very_last_extent_is_noticed_once_an_idle_extent_follows() {
+fn corruption_of_the_last_extent_is_detected_once_an_idle_extent_follows() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0123456789"]);
-    rig.pass(50);
+    rig.advance_time(50);
     let (segment, offset) = find_body(&rig.disk, b"0123456789");
     rig.disk.segments.get_mut(&segment).expect("exists")[offset] ^= 1;
     assert!(Rig::recover(rig.disk).is_err());
 }
 
 #[test]
-fn a_missing_segment_is_refused_by_name() {
+fn missing_segment_fails_with_its_name() {
     let mut rig = Rig::new();
     rig.shard.config.checkpoint_log_bytes = u64::MAX;
     for _ in 0..20 {
@@ -173,7 +173,7 @@ fn a_missing_segment_is_refused_by_name() {
 
 /// With a single copy, one flipped bit would lose the shard.
 #[test]
-fn of_two_copies_of_a_checkpoint_one_is_enough_and_the_newer_one_is_used() {
+fn recovery_uses_the_newest_intact_checkpoint_copy() {
     let mut rig = Rig::new();
     let mut checkpoints = Vec::new();
     let mut disks = Vec::new();
@@ -181,7 +181,7 @@ fn of_two_copies_of_a_checkpoint_one_is_enough_and_the_newer_one_is_used() {
         rig.append("s", &[&[n; 300_000], b"x"]);
         let mut effects = Effects::default();
         rig.shard.begin_checkpoint(&mut effects);
-        rig.carry(&mut effects);
+        rig.execute(&mut effects);
         checkpoints.push(rig.disk.checkpoint.clone());
         disks.push(rig.disk.clone());
     }
@@ -193,33 +193,40 @@ fn of_two_copies_of_a_checkpoint_one_is_enough_and_the_newer_one_is_used() {
             bytes
         })
     };
-    let back = |first: Option<Vec<u8>>, second: Option<Vec<u8>>| {
-        let disk = Disk { checkpoint: first, second_checkpoint: second, ..rig.disk.clone() };
-        let (mut back, recovered) = Rig::recover(disk)?;
-        assert!(matches!(back.tail("s"), Reply::Tail(tail) if tail.seq_num == 6));
-        Ok::<_, RecoveryError>((recovered.mend, recovered.damaged_copy))
+    let recover_from = |first: Option<Vec<u8>>, second: Option<Vec<u8>>| {
+        let disk = MemoryDisk { checkpoint: first, second_checkpoint: second, ..rig.disk.clone() };
+        let (mut restarted, recovered) = Rig::recover(disk)?;
+        assert!(matches!(restarted.tail("s"), Reply::Tail(tail) if tail.seq_num == 6));
+        Ok::<_, RecoveryError>((recovered.checkpoint_repair_source, recovered.checkpoint_corruption))
     };
     let (first, second) = (Some(CheckpointCopy::First), Some(CheckpointCopy::Second));
-    assert_eq!(back(newer.clone(), newer.clone()), Ok((None, None)));
-    assert_eq!(back(newer.clone(), None), Ok((first, None)), "older versions write only one copy");
-    assert_eq!(back(None, newer.clone()), Ok((second, None)));
+    assert_eq!(recover_from(newer.clone(), newer.clone()), Ok((None, None)));
+    assert_eq!(recover_from(newer.clone(), None), Ok((first, None)), "older versions write only one copy");
+    assert_eq!(recover_from(None, newer.clone()), Ok((second, None)));
     // A crash between the commits of the two copies.
-    assert_eq!(back(newer.clone(), older.clone()), Ok((first, None)));
-    assert_eq!(back(older.clone(), newer.clone()), Ok((second, None)));
+    assert_eq!(recover_from(newer.clone(), older.clone()), Ok((first, None)));
+    assert_eq!(recover_from(older.clone(), newer.clone()), Ok((second, None)));
     for at in [0, 9, 30, 200, 300] {
-        let (mend, told) = back(flipped(newer, at), newer.clone()).expect("the other copy is intact");
-        assert!(mend == second && (told.is_some() || at < 60), "{at}: {told:?}");
-        assert_eq!(back(newer.clone(), flipped(newer, at)), Ok((first, None)), "the copies have the same length but differ");
-        let (mend, told) = back(flipped(newer, at), older.clone()).expect("the older copy and its log are intact");
-        assert!(mend == second && (told.is_some() || at < 60), "{at}: {told:?}");
-        let refused = back(flipped(newer, at), flipped(older, at)).expect_err("both copies are corrupt").to_string();
-        assert!(refused.contains("the checkpoint is corrupt"), "{refused}");
+        let (repair_source, corruption) =
+            recover_from(flipped(newer, at), newer.clone()).expect("the other copy is intact");
+        assert!(repair_source == second && (corruption.is_some() || at < 60), "{at}: {corruption:?}");
+        assert_eq!(
+            recover_from(newer.clone(), flipped(newer, at)),
+            Ok((first, None)),
+            "the copies have the same length but differ"
+        );
+        let (repair_source, corruption) =
+            recover_from(flipped(newer, at), older.clone()).expect("the older copy and its log are intact");
+        assert!(repair_source == second && (corruption.is_some() || at < 60), "{at}: {corruption:?}");
+        let error =
+            recover_from(flipped(newer, at), flipped(older, at)).expect_err("both copies are corrupt").to_string();
+        assert!(error.contains("the checkpoint is corrupt"), "{error}");
     }
 }
 
 /// Recovery does not read the log before the checkpoint, so corruption there is found only by reads.
 #[test]
-fn a_damaged_extent_header_ends_the_read_and_not_the_shard() {
+fn corrupt_extent_header_fails_the_read_but_not_the_shard() {
     let mut rig = Rig::new();
     let body = vec![b'x'; 60 << 10];
     let mut extents = Vec::new();
@@ -232,15 +239,15 @@ fn a_damaged_extent_header_ends_the_read_and_not_the_shard() {
         rig.append("s", &[b"later"]);
         rig.settle();
     }
-    rig.pass(50);
+    rig.advance_time(50);
     let segment = rig.shard.space.current().expect("written");
-    let mut damaged_count = 0;
+    let mut corrupt_count = 0;
     for extent in extents {
         let mut disk = rig.disk.clone();
         disk.segments.get_mut(&segment).expect("exists")[extent + 1] ^= 1;
         let Ok((mut rig, _)) = Rig::recover(disk) else { continue };
         let mut next = 0;
-        let is_damaged = loop {
+        let is_corrupt = loop {
             match rig.read("s", ReadStart::SeqNum(next)) {
                 Reply::Read(reply) if reply.next_seq_num == reply.tail.seq_num => break false,
                 Reply::Read(reply) => next = reply.next_seq_num,
@@ -248,7 +255,7 @@ fn a_damaged_extent_header_ends_the_read_and_not_the_shard() {
                 other => panic!("{other:?}"),
             }
         };
-        damaged_count += usize::from(is_damaged);
+        corrupt_count += usize::from(is_corrupt);
     }
-    assert!(damaged_count > 3, "{damaged_count}");
+    assert!(corrupt_count > 3, "{corrupt_count}");
 }

@@ -6,23 +6,23 @@ use std::sync::Arc;
 
 use model::mutation::Mutation;
 use model::{GroupId, StreamId};
-use table::{Block, BlockAt, Goal, Lookup, Row, Seek, Step};
+use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
 use crate::event::{Effects, Now};
 use crate::log::SegmentNo;
 use crate::shard::Shard;
-use crate::shard::read::Waiting;
+use crate::shard::read::ReadConsumer;
 use crate::shard::state::now_s;
-use crate::shard::tables::{SWEEP_LOOKS, TABLE_BLOCK_BYTES};
-use crate::shard::timer::Chore;
+use crate::shard::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
+use crate::shard::timer::BackgroundTask;
 use crate::stream::state::Stream;
 
 /// A search for the first unexpired row of a stream.
 #[derive(Debug, Clone)]
-pub(crate) struct Expiry {
-    pub(crate) whose: (GroupId, StreamId),
+pub(crate) struct ExpirySearch {
+    pub(crate) stream_key: (GroupId, StreamId),
     /// The value of [`crate::shard::tables::Tables::relocation_epoch`] when the search started.
-    pub(crate) moves: u64,
+    pub(crate) relocation_epoch: u64,
     /// The first sequence number indexed in memory when the search started. The search covers only the numbers below
     /// it.
     pub(crate) end_seq_num: u64,
@@ -33,66 +33,85 @@ pub(crate) struct Expiry {
 
 impl Shard {
     /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
-    pub(crate) fn seek_expired(&mut self, now: Now, whose: (GroupId, StreamId), cutoff_s: u32, effects: &mut Effects) {
-        if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&whose) {
+    pub(crate) fn start_expiry_search(
+        &mut self,
+        now: Now,
+        stream_key: (GroupId, StreamId),
+        cutoff_s: u32,
+        effects: &mut Effects,
+    ) {
+        if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
             return;
         }
-        let place = self.state.group(whose.0).expect("the due stream belongs to a group of this shard");
-        let stream = self.state.groups[place].agreed.catalog.get(whose.1).expect("a due stream exists");
+        let group_index =
+            self.state.group_index(stream_key.0).expect("the due stream belongs to a group of this shard");
+        let stream = self.state.groups[group_index].applied.catalog.get(stream_key.1).expect("a due stream exists");
         let Some(cold) = stream.index.cold() else { return };
         if Mutation::ExpiredFromTier.is_on() && self.config.has_tier {
             return;
         }
-        let goal = Goal::ArrivedAfter(cutoff_s);
-        let seek = Seek { group: whose.0, stream: whose.1, from_seq_num: stream.trim_point, goal };
+        let goal = SeekGoal::ArrivedAfter(cutoff_s);
+        let seek = Seek { group: stream_key.0, stream: stream_key.1, from_seq_num: stream.trim_point, goal };
         let lookup = self.tables.lookup(seek, (cold.first, cold.last));
         let end_seq_num = stream.index.first_hot(stream.tail.seq_num);
-        self.tables.expiries.insert(whose);
-        let moves = self.tables.moves();
-        self.expiry_on(now, Expiry { whose, moves, end_seq_num, cutoff_s, lookup }, None, effects);
+        self.tables.expiries.insert(stream_key);
+        let relocation_epoch = self.tables.relocation_epoch();
+        self.advance_expiry_search(
+            now,
+            ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup },
+            None,
+            effects,
+        );
     }
 
-    pub(crate) fn expiry_on(
+    pub(crate) fn advance_expiry_search(
         &mut self,
         now: Now,
-        mut expiry: Expiry,
-        fetched: Option<(BlockAt, Block)>,
+        mut expiry: ExpirySearch,
+        fetched: Option<(BlockId, Block)>,
         effects: &mut Effects,
     ) {
         // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
-        if expiry.moves != self.tables.moves() {
-            return self.expiry_failed(expiry.whose);
+        if expiry.relocation_epoch != self.tables.relocation_epoch() {
+            return self.abandon_expiry_search(expiry.stream_key);
         }
-        let mut looks_left = SWEEP_LOOKS;
+        let mut scan_budget = SCAN_BATCH_ROWS;
         let Self { tables, space, .. } = self;
         let blocks = |at| match &fetched {
-            Some((here, block)) if *here == at => Some(block.clone()),
+            Some((fetched_at, block)) if *fetched_at == at => Some(block.clone()),
             Some(_) | None => tables.cache.get(at),
         };
-        let keep = |row: &Row| space.knows(SegmentNo(row.place.file.0));
-        match expiry.lookup.step(blocks, keep, &mut looks_left) {
-            Step::Need(at) => {
+        let keep = |row: &Row| space.is_local_or_evicted(SegmentNo(row.location.file.0));
+        match expiry.lookup.step(blocks, keep, &mut scan_budget) {
+            CursorStep::NeedBlock(at) => {
                 let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                self.read_table(Waiting::Expiry(Box::new(expiry), at), (at.table, offset, TABLE_BLOCK_BYTES), effects);
+                self.read_table(
+                    ReadConsumer::Expiry(Box::new(expiry), at),
+                    (at.table, offset, TABLE_BLOCK_BYTES),
+                    effects,
+                );
             }
-            Step::Paused => self.expiry_on(now, expiry, fetched, effects),
-            Step::Found(row) => self.found_young(now, &expiry, Some(&row)),
-            Step::Nothing => self.found_young(now, &expiry, None),
+            CursorStep::Paused => self.advance_expiry_search(now, expiry, fetched, effects),
+            CursorStep::Found(row) => self.finish_expiry_search(now, &expiry, Some(&row)),
+            CursorStep::Done => self.finish_expiry_search(now, &expiry, None),
         }
     }
 
     /// Abandons a search. It is retried at the stream's next deadline.
-    pub(crate) fn expiry_failed(&mut self, whose: (GroupId, StreamId)) {
-        self.tables.expiries.remove(&whose);
+    pub(crate) fn abandon_expiry_search(&mut self, stream_key: (GroupId, StreamId)) {
+        self.tables.expiries.remove(&stream_key);
     }
 
     /// Handles the result of a search. `row` is the first unexpired row, or `None` if all searched rows have expired.
-    fn found_young(&mut self, now: Now, expiry: &Expiry, row: Option<&Row>) {
-        let Expiry { whose, end_seq_num, .. } = *expiry;
-        self.tables.expiries.remove(&whose);
-        let Some(place) = self.state.group(whose.0) else { return };
-        let Some(config) = self.state.groups[place].view(whose.1).map(|view| Arc::clone(view.config())) else { return };
-        let Some(stream) = self.state.groups[place].agreed.catalog.get_mut(whose.1) else { return };
+    fn finish_expiry_search(&mut self, now: Now, expiry: &ExpirySearch, row: Option<&Row>) {
+        let ExpirySearch { stream_key, end_seq_num, .. } = *expiry;
+        self.tables.expiries.remove(&stream_key);
+        let Some(group_index) = self.state.group_index(stream_key.0) else { return };
+        let Some(config) = self.state.groups[group_index].view(stream_key.1).map(|view| Arc::clone(view.config()))
+        else {
+            return;
+        };
+        let Some(stream) = self.state.groups[group_index].applied.catalog.get_mut(stream_key.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
             // The retention period was extended during the search. Retry at the stream's next deadline.
             return;
@@ -100,14 +119,14 @@ impl Shard {
         let first_hot = stream.index.first_hot(stream.tail.seq_num);
         let up_to = match row {
             Some(row) => {
-                stream.index.age_cold(row.arrived_s);
+                stream.index.set_cold_arrival(row.arrived_s);
                 row.key.first_seq_num.min(first_hot)
             }
             // Entries flushed to tables since the search started were not examined.
             None if first_hot != end_seq_num => end_seq_num,
             None => stream.expired_up_to(&config, now_s(now)).min(stream.tail.seq_num),
         };
-        self.chores.push_back(Chore::Expire(place, whose.1, up_to));
+        self.background_tasks.push_back(BackgroundTask::Expire(group_index, stream_key.1, up_to));
     }
 }
 
@@ -123,33 +142,33 @@ mod tests {
     use crate::shard::rig::{Rig, target};
 
     #[test]
-    fn what_leaves_memory_while_expired_records_are_looked_for_is_not_among_them() {
+    fn records_flushed_during_an_expiry_search_are_not_expired() {
         let mut rig = Rig::new();
         let config = StreamConfig { retention: Some(RetentionPolicy::AgeSecs(60)), ..StreamConfig::default() };
         let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), cipher: None };
-        rig.ask(Op::CreateStream { target: target("s"), spec, request_key: None });
+        rig.request(Op::CreateStream { target: target("s"), spec, request_key: None });
         rig.append("s", &[b"old"]);
         // Without a younger record in the table, no search would be needed.
-        rig.pass(30_000);
-        rig.leave_segment();
+        rig.advance_time(30_000);
+        rig.fill_segment();
         rig.held_reads = Some(Vec::new());
-        rig.pass(40_000);
+        rig.advance_time(40_000);
         assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a table block was requested");
         rig.append("s", &[b"young"]);
-        rig.leave_segment();
+        rig.fill_segment();
         let (_, stream) = rig
             .shard
             .state
             .groups
             .iter()
             .find_map(|g| {
-                let id: StreamId = g.agreed.catalog.find(model::BasinId(1), &target("s").stream)?;
-                Some((id, g.agreed.catalog.get(id)?))
+                let id: StreamId = g.applied.catalog.find(model::BasinId(1), &target("s").stream)?;
+                Some((id, g.applied.catalog.get(id)?))
             })
             .expect("the stream exists");
         assert!(stream.index.entries().is_empty(), "all index entries were flushed");
-        rig.do_held_reads();
-        rig.pass(3_000);
+        rig.run_held_reads();
+        rig.advance_time(3_000);
         let bodies: Vec<_> = rig.read_all("s", 1).into_iter().map(|(_, body)| body).collect();
         assert_eq!(bodies, [b"young"]);
     }

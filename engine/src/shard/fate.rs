@@ -15,26 +15,26 @@ use model::mutation::planted;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::shard::Shard;
-use crate::shard::follow::not_leading;
+use crate::shard::follow::not_leader_reply;
 use crate::shard::group::{Group, LogEntry};
 use crate::shard::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
-use crate::shard::stage::Staged;
+use crate::shard::stage::StagedOp;
 
 /// The outcomes of appends that a shard knows or is waiting for.
 #[derive(Debug, Default)]
-pub(crate) struct Fates {
+pub(crate) struct ForwardedAppends {
     outcomes: OutcomeCache,
     /// Queries whose outcome is not known yet, by group index and origin number.
-    open: BTreeMap<(usize, u64), Open>,
+    queries: BTreeMap<(usize, u64), OutcomeQuery>,
     /// For each group, the applied term at which its queries were last examined.
-    decided: BTreeMap<usize, u64>,
+    checked_terms: BTreeMap<usize, u64>,
     /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
     /// another node, which may become the next leader.
-    overwritten: Vec<Overwritten>,
+    overwritten: Vec<OverwrittenRequest>,
 }
 
 #[derive(Debug)]
-struct Overwritten {
+struct OverwrittenRequest {
     group: usize,
     index: u64,
     term: u64,
@@ -44,116 +44,133 @@ struct Overwritten {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OutcomeQuery {
     term: u64,
     to: ReplyTo,
-    asked_us: u64,
+    requested_us: u64,
     until_us: u64,
 }
 
-impl Fates {
+impl ForwardedAppends {
     /// Returns true if any request is waiting for an outcome.
-    pub(crate) fn are_open(&self) -> bool {
-        !self.open.is_empty() || !self.overwritten.is_empty()
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.queries.is_empty() || !self.overwritten.is_empty()
     }
 
-    pub(crate) fn overwritten(&mut self, group: usize, entries: impl IntoIterator<Item = LogEntry>) {
+    pub(crate) fn record_overwritten(&mut self, group: usize, entries: impl IntoIterator<Item = LogEntry>) {
         for LogEntry { index, term, ops, .. } in entries {
-            let askers = ops.into_iter().filter_map(Staged::asker);
-            self.overwritten.extend(askers.map(|to| Overwritten { group, index, term, to, until_us: None }));
+            let requesters = ops.into_iter().filter_map(StagedOp::into_requester);
+            self.overwritten.extend(requesters.map(|to| OverwrittenRequest { group, index, term, to, until_us: None }));
         }
     }
 
     /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
     /// earlier term can follow it.
-    pub(crate) fn settle(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
-        let is_settled = |of: &mut Overwritten| of.group == group && (of.index == index || of.term < term);
-        for of in self.overwritten.extract_if(.., is_settled) {
-            effects.reply(of.to, if of.term == term { unheard() } else { not_leading() });
+    pub(crate) fn on_entry_applied(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
+        let is_settled = |request: &mut OverwrittenRequest| {
+            request.group == group && (request.index == index || request.term < term)
+        };
+        for request in self.overwritten.extract_if(.., is_settled) {
+            effects.reply(request.to, if request.term == term { outcome_unknown() } else { not_leader_reply() });
         }
     }
 }
 
 impl Shard {
     /// Replies with the outcome of a forwarded append as soon as it is certain.
-    pub(crate) fn recall(&mut self, now: Now, to: ReplyTo, (origin, asked_us): (Origin, u64), effects: &mut Effects) {
-        let fates = &mut self.peers.fates;
-        if let Some(done) = fates.outcomes.get(origin.number) {
-            return effects.reply(to, told(*done, asked_us));
+    pub(crate) fn resolve_forwarded_append(
+        &mut self,
+        now: Now,
+        to: ReplyTo,
+        (origin, requested_us): (Origin, u64),
+        effects: &mut Effects,
+    ) {
+        let forwarded = &mut self.peers.forwarded;
+        if let Some(outcome) = forwarded.outcomes.get(origin.number) {
+            return effects.reply(to, outcome_reply(*outcome, requested_us));
         }
-        let Some(group) = self.state.group(origin.group).filter(|at| fates.outcomes.is_complete_since(*at, asked_us))
+        let Some(group) =
+            self.state.group_index(origin.group).filter(|at| forwarded.outcomes.is_complete_since(*at, requested_us))
         else {
-            return effects.reply(to, unheard());
+            return effects.reply(to, outcome_unknown());
         };
         let applied_term = self.state.groups[group].applied_term;
-        if planted!(origin.term < applied_term, FateToldEarly => true) {
-            return effects.reply(to, not_leading());
+        if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
+            return effects.reply(to, not_leader_reply());
         }
-        let until_us = now.mono_us + OPEN_US;
-        fates.open.insert((group, origin.number), Open { term: origin.term, to, asked_us, until_us });
+        let until_us = now.mono_us + QUERY_TIMEOUT_US;
+        forwarded
+            .queries
+            .insert((group, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
     }
 
     /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
     /// enough to acknowledge it.
-    pub(crate) fn came_back(
+    pub(crate) fn on_forwarded_append_applied(
         &mut self,
         now: Now,
         (at, number): (usize, u64),
         appended: Option<Appended>,
         effects: &mut Effects,
     ) {
-        let fates = &mut self.peers.fates;
-        if let Some(open) = fates.open.remove(&(at, number)) {
-            return effects.reply(open.to, told(appended, open.asked_us));
+        let forwarded = &mut self.peers.forwarded;
+        if let Some(query) = forwarded.queries.remove(&(at, number)) {
+            return effects.reply(query.to, outcome_reply(appended, query.requested_us));
         }
-        fates.outcomes.insert(now.mono_us, at, number, appended);
+        forwarded.outcomes.insert(now.mono_us, at, number, appended);
     }
 
     /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
     /// never will be.
-    pub(crate) fn decide(&mut self, at: usize, effects: &mut Effects) {
+    pub(crate) fn fail_stale_outcome_queries(&mut self, at: usize, effects: &mut Effects) {
         let applied_term = self.state.groups[at].applied_term;
         // Only a new term resolves anything. This check avoids scanning all queries on every message.
-        if self.peers.fates.decided.insert(at, applied_term) == Some(applied_term) {
+        if self.peers.forwarded.checked_terms.insert(at, applied_term) == Some(applied_term) {
             return;
         }
-        for (_, open) in self.peers.fates.open.extract_if(of_group(at), |_, open| open.term < applied_term) {
-            effects.reply(open.to, not_leading());
+        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, query| query.term < applied_term) {
+            effects.reply(query.to, not_leader_reply());
         }
     }
 
     /// Fails a group's queries with "outcome unknown", because a snapshot has replaced the entries that might contain
     /// the appends.
-    pub(crate) fn pass_over(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        self.peers.fates.outcomes.mark_gap(now.mono_us, at);
-        for (_, open) in self.peers.fates.open.extract_if(of_group(at), |_, _| true) {
-            effects.reply(open.to, unheard());
+    pub(crate) fn abandon_outcome_queries(&mut self, now: Now, at: usize, effects: &mut Effects) {
+        self.peers.forwarded.outcomes.mark_gap(now.mono_us, at);
+        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, _| true) {
+            effects.reply(query.to, outcome_unknown());
         }
-        for of in self.peers.fates.overwritten.extract_if(.., |of| of.group == at) {
-            effects.reply(of.to, unheard());
+        for request in self.peers.forwarded.overwritten.extract_if(.., |request| request.group == at) {
+            effects.reply(request.to, outcome_unknown());
         }
     }
 
     /// Fails requests whose deadline has passed.
-    pub(crate) fn mind_fates(&mut self, now: Now, effects: &mut Effects) {
-        for (_, open) in self.peers.fates.open.extract_if(.., |_, open| open.until_us <= now.mono_us) {
-            effects.reply(open.to, unheard());
+    pub(crate) fn poll_forwarded_appends(&mut self, now: Now, effects: &mut Effects) {
+        for (_, query) in self.peers.forwarded.queries.extract_if(.., |_, query| query.until_us <= now.mono_us) {
+            effects.reply(query.to, outcome_unknown());
         }
-        let is_late = |of: &mut Overwritten| *of.until_us.get_or_insert(now.mono_us + OPEN_US) <= now.mono_us;
-        for of in self.peers.fates.overwritten.extract_if(.., is_late) {
-            effects.reply(of.to, unheard());
+        let is_late = |request: &mut OverwrittenRequest| {
+            *request.until_us.get_or_insert(now.mono_us + QUERY_TIMEOUT_US) <= now.mono_us
+        };
+        for request in self.peers.forwarded.overwritten.extract_if(.., is_late) {
+            effects.reply(request.to, outcome_unknown());
         }
-        self.state.groups.iter_mut().for_each(|group| give_up_undecided(now, group, effects));
+        self.state.groups.iter_mut().for_each(|group| time_out_uncommitted(now, group, effects));
     }
 }
 
 /// Times out requests whose entries no quorum accepts, because most nodes are down or out of space. The entries stay in
 /// the log and may still commit.
-fn give_up_undecided(now: Now, Group { log, lead, committed, .. }: &mut Group, effects: &mut Effects) {
-    for entry in log.undecided_mut(*committed).take_while(|entry| entry.submitted_us + UNDECIDED_US <= now.mono_us) {
-        let held = lead.as_mut().and_then(|lead| lead.held.remove(&entry.index));
-        let askers = entry.ops.iter_mut().filter_map(Staged::take_asker);
-        askers.chain(held.into_iter().flatten().map(|(to, _)| to)).for_each(|to| effects.reply(to, unheard()));
+fn time_out_uncommitted(now: Now, Group { log, leader_state: lead, committed, .. }: &mut Group, effects: &mut Effects) {
+    for entry in
+        log.uncommitted_mut(*committed).take_while(|entry| entry.submitted_us + UNCOMMITTED_TIMEOUT_US <= now.mono_us)
+    {
+        let held = lead.as_mut().and_then(|lead| lead.held_replies.remove(&entry.index));
+        let requesters = entry.ops.iter_mut().filter_map(StagedOp::take_requester);
+        requesters
+            .chain(held.into_iter().flatten().map(|(to, _)| to))
+            .for_each(|to| effects.reply(to, outcome_unknown()));
     }
 }
 
@@ -161,20 +178,20 @@ fn of_group(at: usize) -> RangeInclusive<(usize, u64)> {
     (at, 0)..=(at, u64::MAX)
 }
 
-fn told(done: Option<Appended>, arrived_us: u64) -> Reply {
-    done.map_or_else(unheard, |appended| {
+fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {
+    outcome.map_or_else(outcome_unknown, |appended| {
         Reply::Appended(Appended { times: AppendTimes { arrived_us, ..appended.times }, ..appended })
     })
 }
 
 /// Returns the reply for a request that may or may not have taken effect.
-pub(crate) fn unheard() -> Reply {
-    Reply::Failed(Unavailable::Unheard.into())
+pub(crate) fn outcome_unknown() -> Reply {
+    Reply::Failed(Unavailable::LeaderUnreachable.into())
 }
 
 /// Memory of the outcome cache when it is full, in bytes.
-pub(crate) const FATES_BYTES: usize = OUTCOMES_MAX * 192;
+pub(crate) const OUTCOME_CACHE_BYTES: usize = OUTCOMES_MAX * 192;
 /// The maximum wait for an outcome. An election takes about half a second.
-const OPEN_US: u64 = 3_000_000;
+const QUERY_TIMEOUT_US: u64 = 3_000_000;
 /// The maximum wait on the node that proposed the entry. It is longer because the followers' disks may just be slow.
-const UNDECIDED_US: u64 = 10_000_000;
+const UNCOMMITTED_TIMEOUT_US: u64 = 10_000_000;

@@ -13,15 +13,15 @@ use crate::format::frame::{FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::format::segment::SegmentHeader;
 use crate::log::recovery::scan;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::shard::rig::{Disk, Rig, append_op, batch, command, config};
+use crate::shard::rig::{MemoryDisk, Rig, append_op, batch, command, config};
 use crate::shard::{GROUPS_MAX, ShardConfig, inspect, segment_header};
 
 /// Rewrites the log of `disk` in segments of `format`. `change` receives each frame with its extent's ordinal and LSN.
-fn written_again(
-    disk: &Disk,
+fn rewrite_log(
+    disk: &MemoryDisk,
     format: u32,
     mut change: impl FnMut(usize, Lsn, &mut FrameHeader, &mut Vec<u8>),
-) -> (Disk, usize) {
+) -> (MemoryDisk, usize) {
     assert!(disk.checkpoint.is_none(), "a checkpoint would refer to the old LSNs");
     let geometry = Geometry { segment_bytes: config().segment_bytes };
     let mut file = vec![0; usize::try_from(config().segment_bytes).expect("small")];
@@ -57,9 +57,9 @@ fn written_again(
         extents_count += 1;
     });
     scanned.expect("the log is intact");
-    let mut again = Disk::default();
-    again.segments.insert(SegmentNo(1), file);
-    (again, extents_count)
+    let mut rewritten = MemoryDisk::default();
+    rewritten.segments.insert(SegmentNo(1), file);
+    (rewritten, extents_count)
 }
 
 /// Re-encodes an entry in format 1.
@@ -87,7 +87,7 @@ fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
 }
 
 fn trim(rig: &mut Rig, stream: &str, up_to: u64) {
-    let reply = rig.ask(Op::Append(append_op(stream, command("trim", &up_to.to_be_bytes()))));
+    let reply = rig.request(Op::Append(append_op(stream, command("trim", &up_to.to_be_bytes()))));
     assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
 }
 
@@ -96,7 +96,7 @@ proptest! {
 
     /// After an upgrade, every data directory has format 1 extents followed by format 2 extents for a while.
     #[test]
-    fn a_log_says_the_same_in_either_format_and_in_both(
+    fn log_has_the_same_records_in_either_format_and_in_both(
         appends in prop::collection::vec((0..3usize, 1..3000usize), 1..30),
         trim_to in 0..4u64,
         part in 0..=4usize,
@@ -106,8 +106,8 @@ proptest! {
             append(&mut rig, &name(*stream), &vec![u8::try_from(at).expect("few"); *body_bytes]);
         }
         trim(&mut rig, &name(appends[0].0), trim_to);
-        let (_, extents_count) = written_again(&rig.disk, FORMAT, |_, _, _, _| {});
-        let (old, _) = written_again(&rig.disk, 1, |extent, lsn, frame, payload| {
+        let (_, extents_count) = rewrite_log(&rig.disk, FORMAT, |_, _, _, _| {});
+        let (old, _) = rewrite_log(&rig.disk, 1, |extent, lsn, frame, payload| {
             if extent * 4 < extents_count * part {
                 to_format_1(lsn, frame, payload);
             }
@@ -125,11 +125,11 @@ proptest! {
 }
 
 #[test]
-fn format_1_is_gone_once_its_segments_were_used_again() {
+fn format_1_disappears_once_its_segments_are_recycled() {
     let mut rig = Rig::new();
     append(&mut rig, "kept", b"of format 1");
-    let (disk, _) = written_again(&rig.disk, 1, |_, lsn, frame, payload| to_format_1(lsn, frame, payload));
-    let formats = |disk: &Disk| inspect(&config(), disk).segments.iter().map(|s| s.format).collect::<Vec<_>>();
+    let (disk, _) = rewrite_log(&rig.disk, 1, |_, lsn, frame, payload| to_format_1(lsn, frame, payload));
+    let formats = |disk: &MemoryDisk| inspect(&config(), disk).segments.iter().map(|s| s.format).collect::<Vec<_>>();
     assert_eq!(formats(&disk), [Some(1)]);
     let (mut rig, _) = Rig::recover(disk).expect("format 1 is read");
     let body = vec![b'x'; 500_000];
@@ -138,7 +138,7 @@ fn format_1_is_gone_once_its_segments_were_used_again() {
             append(&mut rig, "bulk", &body);
         }
         trim(&mut rig, "bulk", u64::MAX >> 1);
-        rig.pass(1000);
+        rig.advance_time(1000);
     }
     let formats = formats(&rig.disk);
     assert!(formats.iter().all(|format| *format == Some(FORMAT)), "{formats:?}");
@@ -146,14 +146,14 @@ fn format_1_is_gone_once_its_segments_were_used_again() {
 }
 
 #[test]
-fn what_only_a_later_version_knows_is_refused_and_not_cut_off() {
+fn frames_of_a_newer_version_fail_recovery_without_truncation() {
     let mut rig = Rig::new();
     append(&mut rig, "s", b"acknowledged");
     let is_batch = |frame: &FrameHeader| frame.kind == FrameKind::Batch;
-    let refusal = |what: &dyn Fn(&mut FrameHeader)| {
-        let (disk, _) = written_again(&rig.disk, FORMAT, |_, _, frame, _| {
+    let recovery_error = |change: &dyn Fn(&mut FrameHeader)| {
+        let (disk, _) = rewrite_log(&rig.disk, FORMAT, |_, _, frame, _| {
             if is_batch(frame) {
-                what(frame);
+                change(frame);
             }
         });
         // Truncation would lose acknowledged records, so recovery must fail even if data loss is accepted.
@@ -167,19 +167,19 @@ fn what_only_a_later_version_knows_is_refused_and_not_cut_off() {
         &|frame| frame.flags |= FLAG_PRODUCER,
         &|frame| frame.flags |= FLAG_SPARSE,
     ];
-    for what in later {
-        let refusal = refusal(what);
-        assert!(refusal.contains("is intact, but this version does not know"), "{refusal}");
+    for change in later {
+        let recovery_error = recovery_error(change);
+        assert!(recovery_error.contains("is intact, but this version does not know"), "{recovery_error}");
     }
 }
 
 #[test]
-fn as_many_groups_as_a_shard_may_have_fit_its_first_extent() {
+fn maximum_number_of_groups_fits_the_first_extent() {
     let placement = Placement { groups_count: GROUPS_MAX.into(), shards_count: 1 };
-    let config = ShardConfig { routes: Routes::of_one_node(placement), ..config() };
-    let (mut rig, _) = Rig::recover_with(config.clone(), Disk::default()).expect("an empty log");
+    let config = ShardConfig { routes: Routes::for_single_node(placement), ..config() };
+    let (mut rig, _) = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log");
     let create = Op::CreateBasin { basin: crate::shard::rig::basin(), config: Default::default(), request_key: None };
-    assert!(!matches!(rig.ask(create), Reply::Failed(_)));
+    assert!(!matches!(rig.request(create), Reply::Failed(_)));
     for group in 1..=u32::from(GROUPS_MAX) {
         let mut op = append_op(&format!("s-{group}"), batch(&[b"x"]));
         op.target.group = GroupId(group);

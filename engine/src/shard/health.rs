@@ -20,29 +20,29 @@ mod tests;
 use std::collections::BTreeMap;
 
 use model::mutation::{Mutation, planted};
-use replication::{ReplicaId, Voters};
+use replication::{ReplicaConfig, ReplicaId};
 
 use self::bucket::BucketMonitor;
 use self::disk::DiskMonitor;
-use self::links::Links;
+use self::links::PeerConnections;
 use crate::event::BucketAccess;
 use crate::format::health::{Condition, Conditions, HealthReport};
 
 /// The health of this shard and of its peers.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    pub(crate) links: Links,
+    pub(crate) links: PeerConnections,
     disk: DiskMonitor,
     bucket: BucketMonitor,
     is_drained: bool,
     full_since_us: Option<u64>,
     leaderless_since_us: Option<u64>,
     /// The state of this shard at the last poll.
-    own: Status,
+    own: HealthStatus,
     /// Indexed by [`Condition`].
     probations: [Probation; Condition::ALL.len()],
     /// By group index and voter. Nodes may have different shard counts, so each group has its own reports.
-    replicas: BTreeMap<(usize, ReplicaId), Replica>,
+    replicas: BTreeMap<(usize, ReplicaId), ReplicaHealth>,
     next_poll_us: u64,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Transfer {
 
 /// The health of one shard, with times on the local clock.
 #[derive(Debug, Clone, Copy, Default)]
-struct Status {
+struct HealthStatus {
     conditions: Conditions,
     /// See [`HealthReport::recent`].
     recent: Conditions,
@@ -84,9 +84,9 @@ type Rank = [u64; Condition::ALL.len()];
 
 /// Another node's replica of a group.
 #[derive(Debug, Default)]
-struct Replica {
+struct ReplicaHealth {
     /// Its last report, and the time of arrival.
-    report: Option<(Status, u64)>,
+    report: Option<(HealthStatus, u64)>,
     /// The condition by which it outranks this shard, and since when.
     advantage: Option<(Condition, u64)>,
 }
@@ -139,12 +139,12 @@ impl Health {
     pub(crate) fn record_report(
         &mut self,
         now_us: u64,
-        voters: &Voters,
+        voters: &ReplicaConfig,
         (group, peer): (usize, ReplicaId),
         report: &HealthReport,
     ) {
         self.links.record_echo(now_us, peer, report.is_receiving);
-        let status = Status {
+        let status = HealthStatus {
             conditions: report.conditions,
             recent: report.recent,
             unreachable: unreachable_bits(voters, peer, |voter| report.connected.contains(&voter)),
@@ -159,7 +159,7 @@ impl Health {
     }
 
     /// Updates the conditions of this shard and compares them with those of its peers.
-    pub(crate) fn poll(&mut self, now_us: u64, voters: &Voters, readings: Readings) {
+    pub(crate) fn poll(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) {
         // Multiples of the interval coincide with heartbeats, so an idle node wakes once for both.
         self.next_poll_us = (now_us / POLL_US + 1) * POLL_US;
         self.links.start(now_us);
@@ -168,7 +168,7 @@ impl Health {
         self.leaderless_since_us = readings.lacks_leader.then(|| self.leaderless_since_us.unwrap_or(now_us));
         self.own = self.assess(now_us, voters, readings);
         for group in 0..readings.groups_count {
-            for peer in voters.voting().filter(|peer| *peer != voters.me) {
+            for peer in voters.voter_ids().filter(|peer| *peer != voters.local_id) {
                 let cause = deciding_condition(self.own.rank(), self.status(now_us, group, peer).rank());
                 let cause = cause.filter(|_| self.links.is_connected(now_us, peer));
                 let advantage = &mut self.replicas.entry((group, peer)).or_default().advantage;
@@ -190,14 +190,14 @@ impl Health {
     }
 
     /// Returns the report for `peer`.
-    pub(crate) fn report(&self, now_us: u64, voters: &Voters, peer: ReplicaId) -> HealthReport {
-        let is_connected = |voter: &ReplicaId| *voter != voters.me && self.links.is_connected(now_us, *voter);
+    pub(crate) fn report(&self, now_us: u64, voters: &ReplicaConfig, peer: ReplicaId) -> HealthReport {
+        let is_connected = |voter: &ReplicaId| *voter != voters.local_id && self.links.is_connected(now_us, *voter);
         HealthReport {
             conditions: self.own.conditions,
             recent: self.own.recent,
             is_receiving: self.links.receives_from(now_us, peer),
             probe_age_ms: self.own.probed_us.and_then(|at_us| u16::try_from((now_us - at_us).div_ceil(1000)).ok()),
-            connected: voters.voting().filter(is_connected).collect(),
+            connected: voters.voter_ids().filter(is_connected).collect(),
         }
     }
 
@@ -247,9 +247,9 @@ impl Health {
         planted!(is_worse, BalancingIgnoresHealth => false)
     }
 
-    fn assess(&mut self, now_us: u64, voters: &Voters, readings: Readings) -> Status {
+    fn assess(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) -> HealthStatus {
         let access = planted!(self.bucket.access(now_us), BucketHealthIgnored => BucketAccess::FULL);
-        let unreachable = unreachable_bits(voters, voters.me, |voter| self.links.is_connected(now_us, voter));
+        let unreachable = unreachable_bits(voters, voters.local_id, |voter| self.links.is_connected(now_us, voter));
         let holds = |condition: &Condition| match condition {
             Condition::Stopping => readings.is_stopping,
             Condition::Drained => self.is_drained,
@@ -274,7 +274,7 @@ impl Health {
         });
         let unverified = (readings.has_tier && !self.bucket.is_settled()).then_some(Condition::BucketUnavailable);
         let recent = on_probation.chain(unverified).collect();
-        Status { conditions, recent, unreachable, probed_us: self.bucket.confirmed_us() }
+        HealthStatus { conditions, recent, unreachable, probed_us: self.bucket.confirmed_us() }
     }
 
     /// Returns the condition by which `peer` outranks this shard, if the difference justifies an evacuation now.
@@ -288,8 +288,8 @@ impl Health {
             // Probes that both started after the difference appeared exclude the start or end of a shared outage.
             Condition::BucketUnavailable | Condition::ExpressUnavailable => {
                 let are_both_probed = self.own.probed_us.min(status.probed_us) > Some(since_us);
-                let is_proven = are_both_probed && (!is_relapsing || has_lasted(RELAPSE_SETTLE_US));
-                planted!(is_proven, SharedOutageMovesLeaders => true)
+                let is_verified = are_both_probed && (!is_relapsing || has_lasted(RELAPSE_SETTLE_US));
+                planted!(is_verified, SharedOutageMovesLeaders => true)
             }
             Condition::LogFull => !is_relapsing || has_lasted(RELAPSE_SETTLE_US),
             Condition::LeaderUnreachable | Condition::PeerUnreachable => has_lasted(LINK_SETTLE_US),
@@ -313,16 +313,17 @@ impl Health {
     }
 
     /// Returns the health of a replica. Without a report, it counts as healthy and as connected as this shard.
-    fn status(&self, now_us: u64, group: usize, peer: ReplicaId) -> Status {
-        self.reported(now_us, group, peer).unwrap_or(Status { unreachable: self.own.unreachable, ..Status::default() })
+    fn status(&self, now_us: u64, group: usize, peer: ReplicaId) -> HealthStatus {
+        self.reported(now_us, group, peer)
+            .unwrap_or(HealthStatus { unreachable: self.own.unreachable, ..HealthStatus::default() })
     }
 
-    fn reported(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<Status> {
+    fn reported(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<HealthStatus> {
         self.replicas.get(&(group, peer))?.current(now_us)
     }
 }
 
-impl Status {
+impl HealthStatus {
     fn rank(&self) -> Rank {
         Condition::ALL.map(|condition| {
             if condition == Condition::PeerUnreachable {
@@ -334,8 +335,8 @@ impl Status {
     }
 }
 
-impl Replica {
-    fn current(&self, now_us: u64) -> Option<Status> {
+impl ReplicaHealth {
+    fn current(&self, now_us: u64) -> Option<HealthStatus> {
         self.report.filter(|(_, received_us)| now_us <= received_us + links::TIMEOUT_US).map(|(status, _)| status)
     }
 }
@@ -386,9 +387,9 @@ fn link_severity(unreachable: u32) -> u64 {
 }
 
 /// Returns [`Status::unreachable`] for `node`.
-fn unreachable_bits(voters: &Voters, node: ReplicaId, is_connected: impl Fn(ReplicaId) -> bool) -> u32 {
-    let bit = |voter: ReplicaId| 1_u32 << voters.voting().filter(|other| *other < voter).count().min(31);
-    voters.voting().filter(|voter| *voter != node && !is_connected(*voter)).fold(0, |bits, voter| bits | bit(voter))
+fn unreachable_bits(voters: &ReplicaConfig, node: ReplicaId, is_connected: impl Fn(ReplicaId) -> bool) -> u32 {
+    let bit = |voter: ReplicaId| 1_u32 << voters.voter_ids().filter(|other| *other < voter).count().min(31);
+    voters.voter_ids().filter(|voter| *voter != node && !is_connected(*voter)).fold(0, |bits, voter| bits | bit(voter))
 }
 
 const POLL_US: u64 = 250_000;

@@ -3,12 +3,12 @@
 
 use model::{GroupId, ShardId};
 
-use crate::format::extent::{ExtentHeader, prove_frames};
+use crate::format::extent::{ExtentHeader, verify_frames};
 use crate::log::recovery::{CheckpointCopy, format_of_segment};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::shard::group::Agreed;
-use crate::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig, segment_header};
-use crate::stream::state::Life;
+use crate::shard::group::AppliedState;
+use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, segment_header};
+use crate::stream::state::Lifecycle;
 
 /// An extent as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct ExtentReport {
     /// The byte offset of the extent in its segment file.
     pub offset: u64,
     /// True if every frame in the extent is intact.
-    pub is_whole: bool,
+    pub is_intact: bool,
 }
 
 /// A segment as stored on disk.
@@ -66,7 +66,7 @@ pub struct ShardReport {
     /// The segments, in order.
     pub segments: Vec<SegmentReport>,
     /// The result that recovery would produce.
-    pub recovery: Result<Recovered, RecoveryError>,
+    pub recovery: Result<RecoverySummary, RecoveryError>,
     /// The basins. Empty unless the shard hosts the metadata group.
     pub basins: Vec<BasinReport>,
     /// The streams, ordered by group and then by catalog slot.
@@ -83,23 +83,23 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
         shard: config.shard,
         checkpoint_bytes: CheckpointCopy::ALL.into_iter().find_map(|copy| image.checkpoint(copy)).map(<[u8]>::len),
         segments,
-        recovery: Ok(Recovered::default()),
+        recovery: Ok(RecoverySummary::default()),
         basins: Vec::new(),
         streams: Vec::new(),
     };
     match Shard::recover(config.clone(), image) {
-        Err(refusal) => report.recovery = Err(refusal),
+        Err(error) => report.recovery = Err(error),
         Ok((shard, recovered)) => {
             report.recovery = Ok(recovered);
-            let basins = shard.state.groups.iter().flat_map(|group| group.agreed.metadata.iter());
+            let basins = shard.state.groups.iter().flat_map(|group| group.applied.metadata.iter());
             report.basins = basins.map(|b| BasinReport { id: b.info.id.0, name: b.info.name.to_string() }).collect();
             for group in &shard.state.groups {
-                report.streams.extend(group.agreed.catalog.from_place(0).map(|(_, stream)| StreamReport {
+                report.streams.extend(group.applied.catalog.streams_from_slot(0).map(|(_, stream)| StreamReport {
                     basin_id: stream.basin.0,
                     name: stream.name.to_string(),
                     trim_point: stream.trim_point,
                     tail: stream.tail.seq_num,
-                    is_deleting: stream.life == Life::Deleting,
+                    is_deleting: stream.lifecycle == Lifecycle::Deleting,
                 }));
             }
         }
@@ -112,22 +112,22 @@ fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentN
     let format = format_of_segment(image, segment, &segment_header(config));
     let bytes = image.bytes(segment);
     let mut extents = Vec::new();
-    if !geometry.holds(segment) {
+    if !geometry.is_addressable(segment) {
         return SegmentReport { segment, format, extents };
     }
     let mut at = BLOCK_BYTES;
     while let Some(rest) = bytes.get(at..).filter(|r| !r.is_empty()) {
-        let place = Lsn(geometry.start(segment).0 - BLOCK_BYTES as u64 + at as u64);
-        let header = ExtentHeader::decode(rest).map(|(header, _)| header).filter(|header| header.lsn == place);
+        let lsn = Lsn(geometry.start(segment).0 - BLOCK_BYTES as u64 + at as u64);
+        let header = ExtentHeader::decode(rest).map(|(header, _)| header).filter(|header| header.lsn == lsn);
         // After a corrupt header, the next extent may start at any block. Extents from before the file was recycled
         // have other LSNs.
         let Some(header) = header else {
             at += BLOCK_BYTES;
             continue;
         };
-        let is_whole = prove_frames(&header, rest).is_ok();
-        extents.push(ExtentReport { header, offset: at as u64, is_whole });
-        at += if is_whole { header.extent_bytes() } else { BLOCK_BYTES };
+        let is_intact = verify_frames(&header, rest).is_ok();
+        extents.push(ExtentReport { header, offset: at as u64, is_intact });
+        at += if is_intact { header.extent_bytes() } else { BLOCK_BYTES };
     }
     SegmentReport { segment, format, extents }
 }
@@ -142,7 +142,7 @@ pub struct ReplicaReport {
     /// True if the replica is the Raft leader.
     pub is_leader: bool,
     /// True if the replica serves requests: it leads and has applied everything that earlier leaders committed.
-    pub serves: bool,
+    pub is_serving: bool,
     /// The index of the last applied entry.
     pub applied_index: u64,
     /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
@@ -156,7 +156,7 @@ impl Shard {
             group: group.id,
             term: group.replica.term(),
             is_leader: group.replica.is_leader(),
-            serves: group.lead.is_some(),
+            is_serving: group.leader_state.is_some(),
             applied_index: group.applied_index,
             is_exact: group.is_exact(),
         })
@@ -166,13 +166,13 @@ impl Shard {
     /// record locations and timer deadlines.
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
-        let Some(at) = self.state.group(group) else { return 0 };
-        let Agreed { catalog, metadata, tokens, tiered } = &self.state.groups[at].agreed;
+        let Some(at) = self.state.group_index(group) else { return 0 };
+        let AppliedState { catalog, metadata, tokens, tiered } = &self.state.groups[at].applied;
         let mut sum = 0;
         let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
-        for (_, s) in catalog.from_place(0).filter(|(_, stream)| !catalog.is_leaving(stream.basin)) {
+        for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
-            add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.life)));
+            add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
         }
         metadata.iter().for_each(|basin| add(format!("{basin:?}")));
         tokens.iter().for_each(|token| add(format!("{token:?}")));

@@ -8,38 +8,38 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use model::GroupId;
-use replication::{Descriptor, EntryHead};
+use replication::{Descriptor, EntryHeader};
 
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::Lsn;
 
 /// The most recently applied entries of a group, with consecutive indexes.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct RetainedEntries {
     first_index: u64,
-    entries: VecDeque<Written>,
+    entries: VecDeque<RetainedEntry>,
 }
 
 /// The header and location of a retained entry.
 #[derive(Debug)]
-pub(crate) struct Written {
+pub(crate) struct RetainedEntry {
     pub(crate) term: u64,
     pub(crate) descriptor: Option<Descriptor>,
     /// The LSN of the entry's extent.
     pub(crate) lsn: Lsn,
     /// The range in the extent from the start of the entry's first frame to the end of its last. See
     /// [`extract_entry_frames`].
-    pub(crate) within: Range<u32>,
+    pub(crate) frames_range: Range<u32>,
     /// The time at which the extent was submitted to the disk.
     pub(crate) submitted_us: u64,
 }
 
-impl Kept {
+impl RetainedEntries {
     /// Adds an entry, replacing any entries at or after `index`. Evicts the oldest entries beyond `entries_max`.
-    pub(crate) fn push(&mut self, index: u64, entry: Written, entries_max: usize) {
+    pub(crate) fn push(&mut self, index: u64, entry: RetainedEntry, entries_max: usize) {
         // A gap means that a snapshot skipped the entries in between, so start over.
-        let stays = self.position(index).filter(|stays| *stays <= self.entries.len());
-        self.entries.truncate(stays.unwrap_or(0));
+        let kept_count = self.position(index).filter(|kept_count| *kept_count <= self.entries.len());
+        self.entries.truncate(kept_count.unwrap_or(0));
         self.entries.drain(..(self.entries.len() + 1).saturating_sub(entries_max.max(1)));
         self.first_index = index - self.entries.len() as u64;
         self.entries.push_back(entry);
@@ -49,17 +49,17 @@ impl Kept {
         }
     }
 
-    pub(crate) fn get(&self, head: &EntryHead) -> Option<&Written> {
+    pub(crate) fn get(&self, head: &EntryHeader) -> Option<&RetainedEntry> {
         self.entries.get(self.position(head.index)?).filter(|entry| entry.head(head.index) == *head)
     }
 
     /// Returns the entry with this index, or the first one after it.
-    pub(crate) fn first_from(&self, index: u64) -> Option<&Written> {
+    pub(crate) fn first_from(&self, index: u64) -> Option<&RetainedEntry> {
         self.entries.get(self.position(index).unwrap_or(0))
     }
 
     /// Returns the Raft headers of the entries, in order.
-    pub(crate) fn heads(&self) -> impl DoubleEndedIterator<Item = EntryHead> + '_ {
+    pub(crate) fn heads(&self) -> impl DoubleEndedIterator<Item = EntryHeader> + '_ {
         self.entries.iter().enumerate().map(|(at, entry)| entry.head(self.first_index + at as u64))
     }
 
@@ -68,15 +68,15 @@ impl Kept {
     }
 }
 
-impl Written {
-    const fn head(&self, index: u64) -> EntryHead {
-        EntryHead { term: self.term, index, descriptor: self.descriptor }
+impl RetainedEntry {
+    const fn head(&self, index: u64) -> EntryHeader {
+        EntryHeader { term: self.term, index, descriptor: self.descriptor }
     }
 }
 
 /// Extracts an entry's frames, without copying, from log slices that start with its first frame and end with its last.
 /// Returns `None` if a frame header is corrupt.
-pub(crate) fn sift(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -> Option<Vec<Bytes>> {
+pub(crate) fn extract_entry_frames(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -> Option<Vec<Bytes>> {
     if pieces.iter().map(Bytes::len).sum::<usize>() == descriptor.frames_bytes as usize {
         return Some(pieces);
     }
@@ -89,11 +89,11 @@ pub(crate) fn sift(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -
         };
         let header = header.ok()?;
         let is_own = header.group == group && matches!(header.kind, FrameKind::Batch | FrameKind::Control);
-        let mut left = header.frame_bytes();
-        while left > 0 {
+        let mut remaining = header.frame_bytes();
+        while remaining > 0 {
             let piece = pieces.front_mut()?;
-            let part = piece.split_to(left.min(piece.len()));
-            left -= part.len();
+            let part = piece.split_to(remaining.min(piece.len()));
+            remaining -= part.len();
             own.extend(is_own.then_some(part));
             if piece.is_empty() {
                 pieces.pop_front();
@@ -103,18 +103,22 @@ pub(crate) fn sift(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -
     Some(own)
 }
 
-const _: () = assert!(size_of::<Written>() <= 48);
+const _: () = assert!(size_of::<RetainedEntry>() <= 48);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_kept_without_a_gap_and_not_too_many() {
-        let mut kept = Kept::default();
+    fn retained_entries_are_consecutive_and_bounded() {
+        let mut retained = RetainedEntries::default();
         let mut push = |index, term| {
-            kept.push(index, Written { term, descriptor: None, lsn: Lsn(0), within: 0..0, submitted_us: 0 }, 3);
-            kept.heads().map(|head| (head.index, head.term)).collect::<Vec<_>>()
+            retained.push(
+                index,
+                RetainedEntry { term, descriptor: None, lsn: Lsn(0), frames_range: 0..0, submitted_us: 0 },
+                3,
+            );
+            retained.heads().map(|head| (head.index, head.term)).collect::<Vec<_>>()
         };
         assert_eq!([5, 6, 7, 8].map(|index| push(index, 1))[3], [(6, 1), (7, 1), (8, 1)]);
         assert_eq!(push(7, 2), [(6, 1), (7, 2)]);
@@ -123,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_an_entry_are_found_among_others_wherever_pieces_meet() {
+    fn entry_frames_are_extracted_across_slice_boundaries() {
         let frame = |kind, group| {
             let header = FrameHeader { payload_bytes: 9, ..FrameHeader::new(kind, GroupId(group)) };
             [&header.encode()[..], b"a payload"].concat()
@@ -132,15 +136,15 @@ mod tests {
         let others = [frame(FrameKind::Batch, 2), frame(FrameKind::Moved, 1), frame(FrameKind::HardState, 1)];
         let mut log = [&first[..], &others.concat(), &last].concat();
         let descriptor = Descriptor { frames_count: 2, frames_bytes: 146, frames_crc: 0 };
-        let sifted = |log: &[u8], piece_bytes| {
+        let extracted = |log: &[u8], piece_bytes| {
             let pieces = log.chunks(piece_bytes).map(Bytes::copy_from_slice).collect();
-            sift(pieces, GroupId(1), descriptor).map(|own| own.concat())
+            extract_entry_frames(pieces, GroupId(1), descriptor).map(|own| own.concat())
         };
         for piece_bytes in 1..=log.len() {
-            assert_eq!(sifted(&log, piece_bytes), Some([&first[..], &last].concat()));
+            assert_eq!(extracted(&log, piece_bytes), Some([&first[..], &last].concat()));
         }
-        assert_eq!(sifted(&log[..log.len() - 1], 100), None);
+        assert_eq!(extracted(&log[..log.len() - 1], 100), None);
         log[first.len() + 8] = 1;
-        assert_eq!(sifted(&log, 100), None, "a corrupt header must not pass as a frame of the entry");
+        assert_eq!(extracted(&log, 100), None, "a corrupt header must not pass as a frame of the entry");
     }
 }

@@ -12,15 +12,15 @@ use model::{Batch, FencingToken};
 
 use crate::event::{Effects, LeaseInfo, LeaseRequest, Now, Reply, ReplyTo, Target};
 use crate::shard::Shard;
-use crate::shard::append::{Place, Purpose, Refusal};
-use crate::shard::group::Ticket;
-use crate::shard::stage::Answer;
-use crate::stream::admit::{Conditions, admit};
-use crate::stream::lease::{Held, Lease};
+use crate::shard::append::{PendingFailure, StreamRef, WritePurpose};
+use crate::shard::group::ApplyPoint;
+use crate::shard::stage::BatchReply;
+use crate::stream::admit::{AppendConditions, admit};
+use crate::stream::lease::{Lease, LeaseGrant};
 use crate::stream::op::ControlOp;
 
 impl Shard {
-    pub(crate) fn lease(
+    pub(crate) fn handle_lease(
         &mut self,
         now: Now,
         to: ReplyTo,
@@ -28,8 +28,8 @@ impl Shard {
         request: LeaseRequest,
         effects: &mut Effects,
     ) {
-        if let Err(refusal) = self.try_lease(now, to, target, request, effects) {
-            self.fail(to, refusal, effects);
+        if let Err(failure) = self.try_lease(now, to, target, request, effects) {
+            self.fail(to, failure, effects);
         }
     }
 
@@ -40,82 +40,90 @@ impl Shard {
         target: &Target,
         request: LeaseRequest,
         effects: &mut Effects,
-    ) -> Result<(), Refusal> {
-        let place = self.existing_place(target)?;
-        let held = self.lease_of(now, place);
-        let stream = self.stream(place);
-        let ticket = self.ticket(place);
-        let in_force = stream.token().cloned();
+    ) -> Result<(), PendingFailure> {
+        let stream_ref = self.require_stream(target)?;
+        let held = self.lease_of(now, stream_ref);
+        let stream = self.stream(stream_ref);
+        let apply_point = self.apply_point(stream_ref);
+        let current_token = stream.token().cloned();
         let is_ours = |token: &FencingToken| {
-            held.is_some() && (in_force.as_ref() == Some(token) || Mutation::LeaseRenewedByAnybody.is_on())
+            held.is_some() && (current_token.as_ref() == Some(token) || Mutation::LeaseTokenNotChecked.is_on())
         };
-        let refused = match &request {
+        let immediate_reply = match &request {
             LeaseRequest::Inspect => Some(Reply::Lease(held.clone())),
             LeaseRequest::Acquire { .. } => {
-                held.clone().filter(|_| !Mutation::LeaseGivenTwice.is_on()).map(Reply::LeaseHeld)
+                held.clone().filter(|_| !Mutation::LeaseGrantedTwice.is_on()).map(Reply::LeaseHeld)
             }
             LeaseRequest::Renew { token, .. } | LeaseRequest::Release { token } => {
                 (!is_ours(token)).then_some(Reply::LeaseLost)
             }
         };
-        if let Some(reply) = refused {
-            self.reply_after(planted!(ticket, LeaseHeldEarly => Ticket::AT_ONCE), to, reply, effects);
+        if let Some(reply) = immediate_reply {
+            self.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::IMMEDIATE), to, reply, effects);
             return Ok(());
         }
-        self.check_space(Purpose::Change)?;
+        self.check_space(WritePurpose::Control)?;
         match (request, held) {
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
-                let generation = self.stream(place).lease().map_or(1, Lease::next_generation);
+                let generation = self.stream(stream_ref).lease().map_or(1, Lease::next_generation);
                 let generation = generation - u64::from(Mutation::LeaseGenerationReused.is_on());
                 if !Mutation::LeaseWithoutItsFence.is_on() {
-                    self.stage_fence(now, place, &token, Answer::Nobody)?;
+                    self.stage_fence(now, stream_ref, &token, BatchReply::NoReply)?;
                 }
-                self.stage_lease(now, place, Held { holder, duration }, generation, to, effects);
+                self.stage_lease(now, stream_ref, LeaseGrant { holder, duration }, generation, to, effects);
             }
             (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
                 let duration = duration.filter(|_| !Mutation::LeaseRenewalUnwritten.is_on()).unwrap_or(before);
-                self.stage_lease(now, place, Held { holder, duration }, generation, to, effects);
+                self.stage_lease(now, stream_ref, LeaseGrant { holder, duration }, generation, to, effects);
             }
             (LeaseRequest::Release { .. }, _) => {
-                self.stage_fence(now, place, &FencingToken::empty(), Answer::With(to, Box::new(Reply::Done)))?;
+                self.stage_fence(now, stream_ref, &FencingToken::empty(), BatchReply::With(to, Box::new(Reply::Done)))?;
             }
-            (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => unreachable!("these requests were rejected or served above"),
+            (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => {
+                unreachable!("these requests were rejected or served above")
+            }
         }
         Ok(())
     }
 
-    fn lease_of(&self, now: Now, place: Place) -> Option<LeaseInfo> {
-        let lease = self.stream(place).lease()?;
-        self.state.groups[place.0].lead.as_ref()?.leases.held(place.1, lease, now.mono_us)
+    fn lease_of(&self, now: Now, stream_ref: StreamRef) -> Option<LeaseInfo> {
+        let lease = self.stream(stream_ref).lease()?;
+        self.state.groups[stream_ref.0].leader_state.as_ref()?.leases.active_lease(stream_ref.1, lease, now.mono_us)
     }
 
     /// Stages a fence record. A token that differs from the current one ends the lease.
-    fn stage_fence(&mut self, now: Now, place: Place, token: &FencingToken, answer: Answer) -> Result<(), Refusal> {
-        let batch = fence(token, now.wall_ms);
-        let conditions = Conditions { match_seq_num: None, fencing_token: None };
-        let stream = self.state.groups[place.0].view(place.1).expect("the stream was just resolved");
-        let ticket = Ticket { group: place.0, index: stream.touched() };
+    fn stage_fence(
+        &mut self,
+        now: Now,
+        stream_ref: StreamRef,
+        token: &FencingToken,
+        pending_reply: BatchReply,
+    ) -> Result<(), PendingFailure> {
+        let batch = fence_batch(token, now.wall_ms);
+        let conditions = AppendConditions { match_seq_num: None, fencing_token: None };
+        let stream = self.state.groups[stream_ref.0].view(stream_ref.1).expect("the stream was just resolved");
+        let apply_point = ApplyPoint { group: stream_ref.0, index: stream.last_index() };
         let admitted = admit(stream, &batch, conditions, now.wall_ms, &mut self.timestamps);
-        let admitted = admitted.map_err(|rejected| (rejected.into(), ticket))?;
-        self.stage_batch(now, place, &batch, admitted, (answer, now.mono_us));
+        let admitted = admitted.map_err(|rejected| (rejected.into(), apply_point))?;
+        self.stage_batch(now, stream_ref, &batch, admitted, (pending_reply, now.mono_us));
         Ok(())
     }
 
     fn stage_lease(
         &mut self,
         now: Now,
-        (group, id): Place,
-        held: Held,
+        (group, id): StreamRef,
+        held: LeaseGrant,
         generation: u64,
         to: ReplyTo,
         effects: &mut Effects,
     ) {
         let index = self.state.groups[group].next_index();
-        let (ahead, agreed) = self.state.groups[group].faces();
-        ahead.streams.put_lease(&agreed.catalog, id, held.clone(), generation, index);
-        self.state.groups[group].lead().leases.put(id, generation, held.duration, now.mono_us);
+        let (pending, applied) = self.state.groups[group].pending_and_applied();
+        pending.streams.put_lease(&applied.catalog, id, held.clone(), generation, index);
+        self.state.groups[group].leader_state().leases.put(id, generation, held.duration, now.mono_us);
         let mut reply = Some((to, Reply::Lease(self.lease_of(now, (group, id)))));
-        if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseToldEarly.is_on()) {
+        if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
             effects.reply(to, reply);
         }
         self.stage_control(group, ControlOp::PutLease { id, held, generation }, reply);
@@ -123,7 +131,7 @@ impl Shard {
 }
 
 /// Returns a batch with one fence command. It is valid for any stream, because commands are never encrypted.
-fn fence(token: &FencingToken, now_ms: u64) -> Batch {
+fn fence_batch(token: &FencingToken, now_ms: u64) -> Batch {
     let mut raw = FENCE_HEADER.to_vec();
     raw.extend_from_slice(token.as_str().as_bytes());
     let headers = Span::new(0, FENCE_HEADER.len()).expect("small");

@@ -4,13 +4,13 @@ use model::{Failure, FencingToken, Rejected};
 
 use super::rig::{Rig, append_op, command, target};
 use crate::event::{LeaseInfo, LeaseRequest, Op, Reply};
-use crate::stream::row::row_there_and_back;
+use crate::stream::row::round_trip_row;
 
 fn token(text: &str) -> FencingToken {
     FencingToken::try_from(text).expect("a token")
 }
 
-fn show(reply: Reply) -> String {
+fn describe(reply: Reply) -> String {
     let info = |lease: LeaseInfo| {
         format!(
             "{} #{} for {} of {}",
@@ -37,7 +37,7 @@ fn show(reply: Reply) -> String {
 
 /// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`,
 /// `fence TOKEN`, `pass MS`, `restart`, `delete` or `create`.
-fn act(mut rig: Rig, line: &str) -> (Rig, String) {
+fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
     let words: Vec<&str> = line.split(' ').collect();
     let ms = |text: &str| text.parse::<u64>().expect("a number");
     let duration = |text: &str| ms(text).try_into().expect("a duration");
@@ -57,38 +57,38 @@ fn act(mut rig: Rig, line: &str) -> (Rig, String) {
         ["append", given] => {
             return {
                 let reply = rig.append_if("s", None, Some(given));
-                (rig, show(reply))
+                (rig, describe(reply))
             };
         }
         ["fence", given] => Op::Append(append_op("s", command("fence", given.as_bytes()))),
         ["create"] => Op::CreateStream { target: target("s"), spec: super::rig::spec(), request_key: None },
         ["delete"] => Op::DeleteStream { target: target("s") },
         ["pass", for_ms] => {
-            rig.pass(ms(for_ms));
+            rig.advance_time(ms(for_ms));
             return (rig, String::new());
         }
         // The new process has a different monotonic clock, so the elapsed time is lost.
         ["restart"] => return (Rig::recover(rig.disk).expect("the log is intact").0, String::new()),
         _ => panic!("{line}"),
     };
-    let reply = rig.ask(op);
-    let shown = if matches!(reply, Reply::Stream(..)) { String::new() } else { show(reply) };
-    (rig, shown)
+    let reply = rig.request(op);
+    let outcome = if matches!(reply, Reply::Stream(..)) { String::new() } else { describe(reply) };
+    (rig, outcome)
 }
 
 #[track_caller]
 fn check(script: &str) {
-    let (mut rig, _) = act(Rig::new(), "create");
+    let (mut rig, _) = run_command(Rig::new(), "create");
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let (what, expected) = line.split_once(" -> ").unwrap_or((line, ""));
-        let shown;
-        (rig, shown) = act(rig, what);
-        assert_eq!(shown, expected, "{line}\nin{script}");
+        let (command_line, expected) = line.split_once(" -> ").unwrap_or((line, ""));
+        let outcome;
+        (rig, outcome) = run_command(rig, command_line);
+        assert_eq!(outcome, expected, "{line}\nin{script}");
     }
 }
 
 #[test]
-fn one_holds_it_at_a_time() {
+fn lease_has_one_holder_at_a_time() {
     check(
         "look -> free
          acquire a 5000 ta -> a #1 for 5000 of 5000
@@ -103,7 +103,7 @@ fn one_holds_it_at_a_time() {
 }
 
 #[test]
-fn what_is_not_renewed_runs_out_and_may_be_taken() {
+fn unrenewed_lease_expires_and_can_be_acquired() {
     check(
         "acquire a 2000 ta -> a #1 for 2000 of 2000
          pass 1500
@@ -124,7 +124,7 @@ fn what_is_not_renewed_runs_out_and_may_be_taken() {
 }
 
 #[test]
-fn a_renewal_may_change_how_long_it_holds() {
+fn renewal_may_change_the_duration() {
     check(
         "acquire a 2000 ta -> a #1 for 2000 of 2000
          renew tb -> lost
@@ -138,7 +138,7 @@ fn a_renewal_may_change_how_long_it_holds() {
 }
 
 #[test]
-fn a_release_frees_it_and_ends_its_token() {
+fn release_frees_the_lease_and_invalidates_its_token() {
     check(
         "acquire a 60000 ta -> a #1 for 60000 of 60000
          release tb -> lost
@@ -151,7 +151,7 @@ fn a_release_frees_it_and_ends_its_token() {
 }
 
 #[test]
-fn whoever_sets_another_token_ends_it() {
+fn fence_with_another_token_ends_the_lease() {
     check(
         "acquire a 60000 ta -> a #1 for 60000 of 60000
          fence ta -> at 1
@@ -168,7 +168,7 @@ fn whoever_sets_another_token_ends_it() {
 }
 
 #[test]
-fn after_a_restart_it_holds_for_all_of_its_time_and_a_second() {
+fn restart_extends_a_lease_to_its_full_duration_plus_a_second() {
     check(
         "acquire a 5000 ta -> a #1 for 5000 of 5000
          pass 4000
@@ -195,7 +195,7 @@ fn after_a_restart_it_holds_for_all_of_its_time_and_a_second() {
 }
 
 #[test]
-fn a_deleted_stream_takes_it_along() {
+fn deleting_a_stream_deletes_its_lease() {
     check(
         "acquire a 60000 ta -> a #1 for 60000 of 60000
          delete -> done
@@ -210,8 +210,8 @@ fn a_deleted_stream_takes_it_along() {
 }
 
 #[test]
-fn requests_of_one_burst_are_judged_by_what_is_on_its_way() {
-    let (mut rig, _) = act(Rig::new(), "create");
+fn requests_in_one_burst_see_pending_state() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
     let acquire = |holder: &str, given: &str| Op::Lease {
         target: target("s"),
         request: LeaseRequest::Acquire {
@@ -227,13 +227,13 @@ fn requests_of_one_burst_are_judged_by_what_is_on_its_way() {
         "no reply is sent before the lease is durable"
     );
     rig.settle();
-    assert_eq!(show(rig.replies.remove(&first).expect("a reply was sent")), "a #1 for 5000 of 5000");
-    assert_eq!(show(rig.replies.remove(&second).expect("a reply was sent")), "held by a #1 for 5000 of 5000");
+    assert_eq!(describe(rig.replies.remove(&first).expect("a reply was sent")), "a #1 for 5000 of 5000");
+    assert_eq!(describe(rig.replies.remove(&second).expect("a reply was sent")), "held by a #1 for 5000 of 5000");
 }
 
 #[test]
-fn a_crash_before_it_is_durable_leaves_neither_lease_nor_fence() {
-    let (mut rig, _) = act(Rig::new(), "create");
+fn crash_before_durability_leaves_neither_lease_nor_fence() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
     rig.send(Op::Lease {
         target: target("s"),
         request: LeaseRequest::Acquire {
@@ -244,21 +244,21 @@ fn a_crash_before_it_is_durable_leaves_neither_lease_nor_fence() {
     });
     rig.step(crate::event::Event::BurstEnd);
     assert!(!rig.writes.is_empty());
-    let (rig, shown) = act(Rig::recover(rig.disk).expect("the log is intact").0, "look");
-    assert_eq!(shown, "free");
-    assert_eq!(act(rig, "append ").1, "at 0", "the current token is empty");
+    let (rig, outcome) = run_command(Rig::recover(rig.disk).expect("the log is intact").0, "look");
+    assert_eq!(outcome, "free");
+    assert_eq!(run_command(rig, "append ").1, "at 0", "the current token is empty");
 }
 
 #[test]
-fn a_row_of_a_checkpoint_has_it_and_an_old_row_has_none() {
+fn lease_round_trips_through_a_checkpoint_row() {
     for script in [&["acquire a 5000 ta"][..], &["acquire a 5000 ta", "release ta"], &[]] {
-        let mut rig = act(Rig::new(), "create").0;
+        let mut rig = run_command(Rig::new(), "create").0;
         for line in script {
-            rig = act(rig, line).0;
+            rig = run_command(rig, line).0;
         }
-        let place = rig.shard.find(&target("s")).ok().flatten().expect("the stream exists");
-        let stream = rig.shard.stream(place).agreed;
-        let read = row_there_and_back(stream);
+        let stream_ref = rig.shard.find_stream(&target("s")).ok().flatten().expect("the stream exists");
+        let stream = rig.shard.stream(stream_ref).applied;
+        let read = round_trip_row(stream);
         assert_eq!(read.lease, stream.lease);
         assert_eq!((&read.token, read.cipher, read.tail), (&stream.token, stream.cipher, stream.tail));
         assert_eq!(read.lease.is_some(), !script.is_empty(), "a stream that never had a lease stores none");
@@ -266,7 +266,7 @@ fn a_row_of_a_checkpoint_has_it_and_an_old_row_has_none() {
 }
 
 #[test]
-fn a_foreign_fence_ends_a_lease_that_is_on_its_way() {
+fn foreign_fence_ends_a_pending_lease() {
     let mut rig = Rig::new();
     rig.append("s", &[b"x"]);
     let acquire = |holder: &str, given: &str| {
@@ -277,6 +277,6 @@ fn a_foreign_fence_ends_a_lease_that_is_on_its_way() {
     rig.send(Op::Append(append_op("s", command("fence", b"other"))));
     let second = rig.send(acquire("b", "t2"));
     rig.settle();
-    let mut told = |token| show(rig.replies.remove(&token).expect("a reply was sent"));
-    assert_eq!([told(first), told(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
+    let mut outcome_of = |token| describe(rig.replies.remove(&token).expect("a reply was sent"));
+    assert_eq!([outcome_of(first), outcome_of(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
 }

@@ -19,14 +19,14 @@ use crate::shard::Shard;
 #[derive(Debug, Default)]
 pub(crate) struct LogRetention {
     /// By the position of the group, and the follower.
-    followers: BTreeMap<(usize, ReplicaId), Follower>,
+    followers: BTreeMap<(usize, ReplicaId), RetainedFollower>,
     /// Segments that are protected from recycling: all that exist within `range`, which is inclusive.
     segments: BTreeSet<SegmentNo>,
     range: Option<(SegmentNo, SegmentNo)>,
 }
 
 #[derive(Debug)]
-struct Follower {
+struct RetainedFollower {
     snapshot_index: u64,
     /// When the follower requested that snapshot.
     requested_us: u64,
@@ -50,7 +50,8 @@ impl Shard {
             return;
         }
         let snapshot_index = self.state.groups[group].applied_index;
-        followers.insert((group, follower), Follower { snapshot_index, requested_us: now_us, holds_segments: true });
+        followers
+            .insert((group, follower), RetainedFollower { snapshot_index, requested_us: now_us, holds_segments: true });
         self.poll_log_retention();
     }
 
@@ -59,7 +60,7 @@ impl Shard {
         if self.peers.retention.is_empty() {
             return;
         }
-        let (is_short, current) = (self.needs_trimmed(), self.space.current());
+        let (is_short, current) = (self.needs_trimmed_space(), self.space.current());
         let Self { peers, state, config, geometry, .. } = self;
         let mut entries_left = config.index_bytes_max as u64 / ENTRY_BYTES;
         let (mut retained_after, mut first_segment) = (BTreeMap::<usize, Option<u64>>::new(), None::<SegmentNo>);
@@ -90,7 +91,7 @@ impl Shard {
             return;
         }
         let wanted = range.into_iter().flat_map(|(first, last)| (first.0..=last.0).map(SegmentNo));
-        let wanted: BTreeSet<_> = wanted.filter(|segment| space.has(*segment)).collect();
+        let wanted: BTreeSet<_> = wanted.filter(|segment| space.contains(*segment)).collect();
         wanted.difference(&peers.retention.segments).for_each(|segment| space.retain(geometry.start(*segment)));
         peers.retention.segments.difference(&wanted).for_each(|segment| space.release(geometry.start(*segment)));
         peers.retention.segments = wanted;

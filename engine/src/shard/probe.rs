@@ -9,18 +9,18 @@ use replication::ReplicaId;
 
 use crate::event::{Now, Reply};
 use crate::shard::Shard;
-use crate::shard::follow::not_leading;
+use crate::shard::follow::not_leader_reply;
 use crate::shard::group::Group;
 
 impl Shard {
     /// Returns the reply to [`Op::Probe`](crate::event::Op::Probe).
     pub(crate) fn probe(&self, now: Now, group: GroupId, needs_all: bool) -> Reply {
-        if needs_all && !self.config.voters.all.iter().all(|id| self.is_reachable(now, *id)) {
-            return not_leading();
+        if needs_all && !self.config.voters.members.iter().all(|id| self.is_reachable(now, *id)) {
+            return not_leader_reply();
         }
-        let group = self.state.group(group).map(|at| &self.state.groups[at]);
-        let group = group.filter(|group| group.lead.is_some() && self.can_commit(now, group));
-        group.map_or_else(not_leading, |group| Reply::Applied(group.committed))
+        let group = self.state.group_index(group).map(|at| &self.state.groups[at]);
+        let group = group.filter(|group| group.leader_state.is_some() && self.can_commit(now, group));
+        group.map_or_else(not_leader_reply, |group| Reply::Applied(group.committed))
     }
 
     /// Returns true if a quorum of reachable voters holds every committed entry, and no entry is stuck uncommitted.
@@ -30,17 +30,17 @@ impl Shard {
         let voters = &self.config.voters;
         let uncommitted_count = group.replica.last_index().saturating_sub(group.committed);
         let current_count = voters
-            .voting()
+            .voter_ids()
             .filter(|id| self.is_reachable(now, *id))
             .filter(|id| group.replica.lag(*id).is_some_and(|lag| lag <= uncommitted_count))
             .count();
         let pending_since_us = group.log.submitted_us(group.committed + 1).filter(|_| uncommitted_count > 0);
         let is_stalled = pending_since_us.is_some_and(|since_us| now.mono_us.saturating_sub(since_us) > STALL_US);
-        2 * current_count > voters.voting().count() && !is_stalled
+        2 * current_count > voters.voter_ids().count() && !is_stalled
     }
 
     fn is_reachable(&self, now: Now, replica: ReplicaId) -> bool {
-        replica == self.config.voters.me || self.peers.health.links.is_responsive(now.mono_us, replica)
+        replica == self.config.voters.local_id || self.peers.health.links.is_responsive(now.mono_us, replica)
     }
 }
 

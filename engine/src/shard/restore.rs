@@ -16,25 +16,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::{BasinInfo, GroupId, Position, StreamId};
 use replication::HardState;
-use table::{Builder, Edit, FileId, Manifest, Place, Row, TableId};
+use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
 pub use tiering::inventory::TieredGroup;
 use tiering::lineage::{RESTORE_TERM_STEP, restores_between};
 use tiering::{Chunk, ChunkId};
 
 use crate::format::catalog;
-use crate::format::checkpoint::{ColdSegments, End, GroupRow, Head, PieceKind, Pieces, TieredSegments, next_piece};
+use crate::format::checkpoint::{
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments, next_piece,
+};
 use crate::format::codec::{Reader, Writer};
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::ShardConfig;
 use crate::shard::checkpoint::put_tiered;
-use crate::shard::copy::Came;
-use crate::shard::restore::adopt::{Adopted, Candidate, Losses, adopt};
-use crate::shard::restore::gaps::Gaps;
-use crate::stream::catalog::{generation_of, place_of};
+use crate::shard::copy::SnapshotPage;
+use crate::shard::restore::adopt::{AdoptedRows, Candidate, Losses, adopt};
+use crate::shard::restore::gaps::GapWriter;
+use crate::stream::catalog::{generation_of, slot_of};
 use crate::stream::op::basins_payload;
 use crate::stream::row::put_row;
-use crate::stream::state::{Life, Stream};
+use crate::stream::state::{Lifecycle, Stream};
 
 /// The files of a shard's log.
 #[derive(Debug)]
@@ -58,7 +60,7 @@ pub struct RestoredStream {
     /// The end of the restored records.
     pub tail: Position,
     /// The tail recorded in the catalog. Records between `tail` and this were not in the tier.
-    pub was: u64,
+    pub catalog_tail: u64,
     /// The number of records before the tail whose chunk is missing or corrupt. They keep their sequence numbers, and
     /// reading them fails.
     pub lost: u64,
@@ -80,8 +82,8 @@ pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     let mut basins = BTreeMap::new();
     for group in groups {
         for note in &group.notes {
-            let came = came_of(group.id, note)?;
-            basins.extend(came.basins.into_iter().map(|(info, _)| (info.id, info)));
+            let page = decode_catalog(group.id, note)?;
+            basins.extend(page.basins.into_iter().map(|(info, _)| (info.id, info)));
         }
     }
     let by_name: BTreeMap<_, _> = basins.into_values().map(|info| (info.name.clone(), info)).collect();
@@ -110,37 +112,38 @@ pub fn restore(
     let last = SegmentNo(numbers.len() as u64);
     let next = SegmentNo(last.0 + 1);
     let replay = LogEnd { end: geometry.start(next), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
-    let mut file = Pieces::begin();
+    let mut file = PieceWriter::begin();
     file.push(
-        PieceKind::Head,
-        Head { whose: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
+        PieceKind::Header,
+        CheckpointHeader { identity: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
     );
-    file.push(PieceKind::Cold, ColdSegments { left: last, rows: BTreeMap::new() }.encode());
-    let (mut table, mut elsewhere) = (Builder::new(TableId(1), 0), BTreeMap::<SegmentNo, u64>::new());
-    let (mut rest, mut applied, mut restored) = (Pieces::default(), Vec::new(), Vec::new());
-    let mut gaps = Gaps::new(config, replay);
+    file.push(PieceKind::Cold, ColdSegments { last: last, rows: BTreeMap::new() }.encode());
+    let (mut table, mut evicted) = (TableBuilder::new(TableId(1), 0), BTreeMap::<SegmentNo, u64>::new());
+    let (mut rest, mut applied, mut restored) = (PieceWriter::default(), Vec::new(), Vec::new());
+    let mut gaps = GapWriter::new(config, replay);
     let mut groups = groups;
     groups.sort_unstable_by_key(|group| group.id);
     for group in groups {
         let mut all: Vec<_> = all_chunks(&group).collect();
         let TieredGroup { id, catalog, notes, chunks, missing, corrupt, term_max, .. } = group;
-        let came = catalog.as_ref().map_or_else(|| Ok(Came::default()), |catalog| came_of(id, catalog))?;
-        let row = match came.group {
+        let page =
+            catalog.as_ref().map_or_else(|| Ok(SnapshotPage::default()), |catalog| decode_catalog(id, catalog))?;
+        let row = match page.group {
             Some(row) => row,
             None if catalog.is_none() => GroupRow::new(id),
             None => return Err(format!("the catalog of group {} belongs to a different group", id.0)),
         };
-        let mut rows = came.rows;
+        let mut rows = page.rows;
         for note in &notes {
             // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
-            rows.extend(came_of(id, note)?.rows.into_iter().filter(|(age, _)| *age > row.applied_index));
+            rows.extend(decode_catalog(id, note)?.rows.into_iter().filter(|(as_of, _)| *as_of > row.applied_index));
         }
         // Rows are current to different entries, so the group continues after the latest.
-        let index = rows.iter().map(|(age, _)| *age).chain([row.applied_index]).max().unwrap_or(0);
+        let index = rows.iter().map(|(as_of, _)| *as_of).chain([row.applied_index]).max().unwrap_or(0);
         // Chunks may hold records of streams that are in no catalog. New streams must not reuse their IDs.
         let with_records = chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.key.stream);
         let generations = rows.iter().map(|(_, stream)| stream.id).chain(with_records).map(generation_of);
-        let generation = generations.chain([row.generation]).max().unwrap_or(0).saturating_add(GENERATIONS_BEHIND);
+        let generation = generations.chain([row.generation]).max().unwrap_or(0).saturating_add(GENERATIONS_SKIPPED);
         let catalog_term = row.hard_state.term;
         let term = term_max.max(catalog_term) + RESTORE_TERM_STEP;
         let hard_state = HardState { term, vote: 0, commit: index };
@@ -148,43 +151,43 @@ pub fn restore(
         file.push(PieceKind::Group, group.encode());
         applied.push((id, index));
         if id == GroupId::METADATA {
-            pass_on(
+            copy_metadata_pieces(
                 catalog.as_deref().and_then(|catalog| catalog::open(catalog).ok()).map_or(&[], |(_, pieces)| pieces),
                 &mut rest,
             );
             // Add the basins that appear only in notes, with default settings. A basin that reuses the name of a
             // deleted one is written after it and so replaces it.
-            let known = came.known_basin_id.unwrap_or(0);
+            let known = page.known_basin_id.unwrap_or(0);
             let is_new = |info: &&BasinInfo| {
-                let is_older = |there: &BasinInfo| there.id < info.id || there.name != info.name;
-                info.id.0 > known && came.basins.iter().all(|(there, _)| is_older(there))
+                let is_older = |existing: &BasinInfo| existing.id < info.id || existing.name != info.name;
+                info.id.0 > known && page.basins.iter().all(|(existing, _)| is_older(existing))
             };
             // Groups may hold streams of unknown basins. New basins must not reuse their IDs.
-            let last_id = noted.iter().map(|info| info.id.0).chain([came.last_basin_id]).max().unwrap_or(0);
-            let basins = basins_payload((index, last_id + BASINS_BEHIND), noted.iter().filter(is_new));
+            let last_id = noted.iter().map(|info| info.id.0).chain([page.last_basin_id]).max().unwrap_or(0);
+            let basins = basins_payload((index, last_id + BASIN_IDS_SKIPPED), noted.iter().filter(is_new));
             rest.push(PieceKind::Basins, basins);
         }
         let listed = catalog.as_deref().and_then(|catalog| catalog::chunks(catalog).ok()).unwrap_or_default();
-        let place_of_chunk = |chunk: ChunkId| place_in(numbers[&(id, chunk)]);
-        let mut found = rows_by_stream(chunks, &listed, catalog_term, place_of_chunk);
+        let location_of = |chunk: ChunkId| chunk_location(numbers[&(id, chunk)]);
+        let mut found = rows_by_stream(chunks, &listed, catalog_term, location_of);
         let losses = Losses {
-            chunks: missing.iter().map(|chunk| (chunk.arrived_s, place_of_chunk(chunk.id))).collect(),
+            chunks: missing.iter().map(|chunk| (chunk.arrived_s, location_of(chunk.id))).collect(),
             has_lost_catalog: catalog.is_none() || !corrupt.is_empty(),
         };
         keep_newest(&mut rows);
         let mut streams = Vec::with_capacity(rows.len());
         for (_, mut stream) in rows {
-            let (first, was) = (stream.trim_point, stream.tail.seq_num);
+            let (first, catalog_tail) = (stream.trim_point, stream.tail.seq_num);
             let candidates = found.remove(&stream.id).unwrap_or_default();
-            let Adopted { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
+            let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             for row in &kept {
                 table.push(row).map_err(|error| error.to_string())?;
-                *elsewhere.entry(SegmentNo(row.place.file.0)).or_default() += 1;
+                *evicted.entry(SegmentNo(row.location.file.0)).or_default() += 1;
             }
             let report = RestoredStream {
                 name: stream.name.to_string(),
                 tail: stream.tail,
-                was,
+                catalog_tail,
                 lost,
                 absent: if kept.is_empty() { stream.trim_point - first } else { 0 },
                 abandoned_end: abandoned.iter().map(|row| row.end_seq_num).max(),
@@ -192,13 +195,17 @@ pub fn restore(
             };
             streams.push((stream, report, abandoned));
         }
-        let (mut pieces, mut skips) = (Rows::new(id, index), Vec::new());
+        let (mut pieces, mut skips) = (RowEncoder::new(id, index), Vec::new());
         for (mut stream, report, abandoned) in streams {
             // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
             // could confuse them with new records, so their sequence numbers are not reissued.
-            let shares_chunk = abandoned.iter().any(|row| elsewhere.contains_key(&SegmentNo(row.place.file.0)));
-            if (skipped > 0 || shares_chunk || report.absent > 0) && stream.life == Life::Active {
-                skips.extend(skip(&mut stream, report.was.max(report.abandoned_end.unwrap_or(0)), skipped));
+            let shares_chunk = abandoned.iter().any(|row| evicted.contains_key(&SegmentNo(row.location.file.0)));
+            if (skipped > 0 || shares_chunk || report.absent > 0) && stream.lifecycle == Lifecycle::Active {
+                skips.extend(skip_seq_nums(
+                    &mut stream,
+                    report.catalog_tail.max(report.abandoned_end.unwrap_or(0)),
+                    skipped,
+                ));
             }
             pieces.push(&stream, &mut rest);
             restored.push(report);
@@ -206,39 +213,44 @@ pub fn restore(
         pieces.end(&mut rest);
         gaps.put(id, (term, index), &skips);
         // Drop the chunks whose records are all in other chunks.
-        all.retain(|chunk| elsewhere.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
+        all.retain(|chunk| evicted.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
         put_tiered(&mut file, id, index, &all);
     }
-    file.push(PieceKind::TieredSegments, TieredSegments { through: last.0, elsewhere, ends: BTreeMap::new() }.encode());
-    let mut end = Pieces::default();
-    end.push(PieceKind::End, End { durable_lsn: replay.end, applied }.encode());
+    file.push(
+        PieceKind::TieredSegments,
+        TieredSegments { through: last.0, evicted, last_indexes: BTreeMap::new() }.encode(),
+    );
+    let mut end = PieceWriter::default();
+    end.push(PieceKind::End, CheckpointEnd { durable_lsn: replay.end, applied }.encode());
     let checkpoint = [file.finish(), rest.finish(), end.finish()].concat().into();
     let blocks = table.take();
     let table = table.finish();
     let add = table.iter().map(|table| table.info).collect();
-    let manifest = Manifest::default().with(&Edit { add, remove: Vec::new() });
-    let tables = manifest.map_err(|_| "cannot build the table list: the restored index table is inconsistent".to_owned())?.encode();
+    let manifest = Manifest::default().with_edit(&ManifestEdit { add, remove: Vec::new() });
+    let tables = manifest
+        .map_err(|_| "cannot build the table list: the restored index table is inconsistent".to_owned())?
+        .encode();
     let table = table.map(|table| (table.info.id, [blocks, table.bytes].concat()));
     Ok((RestoredLog { checkpoint, table, tables, segments: gaps.finish() }, restored))
 }
 
-fn came_of(id: GroupId, catalog: &[u8]) -> Result<Came, String> {
-    let damaged = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
-    let (_, pieces) = catalog::open(catalog).map_err(damaged)?;
-    Came::of(pieces, id).map_err(damaged)
+fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
+    let corrupt = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
+    let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;
+    SnapshotPage::decode(pieces, id).map_err(corrupt)
 }
 
 /// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.
 fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
-    rows.sort_unstable_by_key(|(age, stream)| Reverse((generation_of(stream.id), *age)));
-    let (mut places, mut names) = (BTreeSet::new(), BTreeSet::new());
-    rows.retain(|(_, stream)| places.insert(place_of(stream.id)) && names.insert((stream.basin, stream.name.clone())));
+    rows.sort_unstable_by_key(|(as_of, stream)| Reverse((generation_of(stream.id), *as_of)));
+    let (mut slots, mut names) = (BTreeSet::new(), BTreeSet::new());
+    rows.retain(|(_, stream)| slots.insert(slot_of(stream.id)) && names.insert((stream.basin, stream.name.clone())));
     rows.sort_unstable_by_key(|(_, stream)| stream.id);
 }
 
 /// Copies the basin and access token pieces unchanged.
-fn pass_on(pieces: &[u8], to: &mut Pieces) {
+fn copy_metadata_pieces(pieces: &[u8], to: &mut PieceWriter) {
     let mut r = Reader::new(pieces);
     while let Ok((kind, payload)) = next_piece(&mut r) {
         for wanted in [PieceKind::Basins, PieceKind::Tokens].into_iter().filter(|wanted| *wanted as u8 == kind) {
@@ -251,8 +263,8 @@ fn pass_on(pieces: &[u8], to: &mut Pieces) {
 
 /// Returns the nominal location of a row in the chunk with this number. The offset is never read, and is fixed because
 /// a chunk may be larger than a segment.
-const fn place_in(number: u64) -> Place {
-    Place { file: FileId(number), offset: BLOCK_BYTES as u64 }
+const fn chunk_location(number: u64) -> FileOffset {
+    FileOffset { file: FileId(number), offset: BLOCK_BYTES as u64 }
 }
 
 /// Returns the intact and the missing chunks of a group.
@@ -265,15 +277,15 @@ fn rows_by_stream(
     chunks: Vec<(Chunk, Vec<Row>)>,
     listed: &[Chunk],
     catalog_term: u64,
-    place_of_chunk: impl Fn(ChunkId) -> Place,
+    location_of: impl Fn(ChunkId) -> FileOffset,
 ) -> BTreeMap<StreamId, Vec<Candidate>> {
     let listed: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
     let mut found = BTreeMap::<StreamId, Vec<Candidate>>::new();
     for (Chunk { id, .. }, rows) in chunks {
-        let (place, is_listed) = (place_of_chunk(id), listed.contains(&id));
+        let (place, is_listed) = (location_of(id), listed.contains(&id));
         let restores_count = restores_between(catalog_term, id.term);
         for row in rows {
-            let candidate = Candidate { row: Row { place, ..row }, is_listed, restores_count };
+            let candidate = Candidate { row: Row { location: place, ..row }, is_listed, restores_count };
             found.entry(row.key.stream).or_default().push(candidate);
         }
     }
@@ -282,9 +294,9 @@ fn rows_by_stream(
 
 /// Advances a stream `skipped` sequence numbers past the last one that it is known to have used. Returns the gap to
 /// write after its records, or `None` if it has no records.
-fn skip(stream: &mut Stream, was: u64, skipped: u32) -> Option<(StreamId, Position, Position)> {
+fn skip_seq_nums(stream: &mut Stream, catalog_tail: u64, skipped: u32) -> Option<(StreamId, Position, Position)> {
     let first = stream.tail;
-    let end = was.max(first.seq_num).saturating_add(skipped.into());
+    let end = catalog_tail.max(first.seq_num).saturating_add(skipped.into());
     let end = end.min(first.seq_num.saturating_add(SKIPPED_MAX.into()));
     if stream.trim_point < first.seq_num {
         return Some((stream.id, first, Position { seq_num: end, ..first }));
@@ -294,19 +306,19 @@ fn skip(stream: &mut Stream, was: u64, skipped: u32) -> Option<(StreamId, Positi
 }
 
 /// Encodes stream rows into checkpoint pieces of bounded size.
-struct Rows {
+struct RowEncoder {
     group: GroupId,
     index: u64,
     count: u32,
     rows: Writer,
 }
 
-impl Rows {
+impl RowEncoder {
     const fn new(group: GroupId, index: u64) -> Self {
         Self { group, index, count: 0, rows: Writer::new() }
     }
 
-    fn push(&mut self, stream: &Stream, to: &mut Pieces) {
+    fn push(&mut self, stream: &Stream, to: &mut PieceWriter) {
         put_row(&mut self.rows, stream);
         self.count += 1;
         if self.rows.len() >= PIECE_BYTES {
@@ -314,7 +326,7 @@ impl Rows {
         }
     }
 
-    fn end(&mut self, to: &mut Pieces) {
+    fn end(&mut self, to: &mut PieceWriter) {
         let mut w = Writer::new();
         let rows = std::mem::take(&mut self.rows).finish();
         w.u32(self.group.0).u64(self.index).u32(std::mem::take(&mut self.count)).raw(&rows);
@@ -327,7 +339,7 @@ impl Rows {
 pub const SKIPPED_MAX: u32 = 1 << 31;
 /// The number of stream generations skipped. It exceeds the streams that a group can have created since its last
 /// catalog.
-const GENERATIONS_BEHIND: u32 = 1 << 21;
+const GENERATIONS_SKIPPED: u32 = 1 << 21;
 /// The number of basin IDs skipped. It exceeds the basins that can have been created since the last catalog.
-const BASINS_BEHIND: u64 = 1 << 32;
+const BASIN_IDS_SKIPPED: u64 = 1 << 32;
 const PIECE_BYTES: usize = 64 << 10;

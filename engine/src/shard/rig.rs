@@ -10,16 +10,16 @@ use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
 use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, ShardId, Slot, StreamName};
 use replication::ReplicaId;
-use table::{BlockAt, Built, Row, Table, TableId, TableInfo};
+use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
 
 use crate::event::*;
 use crate::log::tables::build;
 use crate::log::{Lsn, SegmentNo};
-use crate::shard::{CheckpointCopy, LogImage, Recovered, RecoveryError, Shard, ShardConfig};
+use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
 
 /// The contents of stable storage.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Disk {
+pub(crate) struct MemoryDisk {
     pub(crate) segments: BTreeMap<SegmentNo, Vec<u8>>,
     pub(crate) checkpoint: Option<Vec<u8>>,
     /// The second checkpoint copy. The harness never writes it; only tests do.
@@ -27,7 +27,7 @@ pub(crate) struct Disk {
     pub(crate) list: Option<Vec<u8>>,
     pub(crate) tables: BTreeMap<TableId, Vec<u8>>,
     /// The tier, which also survives crashes.
-    pub(crate) tier: tiering::Memory,
+    pub(crate) tier: tiering::MemoryChunkStore,
     /// The latest catalog of each group in the tier, possibly incomplete.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
@@ -35,7 +35,7 @@ pub(crate) struct Disk {
     pub(crate) confirmed_term: u64,
 }
 
-impl LogImage for Disk {
+impl LogImage for MemoryDisk {
     fn segments(&self) -> Vec<SegmentNo> {
         self.segments.keys().copied().collect()
     }
@@ -61,11 +61,11 @@ impl LogImage for Disk {
     }
 }
 
-impl Disk {
+impl MemoryDisk {
     fn perform(&mut self, job: TableJob, rows: &mut Vec<Row>) -> TableDone {
         let files = self.tables.clone();
         let Self { tables, .. } = self;
-        let mut install = |built: Option<Built>, mut bytes: Vec<u8>| {
+        let mut install = |built: Option<BuiltTable>, mut bytes: Vec<u8>| {
             let table = built.map(|built| {
                 bytes.extend_from_slice(&built.bytes);
                 let table = Table::open(&bytes).expect("it was just built");
@@ -75,10 +75,10 @@ impl Disk {
             TableDone::Built(table)
         };
         match job {
-            TableJob::Rows(more) => rows.extend(more),
+            TableJob::AddRows(more) => rows.extend(more),
             TableJob::Build(id) => return install(build(id, std::mem::take(rows)), vec![]),
             TableJob::Merge(job) => {
-                let read = |table: &Table, at: BlockAt| {
+                let read = |table: &Table, at: BlockId| {
                     let offset = table.offset(at.block) as usize;
                     table.block(at.block, &files[&at.table][offset..offset + 4096])
                 };
@@ -90,9 +90,9 @@ impl Disk {
                 let built = built.expect("blocks are intact");
                 return install(built, bytes);
             }
-            TableJob::List(list) => self.list = Some(list.to_vec()),
+            TableJob::ReplaceList(list) => self.list = Some(list.to_vec()),
             TableJob::Remove(ids) => ids.iter().for_each(|id| drop(self.tables.remove(id))),
-            TableJob::Forget => rows.clear(),
+            TableJob::DiscardRows => rows.clear(),
         }
         TableDone::Done
     }
@@ -100,7 +100,7 @@ impl Disk {
 
 /// An extent write in flight.
 #[derive(Debug, Clone)]
-pub(crate) struct Write {
+pub(crate) struct PendingWrite {
     pub(crate) lsn: Lsn,
     pub(crate) segment: SegmentNo,
     pub(crate) offset: usize,
@@ -109,9 +109,9 @@ pub(crate) struct Write {
 
 pub(crate) struct Rig {
     pub(crate) shard: Shard,
-    pub(crate) disk: Disk,
+    pub(crate) disk: MemoryDisk,
     pub(crate) now: Now,
-    pub(crate) writes: Vec<Write>,
+    pub(crate) writes: Vec<PendingWrite>,
     pub(crate) replies: BTreeMap<u64, Reply>,
     pub(crate) no_space: bool,
     /// If true, a checkpoint that starts never completes.
@@ -119,7 +119,7 @@ pub(crate) struct Rig {
     /// If true, table reads fail for lack of file descriptors.
     pub(crate) no_descriptors: bool,
     /// A segment whose reads fail with a device error.
-    pub(crate) lost: Option<SegmentNo>,
+    pub(crate) unreadable_segment: Option<SegmentNo>,
     /// If true, a table list is persisted but its write is reported as failed.
     pub(crate) no_list_syncs: bool,
     /// While `Some`, table jobs are queued here instead of executed.
@@ -127,16 +127,16 @@ pub(crate) struct Rig {
     /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
     /// If true, uploads to the tier fail.
-    pub(crate) tier_is_away: bool,
-    pub(crate) packing: tiering::Packing,
+    pub(crate) is_tier_down: bool,
+    pub(crate) packing: tiering::ChunkOptions,
     /// Log bytes read to build chunks.
-    pub(crate) cut_bytes: u64,
+    pub(crate) upload_read_bytes: u64,
     /// Log bytes read for all other purposes.
     pub(crate) read_bytes: u64,
     /// The messages sent to other replicas.
     pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
-    known: tiering::Known,
-    making: Option<Vec<u8>>,
+    known: tiering::ChunkRegistry,
+    partial_checkpoint: Option<Vec<u8>>,
     rows: Vec<Row>,
     timer_us: Option<u64>,
     pub(crate) last_token: u64,
@@ -145,8 +145,8 @@ pub(crate) struct Rig {
 pub(crate) fn config() -> ShardConfig {
     ShardConfig {
         shard: ShardId(0),
-        routes: Routes::of_one_node(Placement { groups_count: 2, shards_count: 1 }),
-        voters: replication::Voters::sole(),
+        routes: Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }),
+        voters: replication::ReplicaConfig::single_node(),
         directory_id: 7,
         segment_bytes: 8 << 20,
         segments_max: 8,
@@ -179,7 +179,7 @@ pub(crate) fn target(stream: &str) -> Target {
         basin: basin(),
         stream,
         incarnation: None,
-        ticket: model::claim::Ticket::default(),
+        create_token: model::claim::CreateToken::default(),
     }
 }
 
@@ -222,19 +222,22 @@ pub(crate) fn append_op(stream: &str, batch: Batch) -> Append {
 
 impl Rig {
     pub(crate) fn new() -> Self {
-        let mut rig = Self::recover(Disk::default()).expect("an empty log").0;
+        let mut rig = Self::recover(MemoryDisk::default()).expect("an empty log").0;
         let config = BasinConfig::default();
-        rig.ask(Op::CreateBasin { basin: basin(), config, request_key: None });
+        rig.request(Op::CreateBasin { basin: basin(), config, request_key: None });
         rig
     }
 
-    pub(crate) fn recover(disk: Disk) -> Result<(Self, Recovered), RecoveryError> {
+    pub(crate) fn recover(disk: MemoryDisk) -> Result<(Self, RecoverySummary), RecoveryError> {
         Self::recover_with(config(), disk)
     }
 
-    pub(crate) fn recover_with(config: ShardConfig, mut disk: Disk) -> Result<(Self, Recovered), RecoveryError> {
+    pub(crate) fn recover_with(
+        config: ShardConfig,
+        mut disk: MemoryDisk,
+    ) -> Result<(Self, RecoverySummary), RecoveryError> {
         let (shard, recovered) = Shard::recover(config, &disk)?;
-        disk.list = recovered.relist.clone().or(disk.list);
+        disk.list = recovered.new_table_list.clone().or(disk.list);
         let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
         let mut rig = Self {
             shard,
@@ -245,24 +248,24 @@ impl Rig {
             no_space: false,
             no_checkpoints: false,
             no_descriptors: false,
-            lost: None,
+            unreadable_segment: None,
             no_list_syncs: false,
             held_jobs: None,
             held_reads: None,
-            tier_is_away: false,
-            packing: tiering::Packing::default(),
-            cut_bytes: 0,
+            is_tier_down: false,
+            packing: tiering::ChunkOptions::default(),
+            upload_read_bytes: 0,
             read_bytes: 0,
             to_peers: vec![],
-            known: tiering::Known::default(),
-            making: None,
+            known: tiering::ChunkRegistry::default(),
+            partial_checkpoint: None,
             rows: vec![],
             timer_us: None,
             last_token: 0,
         };
         let mut effects = Effects::default();
         rig.shard.start(rig.now, &mut effects);
-        rig.carry(&mut effects);
+        rig.execute(&mut effects);
         rig.settle();
         Ok((rig, recovered))
     }
@@ -271,20 +274,23 @@ impl Rig {
         // Real drivers also end a burst after peer messages, though they may batch several.
         let is_burst = matches!(event, Event::Peer { .. });
         let mut effects = Effects::default();
-        let looks = self.shard.stats.read_looks_total;
+        let scanned_before = self.shard.stats.read_frames_scanned_total;
         self.shard.step(self.now, event, &mut effects);
-        self.shard.check();
+        self.shard.check_invariants();
         let readers = 1 + self.shard.config.readers_max as u64;
-        assert!(self.shard.stats.read_looks_total - looks <= 8192 * readers, "reads of one step are bounded");
+        assert!(
+            self.shard.stats.read_frames_scanned_total - scanned_before <= 8192 * readers,
+            "reads of one step are bounded"
+        );
         let (kind, work) = self.shard.last_step();
         assert!(work <= kind.work_max(), "a step of kind `{}` took {work} units", kind.name());
-        self.carry(&mut effects);
+        self.execute(&mut effects);
         if is_burst {
             self.step(Event::BurstEnd);
         }
     }
 
-    pub(crate) fn carry(&mut self, effects: &mut Effects) {
+    pub(crate) fn execute(&mut self, effects: &mut Effects) {
         let effects: Vec<Effect> = effects.drain().collect();
         // Set the timer first, because effects that complete synchronously below may set it again.
         let timers =
@@ -292,13 +298,15 @@ impl Rig {
         self.timer_us = timers.last().or(self.timer_us);
         for effect in effects {
             match effect {
-                Effect::Reply { to, reply } => assert!(self.replies.insert(to.token, reply).is_none(), "a request gets one reply"),
-                Effect::Publish(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } => {}
+                Effect::Reply { to, reply } => {
+                    assert!(self.replies.insert(to.token, reply).is_none(), "a request gets one reply")
+                }
+                Effect::PublishBasin(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } => {}
                 Effect::WriteExtent { lsn, segment, offset, bytes } => {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
-                    self.writes.push(Write { lsn, segment, offset: offset as usize, bytes });
+                    self.writes.push(PendingWrite { lsn, segment, offset: offset as usize, bytes });
                 }
-                Effect::ReadLog { id, segment, .. } if self.lost == Some(segment) => {
+                Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {
                     self.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
                 }
                 Effect::ReadLog { id, segment, offset, len } => {
@@ -307,7 +315,7 @@ impl Rig {
                     self.step(Event::LogRead { id, result: Ok(bytes.into()) });
                 }
                 Effect::ReadTable { id, .. } if self.no_descriptors => {
-                    let result = Err(ReadFailure::NotNow("no descriptors".into()));
+                    let result = Err(ReadFailure::Transient("no descriptors".into()));
                     self.step(Event::LogRead { id, result });
                 }
                 Effect::ReadTable { .. } if self.held_reads.is_some() => {
@@ -317,18 +325,20 @@ impl Rig {
                     let bytes = self.disk.tables[&table][offset as usize..][..len as usize].to_vec();
                     self.step(Event::LogRead { id, result: Ok(bytes.into()) });
                 }
-                Effect::Table(job) if self.held_jobs.is_some() => self.held_jobs.as_mut().expect("checked by the guard").push(job),
+                Effect::Table(job) if self.held_jobs.is_some() => {
+                    self.held_jobs.as_mut().expect("checked by the guard").push(job)
+                }
                 Effect::Table(job) => {
-                    let is_lost = self.no_list_syncs && matches!(job, TableJob::List(_));
+                    let is_lost = self.no_list_syncs && matches!(job, TableJob::ReplaceList(_));
                     let done = self.disk.perform(job, &mut self.rows);
-                    let failed = Event::TableFailed { is_shortage: false, reason: "no sync".into() };
+                    let failed = Event::TableFailed { is_transient: false, reason: "no sync".into() };
                     self.step(if is_lost { failed } else { Event::TableDone(done) });
                 }
                 Effect::Tier(job) => self.tier(job),
                 Effect::Pause => self.step(Event::Resumed),
                 Effect::PrepareSegment { segment, .. } if self.no_space => {
                     let why = PrepareFailure::NoSpace;
-                    self.step(Event::SegmentFailed { segment, why, reason: "no space".into() });
+                    self.step(Event::SegmentFailed { segment, failure: why, reason: "no space".into() });
                 }
                 Effect::PrepareSegment { segment, recycled, header } => {
                     let old = recycled.map(|old| self.disk.segments.remove(&old).expect("it exists"));
@@ -340,9 +350,11 @@ impl Rig {
                 Effect::Checkpoint(_) if self.no_checkpoints => {}
                 Effect::Checkpoint(part) => {
                     match part {
-                        CheckpointPart::Begin => self.making = Some(vec![]),
-                        CheckpointPart::Bytes(bytes) => self.making.as_mut().expect("begun").extend_from_slice(&bytes),
-                        CheckpointPart::Commit => self.disk.checkpoint = self.making.take(),
+                        CheckpointPart::Begin => self.partial_checkpoint = Some(vec![]),
+                        CheckpointPart::Bytes(bytes) => {
+                            self.partial_checkpoint.as_mut().expect("begun").extend_from_slice(&bytes)
+                        }
+                        CheckpointPart::Commit => self.disk.checkpoint = self.partial_checkpoint.take(),
                     }
                     self.step(Event::CheckpointWritten);
                 }
@@ -357,12 +369,12 @@ impl Rig {
 
     fn tier(&mut self, job: TierJob) {
         match job {
-            TierJob::Know(group, change) => self.known.apply(group, change),
+            TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
             TierJob::Delete(group, chunks) => chunks.iter().for_each(|chunk| self.disk.tier.delete(group, *chunk)),
-            TierJob::Look(group, chunk, after) => {
-                let looked = self.disk.tier.streams_of((group, &chunk), after, 2).expect("the chunk exists");
-                let looked = Looked { streams: looked.0, has_more: looked.1 };
-                self.step(Event::Tier(TierDone::Looked(Ok(looked))));
+            TierJob::ListStreams(group, chunk, after) => {
+                let page = self.disk.tier.list_streams((group, &chunk), after, 2).expect("the chunk exists");
+                let page = ChunkStreams { streams: page.0, has_more: page.1 };
+                self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
             }
             TierJob::Catalog(part) => {
                 let catalog = self.disk.catalogs.entry(part.group).or_default();
@@ -370,27 +382,27 @@ impl Rig {
                     catalog.clear();
                 }
                 catalog.extend_from_slice(&part.bytes);
-                self.step(Event::Tier(TierDone::Written(Ok(()))));
+                self.step(Event::Tier(TierDone::CatalogWritten(Ok(()))));
             }
             TierJob::Probe => {
-                let access = BucketAccess { tier: !self.tier_is_away, express: true };
+                let access = BucketAccess { tier: !self.is_tier_down, express: true };
                 self.step(Event::Tier(TierDone::Probed(access)));
             }
-            TierJob::List(group) => {
-                let (chunks, confirmed_term) = (self.disk.tier.names_of(group).collect(), self.disk.confirmed_term);
-                self.step(Event::Tier(TierDone::Listed(Ok(Listing { chunks, confirmed_term }))));
+            TierJob::ListGcCandidates(group) => {
+                let (chunks, confirmed_term) = (self.disk.tier.chunk_ids(group).collect(), self.disk.confirmed_term);
+                self.step(Event::Tier(TierDone::GcCandidatesListed(Ok(Listing { chunks, confirmed_term }))));
             }
             TierJob::Merge(merge) => {
-                let whole = |chunk: &tiering::Chunk| {
-                    self.disk.tier.part(merge.group, chunk.id, 0..chunk.bytes).expect("the chunk exists")
+                let read_object = |chunk: &tiering::Chunk| {
+                    self.disk.tier.get_range(merge.group, chunk.id, 0..chunk.bytes).expect("the chunk exists")
                 };
-                let objects: Vec<_> = merge.chunks.iter().map(whole).collect();
+                let objects: Vec<_> = merge.chunks.iter().map(read_object).collect();
                 let (chunk, object) = merge.perform(self.packing.compression, objects).expect("the chunks are intact");
                 self.disk.tier.put(merge.group, merge.id, object);
                 self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
             }
             TierJob::WriteThrough(job) => {
-                let result = if self.tier_is_away {
+                let result = if self.is_tier_down {
                     Err("503 slow down".to_owned())
                 } else {
                     let objects = job.perform(self.packing.compression).expect("frames are in order");
@@ -402,37 +414,41 @@ impl Rig {
                 };
                 self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
             }
-            TierJob::Store(cut) if self.tier_is_away => {
-                self.step(Event::Tier(TierDone::Stored(cut.group, Err("503 slow down".to_owned()))));
+            TierJob::Upload(job_spec) if self.is_tier_down => {
+                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, Err("503 slow down".to_owned()))));
             }
-            TierJob::Store(cut) => {
-                assert!(self.disk.segments.contains_key(&cut.segment), "segment {} has no file", cut.segment.0);
-                let Disk { tables, segments, tier, .. } = &mut self.disk;
-                let block = |table: &Table, at: BlockAt| {
+            TierJob::Upload(job_spec) => {
+                assert!(
+                    self.disk.segments.contains_key(&job_spec.segment),
+                    "segment {} has no file",
+                    job_spec.segment.0
+                );
+                let MemoryDisk { tables, segments, tier, .. } = &mut self.disk;
+                let block = |table: &Table, at: BlockId| {
                     let offset = table.offset(at.block) as usize;
                     table.block(at.block, &tables[&at.table][offset..offset + 4096]).map_err(|e| e.to_string())
                 };
-                let all = cut.one_by_one(|cut| {
-                    let log = |Piece { offset, len, .. }| {
-                        self.cut_bytes += len as u64;
-                        Ok(Some(segments[&cut.segment][offset as usize..][..len].to_vec().into()))
+                let all = job_spec.run_sequentially(|job_spec| {
+                    let log = |SegmentRange { offset, len, .. }| {
+                        self.upload_read_bytes += len as u64;
+                        Ok(Some(segments[&job_spec.segment][offset as usize..][..len].to_vec().into()))
                     };
-                    let (stored, object) = cut.perform(self.packing, block, log).expect("the segment is intact");
+                    let (stored, object) = job_spec.perform(self.packing, block, log).expect("the segment is intact");
                     if stored.chunk.is_some() {
-                        tier.put(cut.group, cut.id, object);
+                        tier.put(job_spec.group, job_spec.id, object);
                     }
                     Ok(stored)
                 });
-                self.step(Event::Tier(TierDone::Stored(cut.group, all)));
+                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, all)));
             }
             TierJob::Read(id, wanted) => {
-                self.step(Event::Tier(TierDone::Read(id, Proved::find(&self.disk.tier, &self.known, wanted))));
+                self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));
             }
         }
     }
 
     /// Completes the write at this position of `writes`.
-    pub(crate) fn end_write(&mut self, at: usize) {
+    pub(crate) fn complete_write(&mut self, at: usize) {
         let write = self.writes.remove(at);
         let file = self.disk.segments.get_mut(&write.segment).expect("prepared");
         file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
@@ -440,21 +456,21 @@ impl Rig {
     }
 
     /// Executes the held table jobs and all that follow from them.
-    pub(crate) fn do_held_jobs(&mut self) {
+    pub(crate) fn run_held_jobs(&mut self) {
         for job in self.held_jobs.take().unwrap_or_default() {
             let mut effects = Effects::default();
             effects.push(Effect::Table(job));
-            self.carry(&mut effects);
+            self.execute(&mut effects);
         }
         self.settle();
     }
 
     /// Executes the held table reads.
-    pub(crate) fn do_held_reads(&mut self) {
+    pub(crate) fn run_held_reads(&mut self) {
         for read in self.held_reads.take().unwrap_or_default() {
             let mut effects = Effects::default();
             effects.push(read);
-            self.carry(&mut effects);
+            self.execute(&mut effects);
         }
         self.settle();
     }
@@ -463,12 +479,12 @@ impl Rig {
     pub(crate) fn settle(&mut self) {
         self.step(Event::BurstEnd);
         while !self.writes.is_empty() {
-            self.end_write(0);
+            self.complete_write(0);
         }
     }
 
     /// Advances time by `ms` milliseconds, firing the timer whenever it is due.
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance_time(&mut self, ms: u64) {
         let end_us = self.now.mono_us + ms * 1000;
         while let Some(at) = self.timer_us.filter(|at| *at <= end_us) {
             let at = at.max(self.now.mono_us);
@@ -485,24 +501,24 @@ impl Rig {
     /// Sends a request without waiting. Returns the token under which its reply appears in `replies`.
     pub(crate) fn send(&mut self, op: Op) -> u64 {
         self.last_token += 1;
-        let reply_to = ReplyTo { front: 0, token: self.last_token };
-        self.step(Event::Request(Request { reply_to, arrived_us: self.now.mono_us, through: None, op }));
+        let reply_to = ReplyTo { worker: 0, token: self.last_token };
+        self.step(Event::Request(Request { reply_to, arrived_us: self.now.mono_us, forwarded_by: None, op }));
         self.last_token
     }
 
-    pub(crate) fn ask(&mut self, op: Op) -> Reply {
+    pub(crate) fn request(&mut self, op: Op) -> Reply {
         let token = self.send(op);
         self.settle();
         self.replies.remove(&token).expect("the request has a reply")
     }
 
     pub(crate) fn append(&mut self, stream: &str, bodies: &[&[u8]]) -> Reply {
-        self.ask(Op::Append(append_op(stream, batch(bodies))))
+        self.request(Op::Append(append_op(stream, batch(bodies))))
     }
 
     /// Fills the current segment with another stream's records, so that the writer moves on and the segment's index
     /// entries are flushed.
-    pub(crate) fn leave_segment(&mut self) {
+    pub(crate) fn fill_segment(&mut self) {
         for _ in 0..9 {
             assert!(matches!(self.append("bulk", &[&vec![b'x'; 1_000_000]]), Reply::Appended(_)));
         }
@@ -510,17 +526,25 @@ impl Rig {
 
     pub(crate) fn append_if(&mut self, stream: &str, match_seq_num: Option<u64>, token: Option<&str>) -> Reply {
         let fencing_token = token.map(|t| FencingToken::try_from(t).expect("valid"));
-        self.ask(Op::Append(Append { match_seq_num, fencing_token, ..append_op(stream, batch(&[b"x"])) }))
+        self.request(Op::Append(Append { match_seq_num, fencing_token, ..append_op(stream, batch(&[b"x"])) }))
     }
 
     pub(crate) fn tail(&mut self, stream: &str) -> Reply {
-        self.ask(Op::CheckTail { target: target(stream), create: None })
+        self.request(Op::CheckTail { target: target(stream), create: None })
     }
 
     pub(crate) fn read(&mut self, stream: &str, start: ReadStart) -> Reply {
         let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
         let (target, goes_on) = (target(stream), false);
-        self.ask(Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, goes_on, limits }))
+        self.request(Op::Read(Read {
+            target,
+            create: None,
+            start,
+            clamp: false,
+            may_follow: true,
+            is_continuation: goes_on,
+            limits,
+        }))
     }
 
     /// Reads all records of a stream starting at `from`, with as many reads as needed.
@@ -543,7 +567,7 @@ impl Rig {
 }
 
 /// Returns the segment and offset at which these bytes occur in the log.
-pub(crate) fn find_body(disk: &Disk, body: &[u8]) -> (SegmentNo, usize) {
+pub(crate) fn find_body(disk: &MemoryDisk, body: &[u8]) -> (SegmentNo, usize) {
     let mut found = disk
         .segments
         .iter()

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use model::GroupId;
-use replication::{ReplicaId, Voters};
+use replication::{ReplicaConfig, ReplicaId};
 use tiering::{Chunk, ChunkId};
 
-use super::rig::{Disk, Rig, append_op, batch, command, config, records_of};
+use super::rig::{MemoryDisk, Rig, append_op, batch, command, config, records_of};
 use super::{Shard, ShardConfig};
 use crate::event::{Append, Effects, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
-use crate::format::peer::Copy;
+use crate::format::peer::SnapshotMessage;
 use crate::stream::op::ControlOp;
 
 const GROUP: GroupId = GroupId(1);
@@ -35,8 +35,8 @@ impl Pair {
     fn new(config: &ShardConfig, streams_count: usize) -> Self {
         let rig = |me| {
             let (all, learners) = ([1, 2].map(ReplicaId).to_vec(), vec![ReplicaId(2)]);
-            let voters = Voters { learners, entries_kept: 20, ..Voters::of(ReplicaId(me), all) };
-            Rig::recover_with(ShardConfig { voters, ..config.clone() }, Disk::default()).expect("an empty log").0
+            let voters = ReplicaConfig { learners, retained_entries_max: 20, ..ReplicaConfig::new(ReplicaId(me), all) };
+            Rig::recover_with(ShardConfig { voters, ..config.clone() }, MemoryDisk::default()).expect("an empty log").0
         };
         let first = append_op("s", batch(&[b"0"]));
         let append = |number| {
@@ -46,8 +46,8 @@ impl Pair {
         let (in_transit, load) = (VecDeque::new(), (0..streams_count).map(append).collect());
         let mut pair =
             Self { leader: rig(1), learner: rig(2), latency_ms: 20, in_transit, link: Some, load, appends_count: 0 };
-        pair.leader.pass(100);
-        pair.learner.pass(100);
+        pair.leader.advance_time(100);
+        pair.learner.advance_time(100);
         pair
     }
 
@@ -55,7 +55,7 @@ impl Pair {
     fn append(&mut self) {
         let (seq_num, stream) = (self.appends_count / self.load.len(), self.appends_count % self.load.len());
         let append = Append { batch: batch(&[&(seq_num as u64).to_le_bytes()]), ..self.load[stream].clone() };
-        assert!(matches!(self.leader.ask(Op::Append(append)), Reply::Appended(_)));
+        assert!(matches!(self.leader.request(Op::Append(append)), Reply::Appended(_)));
         self.appends_count += 1;
     }
 
@@ -69,16 +69,17 @@ impl Pair {
     fn append_and_trim(&mut self, body_bytes: usize, trimmed_count: u64) {
         let target = Target { stream: "trimmed".try_into().expect("a valid name"), ..self.load[0].target.clone() };
         let append = |batch| Op::Append(Append { target: target.clone(), batch, ..self.load[0].clone() });
-        let reply = self.leader.ask(append(batch(&[&vec![7; body_bytes]])));
+        let reply = self.leader.request(append(batch(&[&vec![7; body_bytes]])));
         let Reply::Appended(appended) = reply else { panic!("{reply:?}") };
         let trim = command("trim", &(appended.start.seq_num + trimmed_count).to_be_bytes());
-        assert!(matches!(self.leader.ask(append(trim)), Reply::Appended(_)));
+        assert!(matches!(self.leader.request(append(trim)), Reply::Appended(_)));
     }
 
     /// Starts a snapshot whose records do not arrive, and writes `count` large records meanwhile.
     fn stall_snapshot(&mut self, count: usize) {
         self.append_unseen(50);
-        self.link = |message| Some(message).filter(|it| !matches!(it, PeerMessage::Copy(Copy::Ranges { .. })));
+        self.link =
+            |message| Some(message).filter(|it| !matches!(it, PeerMessage::Snapshot(SnapshotMessage::Ranges { .. })));
         while !self.learner.shard.state.groups[GROUP.0 as usize].is_partial {
             self.tick();
         }
@@ -92,9 +93,9 @@ impl Pair {
     /// Advances time by one millisecond.
     fn tick(&mut self) {
         for rig in [&mut self.leader, &mut self.learner] {
-            rig.pass(1);
+            rig.advance_time(1);
             rig.settle();
-            let (from, due_us) = (rig.shard.config.voters.me, rig.now.mono_us + self.latency_ms * 1000);
+            let (from, due_us) = (rig.shard.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
                 let Some(message) = (self.link)(message) else { continue };
                 let bytes = Bytes::from(message.encode());
@@ -116,7 +117,7 @@ impl Pair {
     }
 
     fn snapshots_count(&self) -> u64 {
-        self.learner.shard.stats.groups_copied_total
+        self.learner.shard.stats.snapshots_installed_total
     }
 
     /// Calls `each_ms` once per millisecond until the learner has installed a snapshot and is close to the leader.
@@ -149,10 +150,10 @@ fn read_bodies(rig: &mut Rig, target: &Target) -> Vec<Vec<u8>> {
     let mut bodies = Vec::new();
     loop {
         let (target, start, limits) = (target.clone(), ReadStart::SeqNum(bodies.len() as u64), ReadLimits::default());
-        let read = Read { target, create: None, start, clamp: false, may_follow: true, goes_on: false, limits };
+        let read = Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits };
         let mut effects = Effects::default();
-        rig.shard.read(rig.now, ReplyTo { front: 0, token: 0 }, read, &mut effects);
-        rig.carry(&mut effects);
+        rig.shard.read(rig.now, ReplyTo { worker: 0, token: 0 }, read, &mut effects);
+        rig.execute(&mut effects);
         let Some(Reply::Read(reply)) = rig.replies.remove(&0) else { panic!("the read failed") };
         bodies.extend(records_of(&reply).into_iter().map(|(_, body)| body));
         if reply.next_seq_num == reply.tail.seq_num {
@@ -241,11 +242,11 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             tail_bytes: 4096,
             arrived_s: (number, number),
         };
-        let chunks_of = |shard: &Shard| shard.state.groups[GROUP.0 as usize].agreed.tiered.chunks.snapshot();
+        let chunks_of = |shard: &Shard| shard.state.groups[GROUP.0 as usize].applied.tiered.chunks.snapshot();
         let mut pair = Pair::new(&ShardConfig { has_tier: true, ..config() }, 8);
         pair.latency_ms = 1;
         pair.append_unseen(50);
-        let list = &mut pair.leader.shard.state.groups[GROUP.0 as usize].agreed.tiered.chunks;
+        let list = &mut pair.leader.shard.state.groups[GROUP.0 as usize].applied.tiered.chunks;
         list.extend((0..1_000_000).map(|number| chunk(0, number)));
         // The list changes at both ends while its pages are sent.
         let mut number = 0;
@@ -253,7 +254,7 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             number += 1;
             if number % 200 == 0 {
                 let gone = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
-                let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, gone };
+                let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed: gone };
                 pair.leader.shard.stage_control(GROUP.0 as usize, change, None);
             }
         });

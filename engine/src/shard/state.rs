@@ -13,32 +13,32 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
 use crate::read::trimmed::Trim;
 use crate::shard::group::Group;
-use crate::shard::tier::Ends;
-use crate::stream::gone::GoneBasins;
-use crate::stream::index::{Dropped, IndexEntry};
+use crate::shard::tier::SegmentEnds;
+use crate::stream::gone::DeletedBasins;
+use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
-use crate::stream::state::{Life, Stream, seconds};
+use crate::stream::state::{Lifecycle, Stream, seconds};
 
 /// The state of all groups of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct ShardState {
     /// The groups, ordered by ID.
     pub(crate) groups: Vec<Group>,
     /// The basins that all groups have dropped. No stream can be created in them again, even by a request with stale
     /// basin metadata.
-    pub(crate) gone: GoneBasins,
+    pub(crate) deleted_basins: DeletedBasins,
     /// Dropped basins whose streams still have to be removed, as group index and basin.
-    pub(crate) leaving: VecDeque<(usize, BasinId)>,
+    pub(crate) pending_removals: VecDeque<(usize, BasinId)>,
     /// The last entry of each group in each segment, which tracks upload progress.
-    pub(crate) ends: Ends,
+    pub(crate) segment_ends: SegmentEnds,
 }
 
 /// The side effects of an applied operation.
 #[derive(Debug, Default)]
-pub(crate) struct Change {
+pub(crate) struct ApplyEffects {
     /// A new index entry, which references its segment.
-    pub(crate) retained: Option<Retained>,
+    pub(crate) retained: Option<NewIndexEntry>,
     /// The index entries that were removed.
     pub(crate) released: SmallVec<[IndexEntry; 1]>,
     /// The records that a trim command removed.
@@ -57,7 +57,7 @@ pub(crate) struct Change {
 
 /// A new index entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Retained {
+pub(crate) struct NewIndexEntry {
     pub(crate) stream: StreamId,
     pub(crate) lsn: Lsn,
     /// True if this is the stream's first index entry in the segment.
@@ -66,21 +66,21 @@ pub(crate) struct Retained {
 
 /// The parameters for grouping frames into index entries.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Indexing {
+pub(crate) struct IndexingParams {
     pub(crate) geometry: Geometry,
     pub(crate) window_bytes: u32,
     /// The last segment whose index entries are in tables.
-    pub(crate) left: SegmentNo,
+    pub(crate) indexed_through: SegmentNo,
 }
 
-impl State {
+impl ShardState {
     /// Returns the index of a group, or `None` if it is not on this shard.
-    pub(crate) fn group(&self, id: GroupId) -> Option<usize> {
+    pub(crate) fn group_index(&self, id: GroupId) -> Option<usize> {
         self.groups.binary_search_by_key(&id, |g| g.id).ok()
     }
 
     pub(crate) fn streams_count(&self) -> usize {
-        self.groups.iter().map(|g| g.agreed.catalog.len()).sum()
+        self.groups.iter().map(|g| g.applied.catalog.len()).sum()
     }
 
     /// Applies a batch of entry `index`, whose frame is at `lsn`.
@@ -93,26 +93,27 @@ impl State {
         index: u64,
         op: &BatchOp,
         lsn: Lsn,
-        indexing: Indexing,
-    ) -> Change {
-        let mut change = Change::default();
-        let Group { agreed, lead, overwritten_to, .. } = &mut self.groups[group];
-        let catalog = &mut agreed.catalog;
+        indexing: IndexingParams,
+    ) -> ApplyEffects {
+        let mut change = ApplyEffects::default();
+        let Group { applied, leader_state: lead, overwritten_to, .. } = &mut self.groups[group];
+        let catalog = &mut applied.catalog;
         let stream = catalog.get_mut(op.stream).expect("records are committed only to existing streams");
-        let (basin, mut dropped) = (stream.basin, Dropped::default());
+        let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
         let from = stream.trim_point;
         let trimmed = stream.commit(op);
         let segment = indexing.geometry.segment(lsn);
-        if segment <= indexing.left {
+        if segment <= indexing.indexed_through {
             stream.index.push_cold(op, segment);
         } else {
             let last = stream.index.entries().last().map(|last| last.lsn);
             let before = last.map(|last| indexing.geometry.segment(last));
-            let reaches_over = planted!(last.is_some_and(|last| last < *overwritten_to), DeadFrameServed => false);
-            let window_bytes = if reaches_over { 0 } else { indexing.window_bytes };
+            let crosses_overwritten =
+                planted!(last.is_some_and(|last| last < *overwritten_to), DeadFrameServed => false);
+            let window_bytes = if crosses_overwritten { 0 } else { indexing.window_bytes };
             if stream.index.push(op, lsn, window_bytes, indexing.geometry) {
                 let is_first = before != Some(segment);
-                change.retained = Some(Retained { stream: op.stream, lsn, is_first });
+                change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first });
             }
         }
         if let Some(to) = trimmed {
@@ -125,17 +126,17 @@ impl State {
         if planted!(deadline_s != stream.deadline_s, NeverExpires => false) {
             catalog.set_deadline(op.stream, deadline_s);
         }
-        catalog.stored.add(basin, u64::from(op.metered_bytes));
-        catalog.stored.take(basin, dropped.metered_bytes);
+        catalog.usage.add(basin, u64::from(op.metered_bytes));
+        catalog.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;
         if let Some(lead) = lead {
-            lead.ahead.streams.applied(op.stream, index);
+            lead.pending.streams.on_applied(op.stream, index);
         }
         change
     }
 
     /// Applies a control operation of entry `index`.
-    pub(crate) fn apply_control(&mut self, group: usize, index: u64, op: &ControlOp) -> Change {
+    pub(crate) fn apply_control(&mut self, group: usize, index: u64, op: &ControlOp) -> ApplyEffects {
         match op {
             ControlOp::PutBasin { info, request_key } => {
                 let basin = Basin { info: Arc::clone(info), request_key: *request_key };
@@ -143,12 +144,12 @@ impl State {
             }
             ControlOp::PurgeBasin { name } => self.groups[group].purge_basin(name, index),
             ControlOp::ChangeToken(change) => self.groups[group].change_token(change, index),
-            ControlOp::ChangeChunks { put, up_to, gone } => {
-                self.groups[group].change_chunks(*put, *up_to, gone);
-                Change::default()
+            ControlOp::ChangeChunks { put, up_to, removed } => {
+                self.groups[group].change_chunks(*put, *up_to, removed);
+                ApplyEffects::default()
             }
             // An origin changes no state. It only identifies a forwarded append.
-            ControlOp::Origin { .. } => Change::default(),
+            ControlOp::Origin { .. } => ApplyEffects::default(),
             ControlOp::CreateStream { id, .. }
             | ControlOp::ConfigureStream { id, .. }
             | ControlOp::DeleteStream { id, .. }
@@ -157,20 +158,20 @@ impl State {
             | ControlOp::PutLease { id, .. } => self.groups[group].apply_to_stream(*id, op, index),
             ControlOp::DropBasin { basin } => {
                 if self.groups[group].drop_basin(*basin, index) {
-                    self.leaving.push_back((group, *basin));
+                    self.pending_removals.push_back((group, *basin));
                 }
-                self.gather_dropped(*basin);
-                Change::default()
+                self.consolidate_dropped(*basin);
+                ApplyEffects::default()
             }
         }
     }
 
     /// Moves a basin to the shard-wide set of deleted basins once all groups have dropped it.
-    fn gather_dropped(&mut self, basin: BasinId) {
+    fn consolidate_dropped(&mut self, basin: BasinId) {
         let mut data_groups = self.groups.iter().filter(|g| g.id != GroupId::METADATA);
-        if self.gone.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
-            self.gone.insert(basin);
-            self.groups.iter_mut().for_each(|g| g.agreed.catalog.forget_dropped(basin));
+        if self.deleted_basins.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
+            self.deleted_basins.insert(basin);
+            self.groups.iter_mut().for_each(|g| g.applied.catalog.forget_dropped(basin));
         }
     }
 
@@ -178,104 +179,104 @@ impl State {
     ///
     /// The drop itself is applied atomically, and from then on neither requests nor recovery find the streams. The
     /// progress of their removal is therefore local to this process.
-    pub(crate) fn take_out(&mut self, streams_max: usize) -> Option<(usize, BasinId, Change)> {
-        let (group, basin) = *self.leaving.front()?;
-        let mut change = Change::default();
-        let is_over = loop {
-            let Some(id) = self.groups[group].agreed.catalog.next_leaving(basin) else { break true };
+    pub(crate) fn remove_dropped_streams(&mut self, streams_max: usize) -> Option<(usize, BasinId, ApplyEffects)> {
+        let (group, basin) = *self.pending_removals.front()?;
+        let mut change = ApplyEffects::default();
+        let is_done = loop {
+            let Some(id) = self.groups[group].applied.catalog.next_to_purge(basin) else { break true };
             if change.closed.len() >= streams_max {
                 break false;
             }
-            self.groups[group].remove(id, &mut change);
+            self.groups[group].remove_stream(id, &mut change);
         };
-        if is_over {
-            self.leaving.pop_front();
-            self.gather_dropped(basin);
+        if is_done {
+            self.pending_removals.pop_front();
+            self.consolidate_dropped(basin);
         }
         Some((group, basin, change))
     }
 
     /// Returns true if a group has durably dropped a basin and removed all of its streams.
     pub(crate) fn has_dropped(&self, group: usize, basin: BasinId) -> bool {
-        self.is_gone(basin) || self.groups[group].has_dropped(basin)
+        self.is_basin_deleted(basin) || self.groups[group].has_dropped(basin)
     }
 
     /// Returns true if a group's drop of a basin is pending or applied.
     pub(crate) fn is_dropping(&self, group: usize, basin: BasinId) -> bool {
-        let Group { agreed, lead, .. } = &self.groups[group];
-        agreed.catalog.is_dropped(basin) || lead.as_ref().is_some_and(|lead| lead.ahead.streams.is_dropping(basin))
+        let Group { applied, leader_state: lead, .. } = &self.groups[group];
+        applied.catalog.is_dropped(basin) || lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin))
     }
 
     /// Returns true if all groups have dropped a basin.
-    pub(crate) fn is_gone(&self, basin: BasinId) -> bool {
-        self.gone.contains(basin)
+    pub(crate) fn is_basin_deleted(&self, basin: BasinId) -> bool {
+        self.deleted_basins.contains(basin)
     }
 
     /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
-    pub(crate) fn refuses(&self, group: usize, basin: BasinId) -> bool {
-        let Group { agreed, lead, .. } = &self.groups[group];
-        let dropping = lead.as_ref().is_some_and(|lead| lead.ahead.streams.is_dropping(basin));
+    pub(crate) fn rejects_basin(&self, group: usize, basin: BasinId) -> bool {
+        let Group { applied, leader_state: lead, .. } = &self.groups[group];
+        let dropping = lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin));
         let dropping = planted!(dropping, CreateInDroppingBasin => false);
-        dropping || agreed.catalog.is_dropped(basin) || self.is_gone(basin)
+        dropping || applied.catalog.is_dropped(basin) || self.is_basin_deleted(basin)
     }
 
     /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
-    pub(crate) fn gather_all_dropped(&mut self) {
-        let dropped: BTreeSet<BasinId> = self.groups.iter().flat_map(|g| g.agreed.catalog.dropped()).collect();
-        dropped.into_iter().for_each(|basin| self.gather_dropped(basin));
+    pub(crate) fn consolidate_all_dropped(&mut self) {
+        let dropped: BTreeSet<BasinId> = self.groups.iter().flat_map(|g| g.applied.catalog.dropped()).collect();
+        dropped.into_iter().for_each(|basin| self.consolidate_dropped(basin));
     }
 }
 
 impl Group {
     fn has_dropped(&self, basin: BasinId) -> bool {
-        self.agreed.catalog.is_dropped(basin) && !self.agreed.catalog.is_leaving(basin)
+        self.applied.catalog.is_dropped(basin) && !self.applied.catalog.is_purging(basin)
     }
 
-    fn put_basin(&mut self, basin: Basin, index: u64) -> Change {
+    fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
         let (name, info) = (basin.info.name.clone(), Arc::clone(&basin.info));
-        let metadata = &mut self.agreed.metadata;
+        let metadata = &mut self.applied.metadata;
         let grown = isize::from(metadata.get(&name).is_none());
-        if let Some(lead) = &mut self.lead {
-            lead.drops.list(&basin);
-            lead.ahead.basins.applied(&name, index, grown);
+        if let Some(lead) = &mut self.leader_state {
+            lead.basin_deletions.add(&basin);
+            lead.pending.basins.on_applied(&name, index, grown);
         }
         metadata.put(basin);
-        Change { published: Some(BasinChange::Put(info)), ..Change::default() }
+        ApplyEffects { published: Some(BasinChange::Put(info)), ..ApplyEffects::default() }
     }
 
-    fn purge_basin(&mut self, name: &BasinName, index: u64) -> Change {
-        let removed = self.agreed.metadata.remove(name);
-        if let Some(lead) = &mut self.lead {
-            removed.iter().for_each(|basin| lead.drops.remove(basin));
-            lead.ahead.basins.applied(name, index, -isize::from(removed.is_some()));
+    fn purge_basin(&mut self, name: &BasinName, index: u64) -> ApplyEffects {
+        let removed = self.applied.metadata.remove(name);
+        if let Some(lead) = &mut self.leader_state {
+            removed.iter().for_each(|basin| lead.basin_deletions.remove(basin));
+            lead.pending.basins.on_applied(name, index, -isize::from(removed.is_some()));
         }
-        Change { published: Some(BasinChange::Removed(name.clone())), ..Change::default() }
+        ApplyEffects { published: Some(BasinChange::Removed(name.clone())), ..ApplyEffects::default() }
     }
 
-    fn change_token(&mut self, change: &TokenChange, index: u64) -> Change {
-        let grown = self.agreed.tokens.apply(change);
-        if let Some(lead) = &mut self.lead {
-            lead.ahead.tokens.applied(change.id(), index, grown);
+    fn change_token(&mut self, change: &TokenChange, index: u64) -> ApplyEffects {
+        let grown = self.applied.tokens.apply(change);
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.tokens.on_applied(change.id(), index, grown);
         }
-        Change { published_token: Some(change.clone()), ..Change::default() }
+        ApplyEffects { published_token: Some(change.clone()), ..ApplyEffects::default() }
     }
 
-    fn apply_to_stream(&mut self, id: StreamId, op: &ControlOp, index: u64) -> Change {
-        let mut change = Change::default();
-        let catalog = &mut self.agreed.catalog;
+    fn apply_to_stream(&mut self, id: StreamId, op: &ControlOp, index: u64) -> ApplyEffects {
+        let mut change = ApplyEffects::default();
+        let catalog = &mut self.applied.catalog;
         match op {
             ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
-                if let Some(lead) = &mut self.lead {
-                    lead.ahead.streams.created(id);
+                if let Some(lead) = &mut self.leader_state {
+                    lead.pending.streams.on_created(id);
                 }
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
                 (stream.cipher, stream.request_key) = (*cipher, *request_key);
                 // The leader had already removed the slot's previous stream, of a dropped basin. This replica may not
                 // have yet.
-                if let Some(leaving) = catalog.at_place_of(id).map(|stream| stream.id) {
-                    self.remove(leaving, &mut change);
+                if let Some(previous) = catalog.in_slot_of(id).map(|stream| stream.id) {
+                    self.remove_stream(previous, &mut change);
                 }
-                self.agreed.catalog.insert(stream);
+                self.applied.catalog.insert(stream);
             }
             ControlOp::ConfigureStream { config, .. } => {
                 let config = catalog.intern(Arc::clone(config));
@@ -285,7 +286,7 @@ impl Group {
             }
             ControlOp::DeleteStream { at_ms, .. } => {
                 if let Some(stream) = catalog.get_mut(id) {
-                    stream.life = Life::Deleting;
+                    stream.lifecycle = Lifecycle::Deleting;
                     // 0 means "not deleted".
                     stream.deleted_ms = (*at_ms).max(1);
                     change.closed.push(id);
@@ -298,7 +299,7 @@ impl Group {
                     change.cold_bytes = stream.cold_bytes_below(from, stream.trim_point);
                     let dropped = stream.index.trim(stream.trim_point, stream.tail.seq_num);
                     let basin = stream.basin;
-                    catalog.stored.take(basin, dropped.metered_bytes);
+                    catalog.usage.subtract(basin, dropped.metered_bytes);
                     change.released = dropped.entries;
                     change.expired = Some(id);
                 }
@@ -309,7 +310,7 @@ impl Group {
                     stream.lease = Some(Box::new(lease));
                 }
             }
-            ControlOp::PurgeStream { .. } => self.remove(id, &mut change),
+            ControlOp::PurgeStream { .. } => self.remove_stream(id, &mut change),
             ControlOp::DropBasin { .. }
             | ControlOp::PutBasin { .. }
             | ControlOp::PurgeBasin { .. }
@@ -319,27 +320,27 @@ impl Group {
                 unreachable!("operations on basins and tokens are applied elsewhere")
             }
         }
-        self.agreed.catalog.refresh_deadline(id);
-        if let Some(lead) = &mut self.lead {
-            lead.ahead.streams.applied(id, index);
+        self.applied.catalog.refresh_deadline(id);
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.streams.on_applied(id, index);
         }
         change
     }
 
     /// Applies the drop of a basin. Returns true if it has streams to remove.
     fn drop_basin(&mut self, basin: BasinId, index: u64) -> bool {
-        if let Some(lead) = &mut self.lead {
-            lead.ahead.streams.basin_dropped(basin, index);
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.streams.on_basin_dropped(basin, index);
         }
-        self.agreed.catalog.drop_basin(basin)
+        self.applied.catalog.drop_basin(basin)
     }
 
-    fn remove(&mut self, id: StreamId, change: &mut Change) {
-        if let Some(stream) = self.agreed.catalog.remove(id) {
+    fn remove_stream(&mut self, id: StreamId, change: &mut ApplyEffects) {
+        if let Some(stream) = self.applied.catalog.remove(id) {
             change.released.extend(stream.index.entries().iter().copied());
             change.cold_bytes += stream.index.cold().map_or(0, |cold| cold.metered_bytes.max(1));
             change.closed.push(id);
-            if let Some(lead) = &mut self.lead {
+            if let Some(lead) = &mut self.leader_state {
                 lead.leases.forget(id);
             }
         }

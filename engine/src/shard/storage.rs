@@ -4,36 +4,36 @@ use std::collections::BTreeMap;
 
 use model::BasinId;
 
-use crate::event::{Effects, Reply, ReplyTo, StorageOf};
+use crate::event::{Effects, Reply, ReplyTo, UsageScope};
 use crate::shard::Shard;
 
 impl Shard {
     /// Replies with the stored metered bytes. Only applied records count.
-    pub(crate) fn meter_storage(&mut self, to: ReplyTo, of: StorageOf, effects: &mut Effects) {
+    pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope, effects: &mut Effects) {
         let groups = self.state.groups.iter();
-        let stored = match of {
-            StorageOf::BasinsAfter(basin) => {
+        let stored = match scope {
+            UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
                 // A basin on the merged page is also on the first page of every group that has it.
-                for (basin, stored) in groups.flat_map(|g| g.agreed.catalog.stored.basins_after(basin).take(BASINS_MAX))
+                for (basin, stored) in groups.flat_map(|g| g.applied.catalog.usage.basins_after(basin).take(BASINS_MAX))
                 {
                     self.work.add(1);
                     *sums.entry(basin).or_default() += stored;
                 }
                 sums.into_iter().take(BASINS_MAX).collect()
             }
-            StorageOf::Basin(basin) => vec![(basin, groups.map(|group| group.agreed.catalog.stored.of(basin)).sum())],
-            StorageOf::Stream(target) => match self.existing_place(&target) {
-                Err(refusal) => return self.fail(to, refusal, effects),
-                Ok(place) => {
-                    let stream = self.stream(place);
-                    let stored = vec![(stream.agreed.basin, stream.agreed.index.metered_bytes())];
+            UsageScope::Basin(basin) => vec![(basin, groups.map(|group| group.applied.catalog.usage.get(basin)).sum())],
+            UsageScope::Stream(target) => match self.require_stream(&target) {
+                Err(failure) => return self.fail(to, failure, effects),
+                Ok(stream_ref) => {
+                    let stream = self.stream(stream_ref);
+                    let stored = vec![(stream.applied.basin, stream.applied.index.metered_bytes())];
                     // The stream's creation may not be durable yet.
-                    return self.reply_after(self.ticket(place), to, Reply::Stored(stored), effects);
+                    return self.reply_after(self.apply_point(stream_ref), to, Reply::StorageUsage(stored), effects);
                 }
             },
         };
-        effects.reply(to, Reply::Stored(stored));
+        effects.reply(to, Reply::StorageUsage(stored));
     }
 }
 

@@ -3,15 +3,15 @@
 use model::BasinId;
 
 use super::rig::{Rig, append_op, batch, command, target};
-use crate::event::{Effect, Effects, Op, Reply, ReplyTo, StorageOf};
+use crate::event::{Effect, Effects, Op, Reply, ReplyTo, UsageScope};
 
 /// The metered size of a record with a four-byte body. `TRIM` is that of a trim command.
 const RECORD: u64 = 8 + 4;
 const TRIM: u64 = 8 + 2 + 4 + 8;
 
-fn stored(rig: &mut Rig, of: StorageOf) -> u64 {
-    match rig.ask(Op::MeterStorage(of)) {
-        Reply::Stored(stored) => stored.iter().map(|(_, bytes)| bytes).sum(),
+fn stored(rig: &mut Rig, scope: UsageScope) -> u64 {
+    match rig.request(Op::MeterStorage(scope)) {
+        Reply::StorageUsage(stored) => stored.iter().map(|(_, bytes)| bytes).sum(),
         other => panic!("{other:?}"),
     }
 }
@@ -20,17 +20,17 @@ fn stored(rig: &mut Rig, of: StorageOf) -> u64 {
 #[track_caller]
 fn check(rig: &mut Rig, expected: u64) {
     let basin = target("s").basin_id;
-    let of = [StorageOf::Stream(target("s")), StorageOf::Basin(basin), StorageOf::BasinsAfter(BasinId(0))];
-    assert_eq!(of.map(|of| stored(rig, of)), [expected; 3]);
+    let scopes = [UsageScope::Stream(target("s")), UsageScope::Basin(basin), UsageScope::BasinsAfter(BasinId(0))];
+    assert_eq!(scopes.map(|scope| stored(rig, scope)), [expected; 3]);
 }
 
 fn trim(rig: &mut Rig, up_to: u64) {
     let trim = command("trim", &up_to.to_be_bytes());
-    assert!(matches!(rig.ask(Op::Append(append_op("s", trim))), Reply::Appended(_)));
+    assert!(matches!(rig.request(Op::Append(append_op("s", trim))), Reply::Appended(_)));
 }
 
 #[test]
-fn what_is_appended_counts_until_it_is_gone() {
+fn appended_records_count_until_they_are_trimmed() {
     let mut rig = Rig::new();
     for _ in 0..3 {
         assert!(matches!(rig.append("s", &[b"four", b"four"]), Reply::Appended(_)));
@@ -46,7 +46,7 @@ fn what_is_appended_counts_until_it_is_gone() {
 }
 
 #[test]
-fn a_restart_counts_the_same() {
+fn usage_is_unchanged_by_a_restart() {
     let mut rig = Rig::new();
     assert!(matches!(rig.append("s", &[b"four" as &[u8]; 5]), Reply::Appended(_)));
     for _ in 0..3 {
@@ -56,20 +56,20 @@ fn a_restart_counts_the_same() {
 }
 
 #[test]
-fn a_deleted_stream_has_nothing_and_gives_it_back_to_its_basin() {
+fn deleted_stream_no_longer_counts_towards_its_basin() {
     let mut rig = Rig::new();
     assert!(matches!(rig.append("s", &[b"four"]), Reply::Appended(_)));
-    assert!(matches!(rig.ask(Op::Append(append_op("t", batch(&[b"four"])))), Reply::Appended(_)));
-    assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done));
-    assert!(matches!(rig.ask(Op::MeterStorage(StorageOf::Stream(target("s")))), Reply::Failed(_)));
-    rig.pass(120_000);
-    assert_eq!(stored(&mut rig, StorageOf::Basin(target("s").basin_id)), RECORD);
-    assert_eq!(stored(&mut rig, StorageOf::BasinsAfter(BasinId(0))), RECORD);
-    assert_eq!(stored(&mut rig, StorageOf::BasinsAfter(target("s").basin_id)), 0);
+    assert!(matches!(rig.request(Op::Append(append_op("t", batch(&[b"four"])))), Reply::Appended(_)));
+    assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
+    assert!(matches!(rig.request(Op::MeterStorage(UsageScope::Stream(target("s")))), Reply::Failed(_)));
+    rig.advance_time(120_000);
+    assert_eq!(stored(&mut rig, UsageScope::Basin(target("s").basin_id)), RECORD);
+    assert_eq!(stored(&mut rig, UsageScope::BasinsAfter(BasinId(0))), RECORD);
+    assert_eq!(stored(&mut rig, UsageScope::BasinsAfter(target("s").basin_id)), 0);
 }
 
 #[test]
-fn many_basins_are_told_a_page_at_a_time_and_each_once() {
+fn basin_usage_is_paged_without_duplicates() {
     let mut rig = Rig::new();
     let basins = 1300;
     for basin in 1..=basins {
@@ -77,25 +77,25 @@ fn many_basins_are_told_a_page_at_a_time_and_each_once() {
             // Not every group has every basin.
             if basin % 3 != group {
                 let group = &mut rig.shard.state.groups[usize::try_from(group).expect("small")];
-                group.agreed.catalog.stored.add(BasinId(basin), basin);
+                group.applied.catalog.usage.add(BasinId(basin), basin);
             }
         }
     }
-    let (mut told, mut after) = (Vec::new(), BasinId(0));
+    let (mut reported, mut after) = (Vec::new(), BasinId(0));
     loop {
         let mut effects = Effects::default();
         // Call the method directly, because a step would check invariants and these basins have no streams.
-        rig.shard.meter_storage(ReplyTo { front: 0, token: 1 }, StorageOf::BasinsAfter(after), &mut effects);
+        rig.shard.meter_storage(ReplyTo { worker: 0, token: 1 }, UsageScope::BasinsAfter(after), &mut effects);
         let page = effects.drain().find_map(|effect| match effect {
-            Effect::Reply { reply: Reply::Stored(page), .. } => Some(page),
+            Effect::Reply { reply: Reply::StorageUsage(page), .. } => Some(page),
             _ => None,
         });
         let page = page.expect("the reply is immediate");
         assert!(page.len() <= 512);
         let Some((last, _)) = page.last() else { break };
         after = *last;
-        told.extend(page);
+        reported.extend(page);
     }
     let expected = (1..=basins).map(|basin| (BasinId(basin), if basin % 3 == 0 { 2 * basin } else { basin }));
-    assert_eq!(told, expected.collect::<Vec<_>>());
+    assert_eq!(reported, expected.collect::<Vec<_>>());
 }

@@ -31,7 +31,7 @@ fn tail(rig: &mut Rig, stream: &str) -> u64 {
 }
 
 #[test]
-fn an_append_is_answered_only_when_durable_and_in_order_of_the_log() {
+fn appends_are_acknowledged_in_log_order_once_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let first = rig.send(Op::Append(append_op("s", batch(&[&vec![1; 300_000]]))));
@@ -39,34 +39,34 @@ fn an_append_is_answered_only_when_durable_and_in_order_of_the_log() {
     let second = rig.send(Op::Append(append_op("s", batch(&[&vec![2; 300_000]]))));
     rig.step(Event::BurstEnd);
     assert_eq!(rig.writes.len(), 2, "a large extent is written concurrently with another");
-    rig.end_write(1);
+    rig.complete_write(1);
     assert!(rig.replies.is_empty(), "the second is durable, the first is not");
     let tail = rig.send(Op::CheckTail { target: target("s"), create: None });
     assert!(
         matches!(rig.replies.remove(&tail), Some(Reply::Tail(Position { seq_num: 1, .. }))),
         "nothing new is visible"
     );
-    rig.end_write(0);
+    rig.complete_write(0);
     assert_eq!(appended(rig.replies.remove(&first).expect("durable")).start.seq_num, 1);
     assert_eq!(appended(rig.replies.remove(&second).expect("durable")).start.seq_num, 2);
 }
 
 #[test]
-fn appends_that_come_during_a_write_share_the_next() {
+fn appends_during_a_write_share_the_next_extent() {
     let mut rig = Rig::new();
     for _ in 0..10 {
         rig.send(Op::Append(append_op("s", batch(&[b"x"]))));
         rig.step(Event::BurstEnd);
     }
     assert_eq!(rig.writes.len(), 1);
-    rig.end_write(0);
+    rig.complete_write(0);
     assert_eq!((rig.replies.len(), rig.writes.len()), (1, 1));
-    rig.end_write(0);
+    rig.complete_write(0);
     assert_eq!(rig.replies.len(), 10);
 }
 
 #[test]
-fn a_failed_condition_is_told_when_what_it_was_judged_against_is_durable() {
+fn failed_condition_is_reported_once_its_state_is_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     assert_eq!(rejected(rig.append_if("s", Some(7), None)), Rejected::SeqNumMismatch(1));
@@ -75,14 +75,14 @@ fn a_failed_condition_is_told_when_what_it_was_judged_against_is_durable() {
     let failed = rig.send(Op::Append(Append { match_seq_num: Some(1), ..append_op("s", batch(&[b"x"])) }));
     rig.step(Event::BurstEnd);
     assert!(!rig.replies.contains_key(&failed), "record 1 is not durable yet");
-    rig.end_write(0);
+    rig.complete_write(0);
     assert_eq!(rejected(rig.replies.remove(&failed).expect("the reply is sent now")), Rejected::SeqNumMismatch(2));
 }
 
 #[test]
 fn a_session_stops_at_its_first_failure() {
     let mut rig = Rig::new();
-    let id = SessionId { front: 0, number: 1 };
+    let id = SessionId { worker: 0, number: 1 };
     let session = Some(id);
     let input = |match_seq_num| Op::Append(Append { match_seq_num, session, ..append_op("s", batch(&[b"x"])) });
     let tokens = [None, Some(9), None].map(|m| rig.send(input(m)));
@@ -100,13 +100,13 @@ fn a_session_stops_at_its_first_failure() {
 fn fences_and_trims_take_effect_and_survive() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0", b"1", b"2"]);
-    rig.ask(Op::Append(append_op("s", command("fence", b"me"))));
+    rig.request(Op::Append(append_op("s", command("fence", b"me"))));
     assert!(
         matches!(rejected(rig.append_if("s", None, Some("you"))), Rejected::FencingTokenMismatch(t) if t.as_str() == "me")
     );
     appended(rig.append_if("s", None, Some("me")));
     appended(rig.append_if("s", None, None));
-    rig.ask(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
+    rig.request(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
     let numbers = |rig: &mut Rig| rig.read_all("s", 0).iter().map(|(p, _)| p.seq_num).collect::<Vec<_>>();
     assert_eq!(numbers(&mut rig), [2, 3, 4, 5, 6]);
     let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
@@ -114,17 +114,21 @@ fn fences_and_trims_take_effect_and_survive() {
     assert!(
         matches!(rejected(rig.append_if("s", None, Some("you"))), Rejected::FencingTokenMismatch(t) if t.as_str() == "me")
     );
-    rig.ask(Op::Append(append_op("s", command("trim", &u64::MAX.to_be_bytes()))));
-    assert_eq!(numbers(&mut rig), Vec::<u64>::new(), "a trim beyond the tail is clamped to just after the trim command");
+    rig.request(Op::Append(append_op("s", command("trim", &u64::MAX.to_be_bytes()))));
+    assert_eq!(
+        numbers(&mut rig),
+        Vec::<u64>::new(),
+        "a trim beyond the tail is clamped to just after the trim command"
+    );
     assert_eq!(tail(&mut rig, "s"), 8);
 }
 
 #[test]
-fn followers_wake_when_records_are_durable() {
+fn tailing_readers_wake_when_records_are_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find(&followed).expect("the lookup succeeds").map(|(_, id)| id);
+    followed.incarnation = rig.shard.find_stream(&followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
     let waiting = rig.send(follow.clone());
@@ -149,14 +153,17 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find(&followed).expect("the lookup succeeds").map(|(_, id)| id);
+    followed.incarnation = rig.shard.find_stream(&followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
-    assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done));
-    assert!(matches!(rejected(rig.replies.remove(&waiting).expect("the reader was notified")), Rejected::StreamDeleting(..)));
+    assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
+    assert!(matches!(
+        rejected(rig.replies.remove(&waiting).expect("the reader was notified")),
+        Rejected::StreamDeleting(..)
+    ));
     assert!(matches!(rejected(rig.append("s", &[b"x"])), Rejected::StreamDeleting(..)));
-    assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done), "deletion is idempotent");
-    rig.pass(3000);
+    assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done), "deletion is idempotent");
+    rig.advance_time(3000);
     assert!(matches!(rejected(rig.tail("s")), Rejected::StreamNotFound(..)));
     assert_eq!(appended(rig.append("s", &[b"new"])).start.seq_num, 0);
     let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
@@ -164,57 +171,57 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
 }
 
 #[test]
-fn a_deleted_basin_takes_its_streams_with_it() {
+fn deleting_a_basin_deletes_its_streams() {
     let mut rig = Rig::new();
     for i in 0..20 {
         rig.append(&format!("s{i}"), &[b"x"]);
     }
-    assert!(matches!(rig.ask(Op::DeleteBasin { basin: basin() }), Reply::Done));
+    assert!(matches!(rig.request(Op::DeleteBasin { basin: basin() }), Reply::Done));
     let create = || Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
-    assert!(matches!(rejected(rig.ask(create())), Rejected::BasinDeleting(_)));
-    rig.pass(5000);
+    assert!(matches!(rejected(rig.request(create())), Rejected::BasinDeleting(_)));
+    rig.advance_time(5000);
     assert_eq!(rig.shard.stats().streams_count, 0);
     assert!(
         matches!(rejected(rig.append("s1", &[b"x"])), Rejected::BasinDeleting(_)),
         "the old incarnation stays deleted"
     );
-    assert!(matches!(rig.ask(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
+    assert!(matches!(rig.request(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
     assert_eq!(rig.shard.index_bytes, 0);
 }
 
 #[test]
-fn a_drop_that_a_restart_cut_short_is_made_again_in_every_group() {
+fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
     let mut rig = Rig::new();
     for i in 0..20 {
         rig.append(&format!("s{i}"), &[b"x"]);
     }
-    rig.ask(Op::DeleteBasin { basin: basin() });
+    rig.request(Op::DeleteBasin { basin: basin() });
     let basin_id = target("s1").basin_id;
     for group in [1, 2] {
         let (mut first, _) = Rig::recover(rig.disk.clone()).expect("intact");
         first.shard.stage_control(group, ControlOp::DropBasin { basin: basin_id }, None);
         first.settle();
-        assert!(!first.shard.state.is_gone(basin_id) && first.shard.state.refuses(group, basin_id));
-        let (mut again, _) = Rig::recover(first.disk).expect("intact");
-        again.pass(5000);
-        assert_eq!(again.shard.stats().streams_count, 0);
-        assert!(matches!(rejected(again.append("s1", &[b"x"])), Rejected::BasinDeleting(_)));
+        assert!(!first.shard.state.is_basin_deleted(basin_id) && first.shard.state.rejects_basin(group, basin_id));
+        let (mut restarted, _) = Rig::recover(first.disk).expect("intact");
+        restarted.advance_time(5000);
+        assert_eq!(restarted.shard.stats().streams_count, 0);
+        assert!(matches!(rejected(restarted.append("s1", &[b"x"])), Rejected::BasinDeleting(_)));
         let create = Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
-        assert!(matches!(again.ask(create), Reply::Basin(_, Provision::Created)), "the name is free");
+        assert!(matches!(restarted.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
 }
 
 #[test]
-fn a_basin_of_many_streams_goes_at_once_and_is_cleared_away_in_portions() {
+fn large_basin_disappears_at_once_and_is_removed_in_batches() {
     let mut rig = Rig::new();
     let created: Vec<u64> =
         (0..1000).map(|i| rig.send(Op::Append(append_op(&format!("s{i}"), batch(&[b"x"]))))).collect();
     rig.settle();
     assert!(created.iter().all(|token| rig.replies.contains_key(token)));
-    rig.ask(Op::DeleteBasin { basin: basin() });
+    rig.request(Op::DeleteBasin { basin: basin() });
     let mut counts = vec![1000];
     while counts.last() != Some(&0) {
-        rig.pass(1);
+        rig.advance_time(1);
         let count = rig.shard.stats().streams_count;
         if counts.last() == Some(&count) {
             continue;
@@ -226,24 +233,24 @@ fn a_basin_of_many_streams_goes_at_once_and_is_cleared_away_in_portions() {
             start_after: model::NamePrefix::empty(),
             limit: 1000,
         };
-        assert!(matches!(rig.ask(list), Reply::Streams(page, false) if page.is_empty()), "all are gone at once");
+        assert!(matches!(rig.request(list), Reply::Streams(page, false) if page.is_empty()), "all are gone at once");
         assert!(matches!(rejected(rig.append("s999", &[b"x"])), Rejected::BasinDeleting(_)));
         // Take a checkpoint now, then crash.
         let mut effects = Effects::default();
         rig.shard.begin_checkpoint(&mut effects);
-        rig.carry(&mut effects);
+        rig.execute(&mut effects);
         let mut other = Rig::recover(rig.disk.clone()).expect("intact").0;
         assert_eq!(other.shard.stats().streams_count, 0);
-        other.pass(3000);
+        other.advance_time(3000);
         let create = Op::CreateBasin { basin: basin(), config: Default::default(), request_key: None };
-        assert!(matches!(other.ask(create), Reply::Basin(_, Provision::Created)), "the name is free");
+        assert!(matches!(other.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
     assert!(counts.len() >= 5, "{counts:?}");
     assert_eq!(rig.shard.index_bytes, 0);
 }
 
 #[test]
-fn much_that_is_durable_at_once_is_applied_and_told_in_portions() {
+fn many_durable_extents_are_applied_over_several_steps() {
     let mut rig = Rig::new();
     rig.append("s", &[b"x"]);
     let limits = ReadLimits::default();
@@ -253,19 +260,19 @@ fn much_that_is_durable_at_once_is_applied_and_told_in_portions() {
     assert_eq!(rig.writes.len(), 4, "as many extents as may be in flight, the rest waits");
     // Complete the first write last, so that all extents become durable at once.
     while !rig.writes.is_empty() {
-        rig.end_write(rig.writes.len().min(4) - 1);
+        rig.complete_write(rig.writes.len().min(4) - 1);
     }
-    let answered = |rig: &Rig| appends.iter().filter(|token| rig.replies.contains_key(token)).count();
-    assert!(answered(&rig) < 4500 && !rig.shard.is_idle(), "the extents are applied over several steps");
-    rig.pass(5);
+    let replied_count = |rig: &Rig| appends.iter().filter(|token| rig.replies.contains_key(token)).count();
+    assert!(replied_count(&rig) < 4500 && !rig.shard.is_idle(), "the extents are applied over several steps");
+    rig.advance_time(5);
     rig.settle();
-    rig.pass(5);
-    assert_eq!(answered(&rig), 4500);
+    rig.advance_time(5);
+    assert_eq!(replied_count(&rig), 4500);
     assert!(rig.shard.is_idle() && readers.iter().all(|token| rig.replies.contains_key(token)));
 }
 
 #[test]
-fn a_stop_leaves_a_checkpoint_unless_there_is_little_to_replay() {
+fn shutdown_writes_a_checkpoint_unless_there_is_little_to_replay() {
     let config = ShardConfig { checkpoint_log_bytes: 64 << 20, ..config() };
     for (appends, is_worth_it) in [(1, false), (30, true)] {
         let mut rig = Rig::recover_with(config.clone(), Rig::new().disk).expect("intact").0;
@@ -278,14 +285,14 @@ fn a_stop_leaves_a_checkpoint_unless_there_is_little_to_replay() {
         rig.settle();
         assert!(rig.shard.is_idle());
         assert_eq!(rig.disk.checkpoint.is_some(), is_worth_it);
-        let (mut again, recovered) = Rig::recover(rig.disk).expect("intact");
+        let (mut restarted, recovered) = Rig::recover(rig.disk).expect("intact");
         assert!(!is_worth_it || recovered.replayed_bytes <= 4096, "{recovered:?} of {written:?}");
-        assert!(matches!(again.tail("s"), Reply::Tail(tail) if tail.seq_num == appends + 1));
+        assert!(matches!(restarted.tail("s"), Reply::Tail(tail) if tail.seq_num == appends + 1));
     }
 }
 
 #[test]
-fn a_stop_waits_only_for_a_while_for_its_checkpoint_and_not_for_one_that_fails() {
+fn shutdown_abandons_a_slow_or_failed_checkpoint() {
     let config = ShardConfig { checkpoint_log_bytes: 64 << 20, ..config() };
     for fails in [false, true] {
         let mut rig = Rig::recover_with(config.clone(), Rig::new().disk).expect("intact").0;
@@ -297,59 +304,67 @@ fn a_stop_waits_only_for_a_while_for_its_checkpoint_and_not_for_one_that_fails()
         let begun = effects.drain().any(|effect| matches!(effect, Effect::Checkpoint(CheckpointPart::Begin)));
         assert!(begun && !rig.shard.is_idle());
         if fails {
-            let failed = Event::CheckpointFailed { is_shortage: false, reason: "no space".into() };
+            let failed = Event::CheckpointFailed { is_transient: false, reason: "no space".into() };
             rig.shard.step(rig.now, failed, &mut effects);
         } else {
             rig.now.mono_us += 4_999_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
-            assert!(rig.shard.checkpoint.is_owed());
+            assert!(rig.shard.checkpoint.is_final_due());
             rig.now.mono_us += 1_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
         }
-        assert!(!rig.shard.checkpoint.is_owed());
+        assert!(!rig.shard.checkpoint.is_final_due());
     }
 }
 
 #[test]
-fn a_basin_too_many_is_refused_until_one_is_gone_and_what_is_there_starts_anyway() {
+fn basin_limit_rejects_creation_but_not_recovery() {
     let named = |n: usize| model::BasinName::try_from(format!("basin-{n:04}").as_str()).expect("valid");
     let create = |n| Op::CreateBasin { basin: named(n), config: BasinConfig::default(), request_key: Some(1) };
     let ensure = |n| Op::EnsureBasin { basin: named(n), config: BasinConfig::default() };
     let full = Rejected::TooManyBasins { basins_max: 10 };
     let mut rig = Rig::new();
     // Pending creations count towards the limit.
-    let made: Vec<u64> = (1..10).map(|n| rig.send(create(n))).collect();
-    let refused = [rig.send(create(10)), rig.send(ensure(10))];
+    let created: Vec<u64> = (1..10).map(|n| rig.send(create(n))).collect();
+    let rejections = [rig.send(create(10)), rig.send(ensure(10))];
     rig.step(Event::BurstEnd);
-    assert!(refused.iter().all(|token| !rig.replies.contains_key(token)), "the rejections wait until the other basins are durable");
+    assert!(
+        rejections.iter().all(|token| !rig.replies.contains_key(token)),
+        "the rejections wait until the other basins are durable"
+    );
     rig.settle();
-    assert!(made.iter().all(|token| matches!(rig.replies.remove(token), Some(Reply::Basin(_, Provision::Created)))));
-    refused.iter().for_each(|token| assert_eq!(rejected(rig.replies.remove(token).expect("the request has a reply")), full));
-    assert!(matches!(rig.ask(create(9)), Reply::Basin(_, Provision::Noop)), "an existing basin does not count again");
-    assert!(matches!(rig.ask(ensure(9)), Reply::Basin(_, Provision::Noop)));
+    assert!(created.iter().all(|token| matches!(rig.replies.remove(token), Some(Reply::Basin(_, Provision::Created)))));
+    rejections
+        .iter()
+        .for_each(|token| assert_eq!(rejected(rig.replies.remove(token).expect("the request has a reply")), full));
+    assert!(
+        matches!(rig.request(create(9)), Reply::Basin(_, Provision::Noop)),
+        "an existing basin does not count again"
+    );
+    assert!(matches!(rig.request(ensure(9)), Reply::Basin(_, Provision::Noop)));
 
     let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
-    assert_eq!(rejected(rig.ask(create(10))), full);
-    assert!(matches!(rig.ask(Op::DeleteBasin { basin: named(3) }), Reply::Done));
-    assert_eq!(rejected(rig.ask(create(10))), full, "a basin that is being deleted still counts");
-    rig.pass(5000);
-    assert!(matches!(rig.ask(create(10)), Reply::Basin(_, Provision::Created)));
-    assert_eq!(rejected(rig.ask(create(3))), full);
+    assert_eq!(rejected(rig.request(create(10))), full);
+    assert!(matches!(rig.request(Op::DeleteBasin { basin: named(3) }), Reply::Done));
+    assert_eq!(rejected(rig.request(create(10))), full, "a basin that is being deleted still counts");
+    rig.advance_time(5000);
+    assert!(matches!(rig.request(create(10)), Reply::Basin(_, Provision::Created)));
+    assert_eq!(rejected(rig.request(create(3))), full);
 
     let fewer = ShardConfig { basins_max: 4, ..config() };
     let (mut rig, _) = Rig::recover_with(fewer, rig.disk).expect("a log may have more basins than the limit");
-    assert_eq!(rig.shard.state.groups[0].agreed.metadata.len(), 10);
-    assert_eq!(rejected(rig.ask(create(3))), Rejected::TooManyBasins { basins_max: 4 });
+    assert_eq!(rig.shard.state.groups[0].applied.metadata.len(), 10);
+    assert_eq!(rejected(rig.request(create(3))), Rejected::TooManyBasins { basins_max: 4 });
 }
 
 #[test]
-fn a_basin_that_is_going_takes_nothing_more_and_the_log_says_so_in_order() {
+fn basin_being_deleted_rejects_writes_and_keeps_the_log_consistent() {
     let mut rig = Rig::new();
     for i in 0..20 {
         rig.append(&format!("s{i}"), &[b"x"]);
     }
-    rig.ask(Op::DeleteStream { target: target("s9") });
-    assert!(matches!(rig.ask(Op::DeleteBasin { basin: basin() }), Reply::Done));
+    rig.request(Op::DeleteStream { target: target("s9") });
+    assert!(matches!(rig.request(Op::DeleteBasin { basin: basin() }), Reply::Done));
     // Sessions do not know about the deletion yet. Their appends arrive before, between and after the groups' drops.
     let mut tokens = Vec::new();
     for _ in 0..4 {
@@ -363,19 +378,19 @@ fn a_basin_that_is_going_takes_nothing_more_and_the_log_says_so_in_order() {
         rig.step(Event::Timer);
     }
     rig.settle();
-    let refused = tokens.iter().filter(|t| matches!(rig.replies.get(t), Some(Reply::Failed(_)))).count();
+    let rejections = tokens.iter().filter(|t| matches!(rig.replies.get(t), Some(Reply::Failed(_)))).count();
     let done = tokens.iter().filter(|t| rig.replies.contains_key(t)).count();
-    assert!(refused >= 20 && done == tokens.len(), "{refused} of {done}");
-    rig.pass(2000);
+    assert!(rejections >= 20 && done == tokens.len(), "{rejections} of {done}");
+    rig.advance_time(2000);
     let (rig, recovered) = Rig::recover(rig.disk).expect("the log is consistent");
     assert_eq!((recovered.streams_count, rig.shard.stats().streams_count), (0, 0));
 }
 
 #[test]
-fn the_end_of_a_session_stays_behind_its_appends() {
+fn end_of_a_session_does_not_overtake_its_appends() {
     let mut rig = Rig::new();
     rig.append("s", &[b"x"]);
-    let session = SessionId { front: 0, number: 1 };
+    let session = SessionId { worker: 0, number: 1 };
     let append = |match_seq_num| {
         let body = vec![b'b'; 900_000];
         Op::Append(Append { match_seq_num, session: Some(session), ..append_op("s", batch(&[&body])) })
@@ -383,21 +398,21 @@ fn the_end_of_a_session_stays_behind_its_appends() {
     // Send more than can be in flight, so that the last appends are deferred.
     let first: Vec<u64> = (0..20).map(|_| rig.send(append(None))).collect();
     let failing = rig.send(append(Some(0)));
-    let behind = rig.send(append(None));
+    let later = rig.send(append(None));
     rig.send(Op::EndSession(session));
     assert!(!rig.shard.deferred.is_empty(), "the test needs requests that wait");
     rig.settle();
     for token in first {
         assert!(matches!(rig.replies[&token], Reply::Appended(_)), "{:?}", rig.replies[&token]);
     }
-    for token in [failing, behind] {
+    for token in [failing, later] {
         assert!(matches!(rig.replies[&token], Reply::Failed(_)), "{:?}", rig.replies[&token]);
     }
     assert!(rig.shard.poisoned.is_empty(), "the ended session must not be poisoned again");
 }
 
 #[test]
-fn records_expire_and_empty_streams_go() {
+fn records_expire_and_empty_streams_are_deleted() {
     let mut rig = Rig::new();
     let config = StreamConfig {
         retention: Some(RetentionPolicy::AgeSecs(60)),
@@ -405,21 +420,21 @@ fn records_expire_and_empty_streams_go() {
         ..StreamConfig::default()
     };
     let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), cipher: None };
-    rig.ask(Op::CreateStream { target: target("s"), spec, request_key: None });
+    rig.request(Op::CreateStream { target: target("s"), spec, request_key: None });
     rig.append("s", &[b"0"]);
-    rig.pass(40_000);
+    rig.advance_time(40_000);
     rig.append("s", &[b"1"]);
-    rig.pass(25_000);
+    rig.advance_time(25_000);
     assert_eq!(rig.read_all("s", 0).len(), 1, "the first has expired");
-    rig.pass(40_000);
+    rig.advance_time(40_000);
     assert_eq!(rig.shard.stats().index_bytes, 0);
     assert_eq!(tail(&mut rig, "s"), 2, "expiry never lowers the tail");
-    rig.pass(40_000);
+    rig.advance_time(40_000);
     assert!(matches!(rejected(rig.tail("s")), Rejected::StreamNotFound(..)));
 }
 
 #[test]
-fn a_full_log_stops_appends_and_goes_on_after_a_trim() {
+fn full_log_rejects_appends_until_a_trim() {
     let mut rig = Rig::new();
     let body = vec![7; 1_000_000];
     let mut count = 0;
@@ -436,21 +451,21 @@ fn a_full_log_stops_appends_and_goes_on_after_a_trim() {
     assert_eq!((stats.log_full, stats.segments_max, stats.log_bytes_max), (1, 8, 6 * (8 << 20)));
     assert!(stats.log_bytes_used * 10 > stats.log_bytes_max * 8, "{} bytes are used", stats.log_bytes_used);
     assert_eq!(rig.read_all("s", 0).len(), count, "reads still work");
-    appended(rig.ask(Op::Append(append_op("s", command("trim", &(count as u64).to_be_bytes())))));
-    rig.pass(5000);
+    appended(rig.request(Op::Append(append_op("s", command("trim", &(count as u64).to_be_bytes())))));
+    rig.advance_time(5000);
     let stats = rig.shard.stats();
     assert!(stats.log_full == 0 && stats.log_bytes_used * 2 < stats.log_bytes_max, "{stats:?}");
     for _ in 0..100 {
         appended(rig.append("s", &[&body]));
         let up_to = tail(&mut rig, "s").to_be_bytes();
-        appended(rig.ask(Op::Append(append_op("s", command("trim", &up_to)))));
+        appended(rig.request(Op::Append(append_op("s", command("trim", &up_to)))));
     }
     assert!(rig.disk.segments.len() <= 8);
     Rig::recover(rig.disk).expect("intact");
 }
 
 #[test]
-fn changes_of_a_full_log_leave_the_last_of_it_to_what_makes_room() {
+fn control_writes_leave_the_reserve_for_trims() {
     let changes: [fn() -> Op; 4] = [
         || Op::ReconfigureStream { target: target("s"), change: Default::default(), defaults: Default::default() },
         || Op::ReconfigureBasin { basin: basin(), change: Default::default() },
@@ -463,7 +478,7 @@ fn changes_of_a_full_log_leave_the_last_of_it_to_what_makes_room() {
         while let Reply::Appended(_) = rig.append("s", &[&body]) {}
         let mut count = 0;
         let full = loop {
-            match rig.ask(change()) {
+            match rig.request(change()) {
                 Reply::Failed(failure) => break failure,
                 _ => count += 1,
             }
@@ -472,15 +487,15 @@ fn changes_of_a_full_log_leave_the_last_of_it_to_what_makes_room() {
         assert_eq!(full, Unavailable::LogFull.into());
         assert!(count > 100, "only {count} changes");
         let up_to = tail(&mut rig, "s").to_be_bytes();
-        appended(rig.ask(Op::Append(append_op("s", command("trim", &up_to)))));
-        rig.pass(5000);
+        appended(rig.request(Op::Append(append_op("s", command("trim", &up_to)))));
+        rig.advance_time(5000);
         appended(rig.append("s", &[&body]));
-        assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done));
+        assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
     }
 }
 
 #[test]
-fn no_space_on_the_device_stops_appends_until_there_is() {
+fn full_disk_rejects_appends_until_space_returns() {
     let mut rig = Rig::new();
     rig.no_space = true;
     let body = vec![7; 1_000_000];
@@ -488,7 +503,7 @@ fn no_space_on_the_device_stops_appends_until_there_is() {
     assert!(matches!(rig.append("s", &[&body]), Reply::Failed(Failure::Unavailable(Unavailable::LogFull))));
     assert_eq!(rig.shard.stats().log_full, 1, "the disk has no space for another segment");
     rig.no_space = false;
-    rig.pass(3000);
+    rig.advance_time(3000);
     appended(rig.append("s", &[&body]));
 }
 
@@ -524,18 +539,18 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     };
     let (many, few) = (of_group(1, 300), of_group(2, 1));
     for name in many.iter().chain(&few) {
-        rig.ask(Op::DeleteStream { target: target(name) });
+        rig.request(Op::DeleteStream { target: target(name) });
     }
     rig.now.wall_ms += 10_000;
     rig.step(Event::Timer);
     rig.settle();
-    let left = [1, 2].map(|group| rig.shard.state.groups[group].agreed.catalog.len());
-    assert!(left[0] > 0 && left[1] == 0, "{left:?}");
+    let remaining = [1, 2].map(|group| rig.shard.state.groups[group].applied.catalog.len());
+    assert!(remaining[0] > 0 && remaining[1] == 0, "{remaining:?}");
 }
 
 /// An action of a randomized test script.
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     Append(u8, u8, u16),
     Trim(u8, u8),
     Delete(u8),
@@ -543,27 +558,27 @@ enum Act {
     Pass(u16),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        8 => (0..4u8, 1..6u8, 0..3000u16).prop_map(|(s, n, len)| Act::Append(s, n, len)),
-        1 => (0..4u8, 0..30u8).prop_map(|(s, to)| Act::Trim(s, to)),
-        1 => (0..4u8).prop_map(Act::Delete),
-        6 => any::<u8>().prop_map(Act::EndWrite),
-        1 => (0..2000u16).prop_map(Act::Pass),
+        8 => (0..4u8, 1..6u8, 0..3000u16).prop_map(|(s, n, len)| Action::Append(s, n, len)),
+        1 => (0..4u8, 0..30u8).prop_map(|(s, to)| Action::Trim(s, to)),
+        1 => (0..4u8).prop_map(Action::Delete),
+        6 => any::<u8>().prop_map(Action::EndWrite),
+        1 => (0..2000u16).prop_map(Action::Pass),
     ]
 }
 
 /// Runs a script; returns the rig, and for each stream that was never deleted its acknowledged records.
-fn run(acts: &[Act]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
+fn run(actions: &[Action]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
     let mut rig = Rig::new();
     rig.shard.config.checkpoint_log_bytes = 64 << 10;
     let mut sent: BTreeMap<u64, (String, Vec<Vec<u8>>)> = BTreeMap::new();
     let mut acked: BTreeMap<String, BTreeMap<u64, Vec<u8>>> = BTreeMap::new();
     let mut deleted = BTreeSet::new();
     let mut counter = 0u64;
-    for act in acts {
-        match act {
-            Act::Append(stream, count, len) => {
+    for action in actions {
+        match action {
+            Action::Append(stream, count, len) => {
                 let stream = format!("s{stream}");
                 let bodies: Vec<Vec<u8>> = (0..*count)
                     .map(|_| {
@@ -578,19 +593,19 @@ fn run(acts: &[Act]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
                 sent.insert(token, (stream, bodies));
                 rig.step(Event::BurstEnd);
             }
-            Act::Trim(stream, up_to) => {
+            Action::Trim(stream, up_to) => {
                 rig.send(Op::Append(append_op(
                     &format!("t{stream}"),
                     command("trim", &u64::from(*up_to).to_be_bytes()),
                 )));
             }
-            Act::Delete(stream) => {
+            Action::Delete(stream) => {
                 rig.send(Op::DeleteStream { target: target(&format!("s{stream}")) });
                 deleted.insert(format!("s{stream}"));
             }
-            Act::EndWrite(at) if !rig.writes.is_empty() => rig.end_write(usize::from(*at) % rig.writes.len()),
-            Act::EndWrite(_) => {}
-            Act::Pass(ms) => {
+            Action::EndWrite(at) if !rig.writes.is_empty() => rig.complete_write(usize::from(*at) % rig.writes.len()),
+            Action::EndWrite(_) => {}
+            Action::Pass(ms) => {
                 rig.now =
                     Now { mono_us: rig.now.mono_us + u64::from(*ms) * 1000, wall_ms: rig.now.wall_ms + u64::from(*ms) }
             }
@@ -606,7 +621,7 @@ fn run(acts: &[Act]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
 }
 
 /// Returns the disk after a crash that persists an arbitrary subset of the 512-byte sectors of each write in flight.
-fn crash(rig: &Rig, keep: &[bool]) -> Disk {
+fn crash(rig: &Rig, keep: &[bool]) -> MemoryDisk {
     let mut disk = rig.disk.clone();
     let mut keep = keep.iter().cycle();
     for write in &rig.writes {
@@ -637,12 +652,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn whatever_a_crash_keeps_all_that_was_acknowledged_is_there(
-        acts in prop::collection::vec(act(), 1..60),
+    fn acknowledged_records_survive_any_crash(
+        actions in prop::collection::vec(action(), 1..60),
         keep in prop::collection::vec(any::<bool>(), 1..64),
         more in prop::collection::vec(any::<u8>(), 0..4),
     ) {
-        let (rig, acked) = run(&acts);
+        let (rig, acked) = run(&actions);
         let (mut rig, _) = Rig::recover(crash(&rig, &keep)).expect("a crash is not corruption");
         check_all(&mut rig, &acked);
         // Append more, then crash again immediately.
@@ -654,19 +669,19 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_is_survived_or_refused(
-        acts in prop::collection::vec(act(), 1..40),
-        place in any::<prop::sample::Index>(),
+    fn flipped_bit_is_harmless_or_detected(
+        actions in prop::collection::vec(action(), 1..40),
+        position_index in any::<prop::sample::Index>(),
         bit in 0..8u8,
     ) {
-        let (mut rig, acked) = run(&acts);
+        let (mut rig, acked) = run(&actions);
         rig.settle();
         // The idle extent records that the last data extent is durable.
-        rig.pass(50);
+        rig.advance_time(50);
         let mut disk = rig.disk.clone();
         let end = rig.shard.geometry.offset(rig.shard.writer.end()) as usize;
         let current = rig.shard.space.current().expect("written");
-        disk.segments.get_mut(&current).expect("exists")[4096 + place.index(end - 4096)] ^= 1 << bit;
+        disk.segments.get_mut(&current).expect("exists")[4096 + position_index.index(end - 4096)] ^= 1 << bit;
         if let Ok((mut rig, _)) = Rig::recover(disk) {
             for (stream, records) in &acked {
                 // Corruption before the checkpoint is found only by reads.

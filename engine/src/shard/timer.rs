@@ -6,15 +6,15 @@ use model::{BasinId, BasinName, GroupId, StreamId};
 use crate::event::{Effect, Effects, Now};
 use crate::shard::control::METADATA;
 use crate::shard::state::now_s;
-use crate::shard::work::STAGED;
+use crate::shard::work::STAGE_COST;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
-use crate::stream::ahead::Outlook;
+use crate::stream::ahead::PendingStatus;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
 /// An operation to stage once the open extent has space.
 #[derive(Debug, Clone)]
-pub(crate) enum Chore {
+pub(crate) enum BackgroundTask {
     DropBasin(usize, BasinId),
     PurgeBasin(BasinName),
     /// Trims a stream's expired records below this sequence number.
@@ -40,145 +40,145 @@ impl Timer {
 }
 
 impl Shard {
-    pub(crate) fn timer_fired(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn on_timer(&mut self, now: Now, effects: &mut Effects) {
         self.timer.armed_us = None;
-        self.wake_replicas(now, effects);
-        self.catch_up(now, effects);
-        let kept_long_enough = self.trimmed.expire(now.mono_us);
-        self.work.add(kept_long_enough.len() as u64);
-        self.release(&kept_long_enough);
+        self.tick_replicas(now, effects);
+        self.process_durable_extents(now, effects);
+        let grace_expired = self.trim_grace.expire(now.mono_us);
+        self.work.add(grace_expired.len() as u64);
+        self.release_entries(&grace_expired);
         self.drop_basins(now, effects);
-        self.take_out_streams(now, effects);
-        self.do_due(now, effects);
-        self.move_alone(now, effects);
-        self.go_on(now, effects);
+        self.remove_dropped_streams(now, effects);
+        self.process_due_streams(now, effects);
+        self.write_cleaner_extent(now, effects);
+        self.retry_deferred(now, effects);
         self.write_idle_extent(now, effects);
     }
 
     /// Stages the queued background tasks, as far as space allows.
-    pub(crate) fn do_chores(&mut self, now: Now, effects: &mut Effects) {
-        while !self.chores.is_empty()
-            && !self.peers.handover.is_under_way()
-            && self.make_room(now, CONTROL_BYTES_MAX, effects)
+    pub(crate) fn run_background_tasks(&mut self, now: Now, effects: &mut Effects) {
+        while !self.background_tasks.is_empty()
+            && !self.peers.leader_transfer.is_in_progress()
+            && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects)
         {
-            let chore = self.chores.pop_front().expect("not empty");
-            let group = match &chore {
-                Chore::DropBasin(group, _) | Chore::Expire(group, ..) => *group,
-                Chore::PurgeBasin(_) => METADATA,
+            let task = self.background_tasks.pop_front().expect("not empty");
+            let group = match &task {
+                BackgroundTask::DropBasin(group, _) | BackgroundTask::Expire(group, ..) => *group,
+                BackgroundTask::PurgeBasin(_) => METADATA,
             };
             // The current leader will find this work itself.
-            if self.state.groups[group].lead.is_none() {
+            if self.state.groups[group].leader_state.is_none() {
                 continue;
             }
-            match chore {
+            match task {
                 // A duplicate request. The drop in progress sends the confirmation when it ends.
-                Chore::DropBasin(group, basin) if self.state.is_dropping(group, basin) => {}
-                Chore::DropBasin(group, basin) => {
+                BackgroundTask::DropBasin(group, basin) if self.state.is_dropping(group, basin) => {}
+                BackgroundTask::DropBasin(group, basin) => {
                     let index = self.state.groups[group].next_index();
-                    self.state.groups[group].lead().ahead.streams.drop_basin(basin, index);
+                    self.state.groups[group].leader_state().pending.streams.drop_basin(basin, index);
                     self.stage_control(group, ControlOp::DropBasin { basin }, None);
                 }
-                Chore::PurgeBasin(name) => {
+                BackgroundTask::PurgeBasin(name) => {
                     let index = self.state.groups[METADATA].next_index();
-                    let (ahead, agreed) = self.state.groups[METADATA].faces();
-                    ahead.basins.purge(&agreed.metadata, &name, index);
+                    let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+                    pending.basins.purge(&applied.metadata, &name, index);
                     self.stage_control(METADATA, ControlOp::PurgeBasin { name }, None);
                 }
-                Chore::Expire(group, id, up_to) => self.expire(group, id, up_to),
+                BackgroundTask::Expire(group, id, up_to) => self.stage_expiry(group, id, up_to),
             }
         }
     }
 
     /// Stages a trim of expired records, if the stream still exists and still has them.
-    fn expire(&mut self, group: usize, id: StreamId, up_to: u64) {
+    fn stage_expiry(&mut self, group: usize, id: StreamId, up_to: u64) {
         let index = self.state.groups[group].next_index();
         let Some(stream) = self.state.groups[group].view(id) else { return };
-        if stream.outlook() != Outlook::Active || stream.is_attended_to() {
+        if stream.status() != PendingStatus::Active || stream.is_deadline_handled() {
             return;
         }
-        if up_to > stream.agreed.trim_point {
-            self.note_due_done((group, id), index);
+        if up_to > stream.applied.trim_point {
+            self.mark_deadline_pending((group, id), index);
             self.stage_control(group, ControlOp::TrimStream { id, up_to }, None);
         } else {
-            self.state.groups[group].agreed.catalog.refresh_deadline(id);
+            self.state.groups[group].applied.catalog.refresh_deadline(id);
         }
     }
 
     /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
     /// delayed, and groups take turns so that a busy one cannot starve the others.
-    fn do_due(&mut self, now: Now, effects: &mut Effects) {
+    fn process_due_streams(&mut self, now: Now, effects: &mut Effects) {
         let (now_s, groups) = (now_s(now), self.state.groups.len());
-        let (mut left, mut quiet) = (DUE_MAX, 0);
-        while quiet < groups && !self.peers.handover.is_under_way() {
+        let (mut budget, mut idle_groups) = (DUE_MAX, 0);
+        while idle_groups < groups && !self.peers.leader_transfer.is_in_progress() {
             let group = self.timer.due_group % groups;
-            let of = &self.state.groups[group];
-            if let Some(id) = of.lead.as_ref().and_then(|_| of.agreed.catalog.due(now_s)) {
-                if left == 0 || !self.make_room(now, CONTROL_BYTES_MAX, effects) {
+            let group_state = &self.state.groups[group];
+            if let Some(id) = group_state.leader_state.as_ref().and_then(|_| group_state.applied.catalog.due(now_s)) {
+                if budget == 0 || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
                     return;
                 }
-                (left, quiet) = (left - 1, 0);
-                self.work.add(STAGED);
-                self.do_due_stream(now, (group, id), effects);
+                (budget, idle_groups) = (budget - 1, 0);
+                self.work.add(STAGE_COST);
+                self.process_due_stream(now, (group, id), effects);
             } else {
-                quiet += 1;
+                idle_groups += 1;
             }
             self.timer.due_group = group + 1;
         }
     }
 
-    fn do_due_stream(&mut self, now: Now, (group, id): crate::shard::append::Place, effects: &mut Effects) {
+    fn process_due_stream(&mut self, now: Now, (group, id): crate::shard::append::StreamRef, effects: &mut Effects) {
         let index = self.state.groups[group].next_index();
         let Some(stream) = self.state.groups[group].view(id) else {
             // The stream's basin is deleted, and the stream with it.
-            return self.state.groups[group].agreed.catalog.set_deadline(id, 0);
+            return self.state.groups[group].applied.catalog.set_deadline(id, 0);
         };
-        let cold = stream.agreed.index.cold();
+        let cold = stream.applied.index.cold();
         let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
         let may_have_expired = cutoff_s.filter(|cutoff_s| cold.is_some_and(|cold| cold.arrived_s <= *cutoff_s));
         // Clocks may jump, but records must expire in order. Records indexed in memory expire only after all flushed
         // ones.
-        let expired = if cold.is_some() { 0 } else { stream.agreed.expired_up_to(stream.config(), now_s(now)) };
-        let is_expired = expired > stream.agreed.trim_point;
+        let expired = if cold.is_some() { 0 } else { stream.applied.expired_up_to(stream.config(), now_s(now)) };
+        let is_expired = expired > stream.applied.trim_point;
         // Applying a pending operation sets a new deadline. Recheck in a second in case it is never applied. The delay
         // also avoids a busy loop if the clock stands still or an append is pending.
-        let mut look_again_s = now_s(now) + 1;
-        match stream.outlook() {
-            _ if stream.is_attended_to() => {}
-            Outlook::Creating | Outlook::DeletingSoon | Outlook::DeletingUnseen => {
+        let mut recheck_s = now_s(now) + 1;
+        match stream.status() {
+            _ if stream.is_deadline_handled() => {}
+            PendingStatus::Creating | PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending => {
                 unreachable!("a due stream is applied and has no pending deletion")
             }
-            Outlook::Active if may_have_expired.is_some() => {
-                let whose = (self.state.groups[group].id, id);
-                self.seek_expired(now, whose, may_have_expired.unwrap_or(0), effects);
+            PendingStatus::Active if may_have_expired.is_some() => {
+                let stream_key = (self.state.groups[group].id, id);
+                self.start_expiry_search(now, stream_key, may_have_expired.unwrap_or(0), effects);
             }
-            Outlook::Deleting => {
-                self.note_due_done((group, id), index);
+            PendingStatus::Deleting => {
+                self.mark_deadline_pending((group, id), index);
                 self.stage_control(group, ControlOp::PurgeStream { id }, None);
             }
-            Outlook::Active if is_expired => {
-                self.note_due_done((group, id), index);
+            PendingStatus::Active if is_expired => {
+                self.mark_deadline_pending((group, id), index);
                 self.stage_control(group, ControlOp::TrimStream { id, up_to: expired }, None);
             }
-            Outlook::Active if stream.is_empty_too_long(now_s(now)) || Mutation::OldDeadlineKills.is_on() => {
+            PendingStatus::Active if stream.is_empty_too_long(now_s(now)) || Mutation::StaleDeadlineDeletes.is_on() => {
                 self.stage_delete(now, (group, id), None);
             }
-            Outlook::Active => {
-                let next = stream.agreed.next_deadline_s();
-                look_again_s = if next == 0 { 0 } else { next.max(look_again_s) };
+            PendingStatus::Active => {
+                let next = stream.applied.next_deadline_s();
+                recheck_s = if next == 0 { 0 } else { next.max(recheck_s) };
             }
         }
-        self.state.groups[group].agreed.catalog.set_deadline(id, look_again_s);
+        self.state.groups[group].applied.catalog.set_deadline(id, recheck_s);
     }
 
     /// Records that the operation for a stream's deadline is pending.
-    fn note_due_done(&mut self, (group, id): crate::shard::append::Place, index: u64) {
-        let (ahead, agreed) = self.state.groups[group].faces();
-        ahead.streams.do_what_is_due(&agreed.catalog, id, index);
+    fn mark_deadline_pending(&mut self, (group, id): crate::shard::append::StreamRef, index: u64) {
+        let (pending, applied) = self.state.groups[group].pending_and_applied();
+        pending.streams.mark_deadline_handled(&applied.catalog, id, index);
     }
 
     fn next_drop_s(&self) -> Option<u32> {
-        let metadata = self.state.group(GroupId::METADATA)?;
-        self.state.groups[metadata].lead.as_ref()?.drops.next_s()
+        let metadata = self.state.group_index(GroupId::METADATA)?;
+        self.state.groups[metadata].leader_state.as_ref()?.basin_deletions.next_s()
     }
 
     /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
@@ -188,7 +188,7 @@ impl Shard {
             return;
         }
         self.timer.idle_at_us = None;
-        if planted!(self.writer.is_idle() && !self.writer.end_is_idle(), IdleExtentMissing => false) {
+        if planted!(self.writer.is_idle() && !self.writer.ends_with_empty_extent(), IdleExtentMissing => false) {
             self.stage.must_seal = true;
             self.flush(now, effects);
         }
@@ -196,8 +196,8 @@ impl Shard {
 
     /// Returns the earliest deadline of a stream or of a basin drop.
     fn next_deadline_s(&self) -> Option<u32> {
-        let leading = self.state.groups.iter().filter(|group| group.lead.is_some());
-        leading.filter_map(|group| group.agreed.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
+        let leading = self.state.groups.iter().filter(|group| group.leader_state.is_some());
+        leading.filter_map(|group| group.applied.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
     }
 
     /// Sets the timer if it must fire earlier than it is currently set to.
@@ -211,20 +211,20 @@ impl Shard {
             let wait_ms = (u64::from(at_s) * 1000).saturating_sub(now.wall_ms);
             now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
         });
-        let leaving_us = (!self.state.leaving.is_empty()).then_some(now.mono_us + LEAVING_PAUSE_US);
+        let removal_us = (!self.state.pending_removals.is_empty()).then_some(now.mono_us + REMOVAL_PAUSE_US);
         let Some(at_us) = earliest(&[
             idle_at_us,
             deadline_us,
-            leaving_us,
-            self.is_behind().then_some(now.mono_us),
-            self.checkpoint.owed_until_us(),
+            removal_us,
+            self.has_ready_work().then_some(now.mono_us),
+            self.checkpoint.final_deadline_us(),
             self.tables.retry_at_us(),
-            self.next_for_tier_us(),
-            self.next_sweep_us(),
+            self.next_tier_poll_us(),
+            self.next_liveness_scan_us(),
             self.next_move_us(now),
             self.space.retry_at_us(),
-            self.trimmed.next_us(),
-            self.next_wake_us(),
+            self.trim_grace.next_us(),
+            self.next_tick_us(),
             self.next_health_poll_us(),
         ]) else {
             return;
@@ -250,7 +250,7 @@ const DUE_MAX: usize = 256;
 /// The pause between two batches of due streams.
 const DUE_PAUSE_MS: u64 = 10;
 /// The pause between two batches of stream removals for a deleted basin.
-const LEAVING_PAUSE_US: u64 = 500;
+const REMOVAL_PAUSE_US: u64 = 500;
 /// The maximum interval between deadline checks, because the wall clock may jump.
 const CLOCK_CHECK_MS: u64 = 60_000;
 /// Timers this close together are treated as equal.

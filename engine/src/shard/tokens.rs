@@ -11,9 +11,9 @@ use model::{AccessToken, Rejected, TokenId, Unavailable};
 
 use crate::event::{Effect, Effects, LastAdministrator, Now, Reply, ReplyTo, TokenChange};
 use crate::shard::Shard;
-use crate::shard::append::Purpose;
-use crate::shard::control::{METADATA, in_metadata};
-use crate::shard::group::Ticket;
+use crate::shard::append::WritePurpose;
+use crate::shard::control::{METADATA, metadata_apply_point};
+use crate::shard::group::ApplyPoint;
 use crate::stream::op::ControlOp;
 
 impl Shard {
@@ -26,35 +26,35 @@ impl Shard {
         effects: &mut Effects,
     ) {
         if self.is_draining {
-            return self.fail(to, (Unavailable::Draining.into(), Ticket::AT_ONCE), effects);
+            return self.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
         }
         if let Some(issuer) = issuer {
             // The worker may not have seen the issuer's revocation yet, and its ID may now belong to another token.
-            let (ahead, agreed) = self.state.groups[METADATA].faces();
-            let (known, ticket) = ahead.tokens.get(&agreed.tokens, &issuer.id);
-            let stands = known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(now.wall_ms));
-            if !stands {
-                return self.fail(to, (Rejected::TokenEnded.into(), in_metadata(ticket)), effects);
+            let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+            let (known, index) = pending.tokens.get(&applied.tokens, &issuer.id);
+            let is_valid = known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(now.wall_ms));
+            if !is_valid {
+                return self.fail(to, (Rejected::TokenNoLongerValid.into(), metadata_apply_point(index)), effects);
             }
         }
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        let (existing, ticket) = ahead.tokens.get(&agreed.tokens, &token.id);
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (existing, index) = pending.tokens.get(&applied.tokens, &token.id);
         // An expired token does not block its ID.
         let expires = |t: &AccessToken| planted!(t.is_expired(now.wall_ms), TokenOutlivesExpiry => false);
         if planted!(existing.is_some_and(|existing| !expires(existing)), TokenReplaced => false) {
-            let ticket = planted!(in_metadata(ticket), TokenTakenEarly => Ticket::AT_ONCE);
-            return self.fail(to, (Rejected::TokenExists(token.id.clone()).into(), ticket), effects);
+            let apply_point = planted!(metadata_apply_point(index), TokenConflictEarly => ApplyPoint::IMMEDIATE);
+            return self.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point), effects);
         }
         let is_new = existing.is_none();
-        if !self.may_use_space(Purpose::Data, to, effects) {
+        if !self.may_use_space(WritePurpose::Data, to, effects) {
             return;
         }
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        let (count, ticket) = ahead.tokens.count(&agreed.tokens);
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (count, index) = pending.tokens.count(&applied.tokens);
         if is_new && count >= TOKENS_MAX {
-            match ahead.tokens.expired(&agreed.tokens, now.wall_ms) {
+            match pending.tokens.expired(&applied.tokens, now.wall_ms) {
                 Some(expired) => self.stage_token(TokenChange::Removed(expired), None, effects),
-                None => return self.fail(to, (Rejected::TooManyTokens.into(), in_metadata(ticket)), effects),
+                None => return self.fail(to, (Rejected::TooManyTokens.into(), metadata_apply_point(index)), effects),
             }
         }
         self.stage_token(TokenChange::Put(token), Some((to, Reply::Done)), effects);
@@ -69,23 +69,25 @@ impl Shard {
         effects: &mut Effects,
     ) {
         if self.is_draining {
-            return self.fail(to, (Unavailable::Draining.into(), Ticket::AT_ONCE), effects);
+            return self.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
         }
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        match ahead.tokens.get(&agreed.tokens, id) {
-            (None, ticket) => self.fail(to, (Rejected::TokenNotFound(id.clone()).into(), in_metadata(ticket)), effects),
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        match pending.tokens.get(&applied.tokens, id) {
+            (None, index) => {
+                self.fail(to, (Rejected::TokenNotFound(id.clone()).into(), metadata_apply_point(index)), effects)
+            }
             (Some(token), _)
-                if last_administrator == LastAdministrator::Stays
+                if last_administrator == LastAdministrator::Protected
                     && token.is_administrator()
                     && !token.is_expired(now.wall_ms)
-                    && !ahead.tokens.has_other_administrator(&agreed.tokens, id, now.wall_ms) =>
+                    && !pending.tokens.has_other_administrator(&applied.tokens, id, now.wall_ms) =>
             {
                 // The other administrator's revocation may be pending, so the rejection waits until that is durable.
-                let (_, ticket) = ahead.tokens.count(&agreed.tokens);
-                self.fail(to, (Rejected::LastAdministrator(id.clone()).into(), in_metadata(ticket)), effects);
+                let (_, index) = pending.tokens.count(&applied.tokens);
+                self.fail(to, (Rejected::LastAdministrator(id.clone()).into(), metadata_apply_point(index)), effects);
             }
             (Some(_), _) => {
-                if self.may_use_space(Purpose::Room, to, effects) {
+                if self.may_use_space(WritePurpose::Reclaim, to, effects) {
                     self.stage_token(TokenChange::Removed(id.clone()), Some((to, Reply::Done)), effects);
                 }
             }
@@ -94,12 +96,12 @@ impl Shard {
 
     fn stage_token(&mut self, change: TokenChange, mut reply: Option<(ReplyTo, Reply)>, effects: &mut Effects) {
         let index = self.state.groups[METADATA].next_index();
-        let (ahead, agreed) = self.state.groups[METADATA].faces();
-        ahead.tokens.stage(&agreed.tokens, &change, index);
-        if Mutation::TokenShownEarly.is_on() {
+        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        pending.tokens.stage(&applied.tokens, &change, index);
+        if Mutation::TokenPublishedEarly.is_on() {
             effects.push(Effect::PublishToken(change.clone()));
         }
-        if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenToldEarly.is_on()) {
+        if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
             effects.reply(to, reply);
         }
         self.stage_control(METADATA, ControlOp::ChangeToken(change), reply);

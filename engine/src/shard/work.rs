@@ -62,9 +62,9 @@ impl StepKind {
                 | Op::AppliedIndex { .. }
                 | Op::Probe { .. }
                 | Op::AwaitApplied { .. }
-                | Op::Lead(_)
-                | Op::Recall { .. } => Self::Read,
-                Op::ListStreams { .. } | Op::MeterStorage(_) | Op::OfClass { .. } => Self::List,
+                | Op::Leadership(_)
+                | Op::ResolveForwarded { .. } => Self::Read,
+                Op::ListStreams { .. } | Op::MeterStorage(_) | Op::Class { .. } => Self::List,
                 Op::OpenSession { .. }
                 | Op::EndSession(_)
                 | Op::CreateStream { .. }
@@ -127,7 +127,7 @@ pub struct LongestSteps {
 
 impl LongestSteps {
     /// Records the CPU time of a step, or of several steps of which this kind did the most work.
-    pub fn measured(&mut self, kind: StepKind, cpu_ns: u64) {
+    pub fn record_cpu_time(&mut self, kind: StepKind, cpu_ns: u64) {
         let longest = &mut self.cpu_ns[kind as usize];
         *longest = cpu_ns.max(*longest);
         self.over_1ms_total += u64::from(cpu_ns > 1_000_000);
@@ -137,14 +137,14 @@ impl LongestSteps {
 
 /// Counts the work of the current step.
 #[derive(Debug, Default)]
-pub(crate) struct Work {
+pub(crate) struct StepBudget {
     kind: StepKind,
     units: u64,
     steps_total: u64,
     longest: [u64; KINDS_COUNT],
 }
 
-impl Work {
+impl StepBudget {
     pub(crate) const fn begin(&mut self, kind: StepKind) {
         (self.kind, self.units) = (kind, 0);
         self.steps_total += 1;
@@ -155,7 +155,7 @@ impl Work {
     }
 
     /// Reclassifies the current step.
-    pub(crate) const fn turns_into(&mut self, kind: StepKind) {
+    pub(crate) const fn reclassify(&mut self, kind: StepKind) {
         self.kind = kind;
     }
 
@@ -184,20 +184,20 @@ impl Work {
 
 const KINDS_COUNT: usize = 13;
 /// The cost of staging an operation as a frame with its header.
-pub(crate) const STAGED: u64 = 4;
+pub(crate) const STAGE_COST: u64 = 4;
 /// The cost of applying an operation.
-pub(crate) const APPLIED: u64 = 4;
+pub(crate) const APPLY_COST: u64 = 4;
 /// The cost of removing a stream from its group.
-pub(crate) const REMOVED: u64 = 32;
+pub(crate) const REMOVE_COST: u64 = 32;
 /// The cost of completing or advancing a read, excluding the frames scanned.
-pub(crate) const READ: u64 = 8;
+pub(crate) const READ_COST: u64 = 8;
 /// The cost of flushing or evicting one stream's index entries.
-pub(crate) const LEFT: u64 = 2;
+pub(crate) const FLUSH_COST: u64 = 2;
 /// The cost of listing a stream.
-pub(crate) const LISTED: u64 = 2;
+pub(crate) const LIST_COST: u64 = 2;
 /// The cost of a checkpoint row, excluding its bytes.
-pub(crate) const ROW: u64 = 1;
+pub(crate) const ROW_COST: u64 = 1;
 /// The frame bytes that are copied and checksummed in one unit.
-pub(crate) const COPIED_BYTES: usize = 512;
+pub(crate) const COPIED_BYTES_PER_UNIT: usize = 512;
 /// The checkpoint bytes that are encoded and checksummed in one unit.
-pub(crate) const BYTES: usize = 128;
+pub(crate) const ENCODED_BYTES_PER_UNIT: usize = 128;

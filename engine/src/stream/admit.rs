@@ -6,11 +6,11 @@ use model::limits::BATCH_RECORDS_MAX;
 use model::mutation::{Mutation, planted};
 use model::{Batch, Command, FencingToken, Position, Rejected};
 
-use crate::stream::ahead::View;
+use crate::stream::ahead::StreamView;
 
 /// The preconditions of an append.
 #[derive(Debug, Clone, Copy)]
-pub struct Conditions<'a> {
+pub struct AppendConditions<'a> {
     /// The sequence number that the first record must receive.
     pub match_seq_num: Option<u64>,
     /// The fencing token that the stream must currently have.
@@ -19,7 +19,7 @@ pub struct Conditions<'a> {
 
 /// The positions assigned to an admitted batch. The record timestamps are in the buffer that was passed to [`admit`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AdmittedBatch {
     /// The position of the first record.
     pub first: Position,
     /// The sequence number after the last record, with the last record's timestamp.
@@ -34,22 +34,22 @@ pub struct Admitted {
 ///
 /// The rejection. It may be sent to the client only once the state on which it is based is durable.
 pub fn admit(
-    stream: View<'_>,
+    stream: StreamView<'_>,
     batch: &Batch,
-    conditions: Conditions<'_>,
+    conditions: AppendConditions<'_>,
     now_ms: u64,
     timestamps: &mut [u64; BATCH_RECORDS_MAX],
-) -> Result<Admitted, Rejected> {
+) -> Result<AdmittedBatch, Rejected> {
     if let Some(given) = conditions.fencing_token {
-        let token = planted!(stream.token(), FenceOnceDurable => stream.agreed.token.as_ref());
+        let token = planted!(stream.token(), FenceOnceDurable => stream.applied.token.as_ref());
         let current = token.map_or("", FencingToken::as_str);
         if given.as_str() != current {
             return Err(Rejected::FencingTokenMismatch(stream.token().cloned().unwrap_or_else(FencingToken::empty)));
         }
     }
     let Position { seq_num: next, timestamp: last } = stream.next();
-    let is = planted!(next, SeqNumAgainstCommitted => stream.agreed.tail.seq_num);
-    if conditions.match_seq_num.is_some_and(|expected| expected != is) {
+    let actual = planted!(next, SeqNumAgainstCommitted => stream.applied.tail.seq_num);
+    if conditions.match_seq_num.is_some_and(|expected| expected != actual) {
         return Err(Rejected::SeqNumMismatch(next));
     }
     let last_timestamp = assign_timestamps(stream.config(), last, batch, now_ms, timestamps)?;
@@ -57,10 +57,10 @@ pub fn admit(
     let Some(end) = next.checked_add(count) else {
         return Err(Rejected::Invalid("the stream has no sequence numbers left".into()));
     };
-    if stream.agreed.cipher == Some(Cipher::Aes256Gcm) && end > GCM_SEQ_NUM_END {
+    if stream.applied.cipher == Some(Cipher::Aes256Gcm) && end > GCM_SEQ_NUM_END {
         return Err(Rejected::Invalid("a stream with cipher 'aes-256-gcm' holds at most 2^32 records".into()));
     }
-    Ok(Admitted {
+    Ok(AdmittedBatch {
         first: Position { seq_num: next, timestamp: timestamps[0] },
         end: Position { seq_num: end, timestamp: last_timestamp },
         commands: commands(batch, next),
@@ -84,7 +84,7 @@ fn assign_timestamps(
     timestamps: &mut [u64; BATCH_RECORDS_MAX],
 ) -> Result<u64, Rejected> {
     let mode = config.timestamping_mode();
-    if mode == TimestampingMode::ClientRequire && batch.lacks_a_timestamp() {
+    if mode == TimestampingMode::ClientRequire && batch.has_missing_timestamp() {
         return Err(Rejected::Invalid("record timestamp was required but was missing".into()));
     }
     let cap = if config.timestamping_uncapped || Mutation::TimestampsUncapped.is_on() { u64::MAX } else { now_ms };
@@ -93,7 +93,7 @@ fn assign_timestamps(
             TimestampingMode::ClientPrefer | TimestampingMode::ClientRequire => record.timestamp.unwrap_or(now_ms),
             TimestampingMode::Arrival => now_ms,
         };
-        last = planted!(given.min(cap).max(last), TimestampsFall => given.min(cap));
+        last = planted!(given.min(cap).max(last), TimestampsDecrease => given.min(cap));
         *slot = last;
     }
     Ok(last)

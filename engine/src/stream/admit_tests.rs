@@ -26,7 +26,7 @@ fn batch(timestamps: &[Option<u64>]) -> Batch {
     builder.finish().expect("valid")
 }
 
-const FREE: Conditions<'_> = Conditions { match_seq_num: None, fencing_token: None };
+const UNCONDITIONAL: AppendConditions<'_> = AppendConditions { match_seq_num: None, fencing_token: None };
 
 /// Checks a script such as `client-prefer 1000: 700 - 900`. It gives the mode, the current time, and each record's
 /// timestamp (`-` for none).
@@ -44,8 +44,13 @@ fn check_timestamps(script: &str, expected: &str) {
     let stream = stream(StreamConfig { timestamping_mode, timestamping_uncapped, ..StreamConfig::default() });
     let given: Vec<_> = given.split(' ').map(|t| t.parse().ok()).collect();
     let mut scratch = [0; BATCH_RECORDS_MAX];
-    let got = match admit(View::settled(&stream), &batch(&given), FREE, now_ms.parse().expect("a number"), &mut scratch)
-    {
+    let got = match admit(
+        StreamView::from_applied(&stream),
+        &batch(&given),
+        UNCONDITIONAL,
+        now_ms.parse().expect("a number"),
+        &mut scratch,
+    ) {
         Ok(admitted) => {
             assert_eq!(admitted.first.timestamp, scratch[0]);
             assert_eq!(admitted.end.timestamp, scratch[given.len() - 1]);
@@ -69,23 +74,24 @@ fn timestamps_follow_their_mode() {
     check_timestamps("arrival 400: -", "500");
 }
 
-fn judged(match_seq_num: Option<u64>, token: Option<&str>) -> Result<u64, Rejected> {
+fn try_admit(match_seq_num: Option<u64>, token: Option<&str>) -> Result<u64, Rejected> {
     let token = token.map(|t| FencingToken::try_from(t).expect("valid"));
-    let conditions = Conditions { match_seq_num, fencing_token: token.as_ref() };
+    let conditions = AppendConditions { match_seq_num, fencing_token: token.as_ref() };
     let mut scratch = [0; BATCH_RECORDS_MAX];
     let stream = stream(StreamConfig::default());
-    admit(View::settled(&stream), &batch(&[None, None]), conditions, 1000, &mut scratch).map(|a| a.end.seq_num)
+    admit(StreamView::from_applied(&stream), &batch(&[None, None]), conditions, 1000, &mut scratch)
+        .map(|a| a.end.seq_num)
 }
 
 #[test]
-fn conditions_are_judged_token_first() {
+fn the_fencing_token_is_checked_before_the_sequence_number() {
     let mismatch = || Rejected::FencingTokenMismatch(FencingToken::try_from("me").expect("valid"));
-    assert_eq!(judged(None, None), Ok(12), "fencing is cooperative");
-    assert_eq!(judged(Some(10), Some("me")), Ok(12));
-    assert_eq!(judged(Some(9), None), Err(Rejected::SeqNumMismatch(10)));
-    assert_eq!(judged(Some(11), Some("me")), Err(Rejected::SeqNumMismatch(10)));
-    assert_eq!(judged(Some(9), Some("you")), Err(mismatch()));
-    assert_eq!(judged(None, Some("")), Err(mismatch()));
+    assert_eq!(try_admit(None, None), Ok(12), "fencing is cooperative");
+    assert_eq!(try_admit(Some(10), Some("me")), Ok(12));
+    assert_eq!(try_admit(Some(9), None), Err(Rejected::SeqNumMismatch(10)));
+    assert_eq!(try_admit(Some(11), Some("me")), Err(Rejected::SeqNumMismatch(10)));
+    assert_eq!(try_admit(Some(9), Some("you")), Err(mismatch()));
+    assert_eq!(try_admit(None, Some("")), Err(mismatch()));
 }
 
 #[test]
@@ -99,7 +105,13 @@ fn a_stream_under_gcm_ends_before_its_nonces_repeat() {
     ] {
         let mut stream = stream(StreamConfig::default());
         (stream.cipher, stream.tail.seq_num) = (cipher, next);
-        let admitted = admit(View::settled(&stream), &batch(&[None, None]), FREE, 1000, &mut [0; BATCH_RECORDS_MAX]);
+        let admitted = admit(
+            StreamView::from_applied(&stream),
+            &batch(&[None, None]),
+            UNCONDITIONAL,
+            1000,
+            &mut [0; BATCH_RECORDS_MAX],
+        );
         match admitted {
             Ok(_) => assert!(fits, "{cipher:?} at {next}"),
             Err(Rejected::Invalid(_)) => assert!(!fits, "{cipher:?} at {next}"),

@@ -14,7 +14,7 @@ fn name(text: &str) -> StreamName {
 fn catalog(names: &[&str]) -> Catalog {
     let mut catalog = Catalog::default();
     for text in names {
-        let id = StreamsAhead::default().allocate(&catalog).expect("an ID is available");
+        let id = PendingStreams::default().allocate(&catalog).expect("an ID is available");
         catalog.insert(Stream::new(id, BasinId(1), name(text), Arc::default(), 0));
     }
     catalog
@@ -38,123 +38,127 @@ fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp
     }
 }
 
-fn create(ahead: &mut StreamsAhead, catalog: &Catalog, text: &str, index: u64) -> StreamId {
-    let id = ahead.allocate(catalog).expect("an ID is available");
-    ahead.create(Stream::new(id, BasinId(1), name(text), Arc::default(), 0), index);
+fn create(pending: &mut PendingStreams, catalog: &Catalog, text: &str, index: u64) -> StreamId {
+    let id = pending.allocate(catalog).expect("an ID is available");
+    pending.create(Stream::new(id, BasinId(1), name(text), Arc::default(), 0), index);
     id
 }
 
 #[test]
-fn without_a_number_that_nobody_had_no_stream_is_made() {
+fn allocation_fails_when_generations_are_exhausted() {
     let mut catalog = catalog(&["a"]);
     catalog.skip_generations(u32::MAX - 1);
-    let mut ahead = StreamsAhead::default();
-    create(&mut ahead, &catalog, "last", 1);
-    assert_eq!(ahead.allocate(&catalog), None);
+    let mut pending = PendingStreams::default();
+    create(&mut pending, &catalog, "last", 1);
+    assert_eq!(pending.allocate(&catalog), None);
 }
 
 #[test]
-fn what_is_on_its_way_is_seen_until_its_last_entry_is_applied_and_not_when_it_is_dropped() {
+fn a_stream_stays_in_the_overlay_until_its_last_entry_is_applied() {
     let catalog = catalog(&["a"]);
     let a = id_of(&catalog, "a");
-    let mut ahead = StreamsAhead::default();
-    ahead.append(&catalog, &batch(a, 0, 3, None), 7);
-    ahead.append(&catalog, &batch(a, 3, 5, Some("me")), 8);
+    let mut pending = PendingStreams::default();
+    pending.append(&catalog, &batch(a, 0, 3, None), 7);
+    pending.append(&catalog, &batch(a, 3, 5, Some("me")), 8);
     let config = Arc::new(
         StreamConfig { delete_on_empty_min_age_secs: Some(7), ..StreamConfig::default() }
             .resolve(&StreamConfig::default()),
     );
-    ahead.configure(&catalog, a, Arc::clone(&config), 9);
-    let seen = ahead.view(&catalog, a).expect("the stream exists");
-    assert_eq!((seen.next().seq_num, seen.agreed.tail.seq_num, seen.touched()), (5, 0, 9));
-    assert_eq!((seen.token().map(FencingToken::as_str), seen.config()), (Some("me"), &config));
-    ahead.applied(a, 8);
-    assert!(!ahead.is_empty(), "its last entry is not applied");
-    ahead.applied(a, 9);
-    assert!(ahead.is_empty());
-    let seen = ahead.view(&catalog, a).expect("the stream exists");
-    assert_eq!((seen.next(), seen.token(), seen.touched()), (Position::ZERO, None, 0));
+    pending.configure(&catalog, a, Arc::clone(&config), 9);
+    let view = pending.view(&catalog, a).expect("the stream exists");
+    assert_eq!((view.next().seq_num, view.applied.tail.seq_num, view.last_index()), (5, 0, 9));
+    assert_eq!((view.token().map(FencingToken::as_str), view.config()), (Some("me"), &config));
+    pending.on_applied(a, 8);
+    assert!(!pending.is_empty(), "its last entry is not applied");
+    pending.on_applied(a, 9);
+    assert!(pending.is_empty());
+    let view = pending.view(&catalog, a).expect("the stream exists");
+    assert_eq!((view.next(), view.token(), view.last_index()), (Position::ZERO, None, 0));
 }
 
 #[test]
-fn a_stream_that_is_created_has_its_name_and_place_and_no_other_gets_them() {
+fn a_pending_creation_reserves_its_name_and_slot() {
     let mut catalog = catalog(&["a", "b", "c"]);
     let b = id_of(&catalog, "b");
     catalog.remove(b);
-    let mut ahead = StreamsAhead::default();
-    let d = create(&mut ahead, &catalog, "d", 1);
-    assert_eq!(place_of(d), place_of(b), "a free slot is reused");
-    let e = create(&mut ahead, &catalog, "e", 1);
-    let f = create(&mut ahead, &catalog, "f", 2);
-    assert_eq!([e, f].map(place_of), [3, 4], "no free slot was left");
-    assert_eq!(ahead.named(BasinId(1), &name("e")), Some(e));
-    let seen = ahead.view(&catalog, e).expect("the creation is pending");
-    assert_eq!((seen.outlook(), seen.is_visible(), seen.touched()), (Outlook::Creating, false, 1));
-    ahead.check(&catalog, 0, 2);
+    let mut pending = PendingStreams::default();
+    let d = create(&mut pending, &catalog, "d", 1);
+    assert_eq!(slot_of(d), slot_of(b), "a free slot is reused");
+    let e = create(&mut pending, &catalog, "e", 1);
+    let f = create(&mut pending, &catalog, "f", 2);
+    assert_eq!([e, f].map(slot_of), [3, 4], "no free slot was left");
+    assert_eq!(pending.find_by_name(BasinId(1), &name("e")), Some(e));
+    let view = pending.view(&catalog, e).expect("the creation is pending");
+    assert_eq!((view.status(), view.is_visible(), view.last_index()), (PendingStatus::Creating, false, 1));
+    pending.check(&catalog, 0, 2);
     // Once applied, the stream is in the catalog.
     catalog.insert(Stream::new(d, BasinId(1), name("d"), Arc::default(), 0));
-    ahead.created(d);
-    ahead.applied(d, 1);
+    pending.on_created(d);
+    pending.on_applied(d, 1);
     assert_eq!(
-        (ahead.named(BasinId(1), &name("d")), ahead.view(&catalog, d).map(|seen| seen.outlook())),
-        (None, Some(Outlook::Active))
+        (pending.find_by_name(BasinId(1), &name("d")), pending.view(&catalog, d).map(|view| view.status())),
+        (None, Some(PendingStatus::Active))
     );
-    ahead.check(&catalog, 0, 2);
+    pending.check(&catalog, 0, 2);
     // Dropping the overlay discards the other creations.
-    ahead = StreamsAhead::default();
-    assert!(ahead.view(&catalog, e).is_none() && ahead.named(BasinId(1), &name("f")).is_none());
+    pending = PendingStreams::default();
+    assert!(pending.view(&catalog, e).is_none() && pending.find_by_name(BasinId(1), &name("f")).is_none());
     catalog.check();
 }
 
 #[test]
-fn places_that_are_promised_come_round_only_when_they_are_free_again() {
+fn a_reserved_slot_is_reused_only_after_it_is_freed() {
     let mut catalog = catalog(&["a", "b", "c", "d"]);
     for text in ["a", "b", "c"] {
         catalog.remove(id_of(&catalog, text));
     }
-    let mut ahead = StreamsAhead::default();
-    let ids = ["e", "f"].map(|text| create(&mut ahead, &catalog, text, 1));
-    assert_eq!(ids.map(place_of), [0, 1]);
+    let mut pending = PendingStreams::default();
+    let ids = ["e", "f"].map(|text| create(&mut pending, &catalog, text, 1));
+    assert_eq!(ids.map(slot_of), [0, 1]);
     catalog.insert(Stream::new(ids[0], BasinId(1), name("e"), Arc::default(), 0));
-    ahead.created(ids[0]);
-    ahead.applied(ids[0], 1);
+    pending.on_created(ids[0]);
+    pending.on_applied(ids[0], 1);
     catalog.remove(ids[0]);
-    let ids = ["g", "h", "i"].map(|text| create(&mut ahead, &catalog, text, 2));
-    assert_eq!(ids.map(place_of), [2, 0, 4], "slots are taken round-robin, and a new one is added when all are reserved");
-    ahead.check(&catalog, 0, 2);
+    let ids = ["g", "h", "i"].map(|text| create(&mut pending, &catalog, text, 2));
+    assert_eq!(
+        ids.map(slot_of),
+        [2, 0, 4],
+        "slots are taken round-robin, and a new one is added when all are reserved"
+    );
+    pending.check(&catalog, 0, 2);
 }
 
 #[test]
-fn deletions_and_drops_are_seen_at_once() {
+fn pending_deletions_and_basin_drops_affect_the_status_immediately() {
     let catalog = catalog(&["a", "b"]);
-    let mut ahead = StreamsAhead::default();
-    let c = create(&mut ahead, &catalog, "c", 1);
-    ahead.delete(&catalog, id_of(&catalog, "a"), 2);
-    let outlook = |ahead: &StreamsAhead, id| ahead.view(&catalog, id).expect("the stream exists").outlook();
-    assert_eq!(outlook(&ahead, id_of(&catalog, "a")), Outlook::DeletingSoon);
-    assert_eq!(outlook(&ahead, c), Outlook::Creating);
-    ahead.drop_basin(BasinId(1), 3);
-    assert_eq!(outlook(&ahead, id_of(&catalog, "b")), Outlook::DeletingSoon);
-    assert_eq!(outlook(&ahead, c), Outlook::DeletingUnseen);
-    assert_eq!(ahead.view(&catalog, c).map(|seen| seen.touched()), Some(3));
-    ahead.basin_dropped(BasinId(1), 3);
-    assert!(!ahead.is_dropping(BasinId(1)));
+    let mut pending = PendingStreams::default();
+    let c = create(&mut pending, &catalog, "c", 1);
+    pending.delete(&catalog, id_of(&catalog, "a"), 2);
+    let status = |pending: &PendingStreams, id| pending.view(&catalog, id).expect("the stream exists").status();
+    assert_eq!(status(&pending, id_of(&catalog, "a")), PendingStatus::DeletePending);
+    assert_eq!(status(&pending, c), PendingStatus::Creating);
+    pending.drop_basin(BasinId(1), 3);
+    assert_eq!(status(&pending, id_of(&catalog, "b")), PendingStatus::DeletePending);
+    assert_eq!(status(&pending, c), PendingStatus::CreateAndDeletePending);
+    assert_eq!(pending.view(&catalog, c).map(|view| view.last_index()), Some(3));
+    pending.on_basin_dropped(BasinId(1), 3);
+    assert!(!pending.is_dropping(BasinId(1)));
 }
 
 #[test]
 fn another_fence_ends_a_lease_and_the_same_one_does_not() {
     let catalog = catalog(&["a"]);
     let a = id_of(&catalog, "a");
-    let mut ahead = StreamsAhead::default();
-    let held = Held {
+    let mut pending = PendingStreams::default();
+    let held = LeaseGrant {
         holder: LeaseHolder::try_from("worker").expect("valid"),
         duration: LeaseDuration::try_from(10_000).expect("valid"),
     };
-    ahead.append(&catalog, &batch(a, 0, 1, Some("t")), 1);
-    ahead.put_lease(&catalog, a, held.clone(), 1, 1);
-    let lease = |ahead: &StreamsAhead| ahead.view(&catalog, a).and_then(|seen| seen.lease().cloned());
-    ahead.append(&catalog, &batch(a, 1, 2, Some("t")), 2);
-    assert_eq!(lease(&ahead), Some(Lease { generation: 1, held: Some(held) }));
-    ahead.append(&catalog, &batch(a, 2, 3, Some("u")), 3);
-    assert_eq!(lease(&ahead), Some(Lease { generation: 1, held: None }), "the generation is kept");
+    pending.append(&catalog, &batch(a, 0, 1, Some("t")), 1);
+    pending.put_lease(&catalog, a, held.clone(), 1, 1);
+    let lease = |pending: &PendingStreams| pending.view(&catalog, a).and_then(|view| view.lease().cloned());
+    pending.append(&catalog, &batch(a, 1, 2, Some("t")), 2);
+    assert_eq!(lease(&pending), Some(Lease { generation: 1, held: Some(held) }));
+    pending.append(&catalog, &batch(a, 2, 3, Some("u")), 3);
+    assert_eq!(lease(&pending), Some(Lease { generation: 1, held: None }), "the generation is kept");
 }

@@ -23,7 +23,7 @@ pub struct Catalog {
     /// Dropped basins of which the shard's other groups may still have streams. They are few and short-lived.
     dropped: BTreeSet<BasinId>,
     /// The basins in `dropped` whose streams have not all been removed yet. Lookups no longer find those streams.
-    leaving: BTreeSet<BasinId>,
+    purging: BTreeSet<BasinId>,
     /// The deadline, in seconds since the Unix epoch, and the slot of every stream that has a deadline.
     deadlines: BTreeSet<(u32, u32)>,
     configs: BTreeSet<Arc<ResolvedStreamConfig>>,
@@ -32,21 +32,21 @@ pub struct Catalog {
     generation: u32,
     count: usize,
     /// Storage usage by basin. Invariant: it equals the sum over the streams' indexes.
-    pub(crate) stored: Stored,
+    pub(crate) usage: BasinUsage,
 }
 
 /// Stored metered bytes, by basin.
 #[derive(Debug, Default)]
-pub(crate) struct Stored(BTreeMap<BasinId, u64>);
+pub(crate) struct BasinUsage(BTreeMap<BasinId, u64>);
 
-impl Stored {
+impl BasinUsage {
     /// Adds appended bytes to a basin's usage.
     pub(crate) fn add(&mut self, basin: BasinId, metered_bytes: u64) {
         *self.0.entry(basin).or_default() += metered_bytes;
     }
 
     /// Subtracts removed bytes from a basin's usage.
-    pub(crate) fn take(&mut self, basin: BasinId, metered_bytes: u64) {
+    pub(crate) fn subtract(&mut self, basin: BasinId, metered_bytes: u64) {
         if let Some(stored) = self.0.get_mut(&basin) {
             *stored = stored.saturating_sub(metered_bytes);
             if *stored == 0 {
@@ -62,13 +62,13 @@ impl Stored {
 
     /// Returns a basin's usage in metered bytes.
     #[must_use]
-    pub(crate) fn of(&self, basin: BasinId) -> u64 {
+    pub(crate) fn get(&self, basin: BasinId) -> u64 {
         self.0.get(&basin).copied().unwrap_or(0)
     }
 }
 
 /// Returns the catalog slot of a stream.
-pub(crate) const fn place_of(id: StreamId) -> u32 {
+pub(crate) const fn slot_of(id: StreamId) -> u32 {
     (id.0 & 0xffff_ffff) as u32
 }
 
@@ -86,7 +86,7 @@ impl Catalog {
     pub fn insert(&mut self, stream: impl Into<Box<Stream>>) -> &mut Stream {
         let mut stream = stream.into();
         stream.config = self.intern(Arc::clone(&stream.config));
-        let slot = place_of(stream.id);
+        let slot = slot_of(stream.id);
         self.generation = self.generation.max(generation_of(stream.id));
         if self.slots.len() <= slot as usize {
             let end = u32::try_from(self.slots.len()).expect("fewer than four billion streams");
@@ -94,13 +94,13 @@ impl Catalog {
             self.slots.resize_with(slot as usize + 1, || None);
         }
         self.free.remove(&slot);
-        self.stored.add(stream.basin, stream.index.metered_bytes());
+        self.usage.add(stream.basin, stream.index.metered_bytes());
         let names = self.names.entry(stream.basin).or_default();
         assert!(names.insert(stream.name.clone(), slot).is_none(), "stream names are unique");
-        let place = &mut self.slots[slot as usize];
-        assert!(place.is_none(), "a slot holds one stream");
+        let cell = &mut self.slots[slot as usize];
+        assert!(cell.is_none(), "a slot holds one stream");
         self.count += 1;
-        place.insert(stream)
+        cell.insert(stream)
     }
 
     /// Loads a stream from a checkpoint into its slot. It appears in the other indexes only after
@@ -109,10 +109,10 @@ impl Catalog {
     /// # Panics
     ///
     /// If its slot is taken.
-    pub(crate) fn place(&mut self, mut stream: Box<Stream>) {
+    pub(crate) fn load(&mut self, mut stream: Box<Stream>) {
         stream.config = self.intern(Arc::clone(&stream.config));
         self.generation = self.generation.max(generation_of(stream.id));
-        let at = place_of(stream.id) as usize;
+        let at = slot_of(stream.id) as usize;
         if self.slots.len() <= at {
             self.slots.resize_with(at + 1, || None);
         }
@@ -124,35 +124,35 @@ impl Catalog {
     ///
     /// The rows of a checkpoint have different ages. A stream that was purged after its row was written may share its
     /// name with a stream in a later row, in which case only the later stream is kept.
-    pub(crate) fn list_placed(&mut self) {
+    pub(crate) fn finish_load(&mut self) {
         assert!(self.names.is_empty(), "a checkpoint is loaded into an empty catalog");
-        let placed = self.slots.iter().flatten();
-        let mut names: Vec<_> = placed.map(|stream| (stream.basin, stream.name.clone(), stream.id)).collect();
+        let loaded = self.slots.iter().flatten();
+        let mut names: Vec<_> = loaded.map(|stream| (stream.basin, stream.name.clone(), stream.id)).collect();
         // The generation is the high half of an ID, so later streams sort last.
         names.sort_unstable();
         names.dedup_by(|later, earlier| {
             let is_same = (later.0, &later.1) == (earlier.0, &earlier.1);
             if is_same {
-                self.slots[place_of(earlier.2) as usize] = None;
+                self.slots[slot_of(earlier.2) as usize] = None;
                 earlier.2 = later.2;
             }
             is_same
         });
         self.count = names.len();
         for of_basin in names.chunk_by(|a, b| a.0 == b.0) {
-            let names = of_basin.iter().map(|(_, name, id)| (name.clone(), place_of(*id)));
+            let names = of_basin.iter().map(|(_, name, id)| (name.clone(), slot_of(*id)));
             self.names.insert(of_basin[0].0, names.collect());
         }
         let mut deadlines = Vec::new();
-        for (place, slot) in (0u32..).zip(&mut self.slots) {
+        for (slot_index, slot) in (0u32..).zip(&mut self.slots) {
             let Some(stream) = slot else {
-                self.free.insert(place);
+                self.free.insert(slot_index);
                 continue;
             };
-            self.stored.add(stream.basin, stream.index.metered_bytes());
+            self.usage.add(stream.basin, stream.index.metered_bytes());
             stream.deadline_s = stream.next_deadline_s();
             if stream.deadline_s != 0 {
-                deadlines.push((stream.deadline_s, place));
+                deadlines.push((stream.deadline_s, slot_index));
             }
         }
         self.deadlines = deadlines.into_iter().collect();
@@ -163,7 +163,7 @@ impl Catalog {
         if let Some(same) = self.configs.get(&config) {
             return Arc::clone(same);
         }
-        if self.configs.len() >= self.configs_max.max(CONFIGS_SWEEP) {
+        if self.configs.len() >= self.configs_max.max(CONFIGS_PRUNE_MIN) {
             self.configs.retain(|c| Arc::strong_count(c) > 1);
             self.configs_max = self.configs.len() * 2;
         }
@@ -174,12 +174,12 @@ impl Catalog {
     /// Returns the stream with this ID.
     #[must_use]
     pub fn get(&self, id: StreamId) -> Option<&Stream> {
-        self.slots.get(place_of(id) as usize)?.as_deref().filter(|s| s.id == id)
+        self.slots.get(slot_of(id) as usize)?.as_deref().filter(|s| s.id == id)
     }
 
     /// Returns the stream with this ID mutably.
     pub fn get_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
-        self.slots.get_mut(place_of(id) as usize)?.as_deref_mut().filter(|s| s.id == id)
+        self.slots.get_mut(slot_of(id) as usize)?.as_deref_mut().filter(|s| s.id == id)
     }
 
     /// Returns the latest allocated generation. Recovery must restore at least this value.
@@ -195,14 +195,14 @@ impl Catalog {
 
     /// Returns the stream that currently occupies the slot of `id`, whatever its generation.
     #[must_use]
-    pub fn at_place_of(&self, id: StreamId) -> Option<&Stream> {
-        self.slots.get(place_of(id) as usize)?.as_deref()
+    pub fn in_slot_of(&self, id: StreamId) -> Option<&Stream> {
+        self.slots.get(slot_of(id) as usize)?.as_deref()
     }
 
     /// Returns the ID of the stream with this name.
     #[must_use]
     pub fn find(&self, basin: BasinId, name: &StreamName) -> Option<StreamId> {
-        if self.is_leaving(basin) {
+        if self.is_purging(basin) {
             return None;
         }
         let slot = *self.names.get(&basin)?.get(name)?;
@@ -215,15 +215,15 @@ impl Catalog {
         if !Mutation::DeadlineNotCleared.is_on() {
             self.set_deadline(id, 0);
         }
-        let stream = self.slots[place_of(id) as usize].take()?;
+        let stream = self.slots[slot_of(id) as usize].take()?;
         let names = self.names.get_mut(&stream.basin).expect("every stream is listed under its basin");
         names.remove(&stream.name);
         if names.is_empty() {
             self.names.remove(&stream.basin);
         }
-        self.free.insert(place_of(id));
+        self.free.insert(slot_of(id));
         self.count -= 1;
-        self.stored.take(stream.basin, stream.index.metered_bytes());
+        self.usage.subtract(stream.basin, stream.index.metered_bytes());
         Some(*stream)
     }
 
@@ -235,10 +235,10 @@ impl Catalog {
             return;
         }
         if before != 0 {
-            self.deadlines.remove(&(before, place_of(id)));
+            self.deadlines.remove(&(before, slot_of(id)));
         }
         if deadline_s != 0 {
-            self.deadlines.insert((deadline_s, place_of(id)));
+            self.deadlines.insert((deadline_s, slot_of(id)));
         }
     }
 
@@ -272,7 +272,7 @@ impl Catalog {
         prefix: &'a NamePrefix,
         start_after: &'a NamePrefix,
     ) -> impl Iterator<Item = &'a Stream> {
-        let names = self.names.get(&basin).filter(|_| !self.is_leaving(basin));
+        let names = self.names.get(&basin).filter(|_| !self.is_purging(basin));
         let from = if start_after.as_str() >= prefix.as_str() {
             Bound::Excluded(start_after.as_str())
         } else {
@@ -289,23 +289,23 @@ impl Catalog {
     /// Returns whether streams remain to be removed. That takes longer and happens in the background.
     pub fn drop_basin(&mut self, basin: BasinId) -> bool {
         self.dropped.insert(basin);
-        self.stored.0.remove(&basin);
-        self.names.contains_key(&basin) && self.leaving.insert(basin)
+        self.usage.0.remove(&basin);
+        self.names.contains_key(&basin) && self.purging.insert(basin)
     }
 
     /// Returns whether a basin is dropped and still has streams to be removed.
     #[must_use]
-    pub fn is_leaving(&self, basin: BasinId) -> bool {
-        self.leaving.contains(&basin)
+    pub fn is_purging(&self, basin: BasinId) -> bool {
+        self.purging.contains(&basin)
     }
 
     /// Returns the next stream to remove from a dropped basin. If there is none, ends the purge.
-    pub fn next_leaving(&mut self, basin: BasinId) -> Option<StreamId> {
+    pub fn next_to_purge(&mut self, basin: BasinId) -> Option<StreamId> {
         let left = usize::from(Mutation::DropLeavesAStream.is_on());
         let slot = self.names.get(&basin).filter(|names| names.len() > left).and_then(|names| names.values().next());
         let next = slot.and_then(|slot| self.slots[*slot as usize].as_ref()).map(|stream| stream.id);
         if next.is_none() {
-            self.leaving.remove(&basin);
+            self.purging.remove(&basin);
         }
         next
     }
@@ -340,13 +340,13 @@ impl Catalog {
 
     /// Returns the number of used and free slots, all of which a full scan must visit.
     #[must_use]
-    pub const fn places(&self) -> usize {
+    pub const fn slots_count(&self) -> usize {
         self.slots.len()
     }
 
     /// Returns the streams in a range of slots, each with its slot.
-    pub fn at_places(&self, places: Range<usize>) -> impl Iterator<Item = (usize, &Stream)> {
-        let (start, end) = (places.start, places.end.min(self.slots.len()));
+    pub fn streams_in_slots(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Stream)> {
+        let (start, end) = (range.start, range.end.min(self.slots.len()));
         let slots = self.slots.get(start..end).unwrap_or_default();
         slots.iter().enumerate().filter_map(move |(at, s)| Some((start + at, s.as_deref()?)))
     }
@@ -358,7 +358,7 @@ impl Catalog {
     }
 
     /// Resets the `as_of` index of every stream, for when no earlier entry will be replayed or all of them were lost.
-    pub(crate) fn forget_ages(&mut self) {
+    pub(crate) fn reset_as_of(&mut self) {
         self.slots.iter_mut().flatten().for_each(|stream| stream.as_of = 0);
     }
 
@@ -368,50 +368,50 @@ impl Catalog {
     ///
     /// If an invariant is violated.
     pub(crate) fn check(&self) {
-        let mut stored = Stored::default();
+        let mut usage = BasinUsage::default();
         let mut deadlines = 0;
-        for (place, stream) in self.from_place(0) {
+        for (slot, stream) in self.streams_from_slot(0) {
             stream.check();
-            assert_eq!(place_of(stream.id) as usize, place, "a stream is in the slot that its ID names");
+            assert_eq!(slot_of(stream.id) as usize, slot, "a stream is in the slot that its ID names");
             assert!(generation_of(stream.id) <= self.generation, "no generation exceeds the last allocated one");
-            if self.is_leaving(stream.basin) {
+            if self.is_purging(stream.basin) {
                 assert_eq!(self.find(stream.basin, &stream.name), None, "a stream that awaits purging is not found");
             } else {
                 assert_eq!(self.find(stream.basin, &stream.name), Some(stream.id), "a stream is found by its name");
                 assert!(!self.is_dropped(stream.basin), "a purged basin has no streams");
-                stored.add(stream.basin, stream.index.metered_bytes());
+                usage.add(stream.basin, stream.index.metered_bytes());
             }
             if stream.deadline_s != 0 {
                 deadlines += 1;
-                assert!(self.deadlines.contains(&(stream.deadline_s, place_of(stream.id))), "a deadline is listed");
+                assert!(self.deadlines.contains(&(stream.deadline_s, slot_of(stream.id))), "a deadline is listed");
             }
         }
-        assert_eq!(self.from_place(0).count(), self.count, "the count matches the streams");
+        assert_eq!(self.streams_from_slot(0).count(), self.count, "the count matches the streams");
         assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.count, "every name belongs to a stream");
         assert_eq!(self.deadlines.len(), deadlines, "every deadline belongs to a stream");
         assert_eq!(self.free.len() + self.count, self.slots.len(), "every slot is either free or occupied");
-        assert!(self.free.iter().all(|place| self.slots[*place as usize].is_none()), "a free slot has no stream");
+        assert!(self.free.iter().all(|slot| self.slots[*slot as usize].is_none()), "a free slot has no stream");
         let by_basin =
-            |stored: &Stored| stored.basins_after(BasinId(0)).filter(|(_, bytes)| *bytes > 0).collect::<Vec<_>>();
-        assert_eq!(by_basin(&self.stored), by_basin(&stored), "the usage matches the streams");
+            |stored: &BasinUsage| stored.basins_after(BasinId(0)).filter(|(_, bytes)| *bytes > 0).collect::<Vec<_>>();
+        assert_eq!(by_basin(&self.usage), by_basin(&usage), "the usage matches the streams");
     }
 
     /// Returns the streams from slot `from` onwards, each with its slot.
-    pub fn from_place(&self, from: usize) -> impl Iterator<Item = (usize, &Stream)> {
-        self.slots.iter().enumerate().skip(from).filter_map(|(place, s)| Some((place, s.as_deref()?)))
+    pub fn streams_from_slot(&self, from: usize) -> impl Iterator<Item = (usize, &Stream)> {
+        self.slots.iter().enumerate().skip(from).filter_map(|(slot, s)| Some((slot, s.as_deref()?)))
     }
 }
 
 /// Minimum number of distinct configurations at which unused ones are removed.
-const CONFIGS_SWEEP: usize = 1024;
+const CONFIGS_PRUNE_MIN: usize = 1024;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::ahead::StreamsAhead;
+    use crate::stream::ahead::PendingStreams;
 
     fn stream(catalog: &mut Catalog, basin: u64, name: &str) -> StreamId {
-        let id = StreamsAhead::default().allocate(catalog).expect("an ID is available");
+        let id = PendingStreams::default().allocate(catalog).expect("an ID is available");
         let name = StreamName::try_from(name).expect("valid");
         catalog.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
         catalog.check();
@@ -440,29 +440,29 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_used_again_under_another_generation() {
+    fn a_slot_is_reused_with_a_new_generation() {
         let mut catalog = Catalog::default();
         let first = stream(&mut catalog, 1, "a");
         assert!(catalog.remove(first).is_some());
         let second = stream(&mut catalog, 1, "a");
-        assert_eq!(place_of(first), place_of(second));
+        assert_eq!(slot_of(first), slot_of(second));
         assert_ne!(first, second);
         assert!(catalog.get(first).is_none());
         assert_eq!(catalog.find(BasinId(1), &StreamName::try_from("a").expect("valid")), Some(second));
     }
 
     #[test]
-    fn of_two_rows_with_one_name_the_later_stream_is_there() {
+    fn the_later_of_two_rows_with_the_same_name_wins() {
         let named = |id, name| {
             let name = StreamName::try_from(name).expect("valid");
             Box::new(Stream::new(StreamId(id), BasinId(1), name, Arc::default(), 0))
         };
-        let id = |generation: u64, place: u64| generation << 32 | place;
+        let id = |generation: u64, slot: u64| generation << 32 | slot;
         let mut catalog = Catalog::default();
-        for (generation, place, name) in [(9, 0, "a"), (3, 2, "a"), (4, 3, "b"), (7, 5, "b")] {
-            catalog.place(named(id(generation, place), name));
+        for (generation, slot, name) in [(9, 0, "a"), (3, 2, "a"), (4, 3, "b"), (7, 5, "b")] {
+            catalog.load(named(id(generation, slot), name));
         }
-        catalog.list_placed();
+        catalog.finish_load();
         catalog.check();
         let found = ["a", "b"].map(|name| catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid")));
         assert_eq!(found, [Some(StreamId(id(9, 0))), Some(StreamId(id(7, 5)))]);

@@ -12,23 +12,23 @@ use model::BasinId;
 
 /// The set of deleted basins.
 #[derive(Debug, Default)]
-pub(crate) struct GoneBasins {
+pub(crate) struct DeletedBasins {
     /// The first and last ID of each range. Invariant: ranges are separated by at least one ID.
     ranges: BTreeMap<u64, u64>,
     /// The most recently added IDs, oldest first.
-    last: VecDeque<BasinId>,
+    recent: VecDeque<BasinId>,
 }
 
-impl GoneBasins {
+impl DeletedBasins {
     /// Adds a basin.
     pub(crate) fn insert(&mut self, BasinId(id): BasinId) {
         if self.contains(BasinId(id)) {
             return;
         }
-        if self.last.len() == LAST_MAX {
-            self.last.pop_front();
+        if self.recent.len() == LAST_MAX {
+            self.recent.pop_front();
         }
-        self.last.push_back(BasinId(id));
+        self.recent.push_back(BasinId(id));
         let before = self.ranges.range(..id).next_back().filter(|(_, last)| **last + 1 == id);
         let first = before.map_or(id, |(first, _)| *first);
         let last = id.checked_add(1).and_then(|next| self.ranges.remove(&next)).unwrap_or(id);
@@ -36,8 +36,8 @@ impl GoneBasins {
     }
 
     /// Returns the most recently added basins.
-    pub(crate) fn last(&self) -> impl Iterator<Item = BasinId> + '_ {
-        self.last.iter().copied()
+    pub(crate) fn recent(&self) -> impl Iterator<Item = BasinId> + '_ {
+        self.recent.iter().copied()
     }
 
     /// Returns whether the set contains a basin.
@@ -54,19 +54,19 @@ const LAST_MAX: usize = 1024;
 mod tests {
     use super::*;
 
-    fn gone(ids: &[u64]) -> GoneBasins {
-        let mut gone = GoneBasins::default();
-        ids.iter().for_each(|id| gone.insert(BasinId(*id)));
-        gone
+    fn deleted(ids: &[u64]) -> DeletedBasins {
+        let mut deleted = DeletedBasins::default();
+        ids.iter().for_each(|id| deleted.insert(BasinId(*id)));
+        deleted
     }
 
     fn check(ids: &[u64], expected: &[(u64, u64)]) {
-        let gone = gone(ids);
-        assert_eq!(gone.ranges.into_iter().collect::<Vec<_>>(), expected, "{ids:?}");
+        let deleted = deleted(ids);
+        assert_eq!(deleted.ranges.into_iter().collect::<Vec<_>>(), expected, "{ids:?}");
     }
 
     #[test]
-    fn neighbours_make_one_range_in_whatever_order_they_go() {
+    fn adjacent_ids_merge_into_one_range_in_any_order() {
         check(&[], &[]);
         check(&[5], &[(5, 5)]);
         check(&[5, 6, 7], &[(5, 7)]);
@@ -79,17 +79,17 @@ mod tests {
     }
 
     #[test]
-    fn it_has_what_was_added_and_nothing_else() {
-        let gone = gone(&[4, 6, 5, 9]);
-        let has: Vec<u64> = (0..12).filter(|id| gone.contains(BasinId(*id))).collect();
+    fn the_set_contains_exactly_the_added_ids() {
+        let deleted = deleted(&[4, 6, 5, 9]);
+        let has: Vec<u64> = (0..12).filter(|id| deleted.contains(BasinId(*id))).collect();
         assert_eq!(has, [4, 5, 6, 9]);
     }
 
     #[test]
-    fn a_million_that_went_in_any_order_are_one_range() {
-        let mut gone = GoneBasins::default();
-        (0..1_000_000).for_each(|n| gone.insert(BasinId(n * 7 % 1_000_000)));
-        assert_eq!((gone.ranges.len(), gone.last().count()), (1, LAST_MAX));
-        assert_eq!(gone.last().last(), Some(BasinId(999_999 * 7 % 1_000_000)));
+    fn a_million_ids_in_any_order_form_one_range() {
+        let mut deleted = DeletedBasins::default();
+        (0..1_000_000).for_each(|n| deleted.insert(BasinId(n * 7 % 1_000_000)));
+        assert_eq!((deleted.ranges.len(), deleted.recent().count()), (1, LAST_MAX));
+        assert_eq!(deleted.recent().last(), Some(BasinId(999_999 * 7 % 1_000_000)));
     }
 }

@@ -10,7 +10,7 @@
 use model::mutation::{Mutation, planted};
 use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
-use table::{FileId, Key, Place, Row};
+use table::{FileId, FileOffset, Key, Row};
 
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::stream::op::BatchOp;
@@ -45,11 +45,11 @@ impl IndexEntry {
 
     /// Converts a table row back into an index entry.
     #[must_use]
-    pub const fn of_row(row: &Row, geometry: Geometry) -> Self {
+    pub const fn from_row(row: &Row, geometry: Geometry) -> Self {
         Self {
             first_seq_num: row.key.first_seq_num,
             first_timestamp: row.first_timestamp,
-            lsn: Lsn(row.place.file.0 * geometry.segment_bytes + row.place.offset),
+            lsn: Lsn(row.location.file.0 * geometry.segment_bytes + row.location.offset),
             span_bytes: row.span_bytes,
             frames_bytes: row.frames_bytes,
             frames_count: row.frames_count,
@@ -65,7 +65,7 @@ impl IndexEntry {
             end_seq_num: next.seq_num,
             first_timestamp: self.first_timestamp,
             last_timestamp: next.timestamp,
-            place: Place { file: FileId(geometry.segment(self.lsn).0), offset: geometry.offset(self.lsn) },
+            location: FileOffset { file: FileId(geometry.segment(self.lsn).0), offset: geometry.offset(self.lsn) },
             span_bytes: self.span_bytes,
             frames_bytes: self.frames_bytes,
             frames_count: self.frames_count,
@@ -79,7 +79,7 @@ impl IndexEntry {
 
 /// A summary of a stream's records in cold segments, which are indexed only in tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cold {
+pub struct ColdSummary {
     /// The first segment that may hold such records.
     pub first: SegmentNo,
     /// The last segment that may hold such records.
@@ -96,20 +96,20 @@ pub struct Cold {
 /// precede all entries.
 #[derive(Debug, Clone, Default)]
 pub struct StreamIndex {
-    hot: Option<Box<Hot>>,
-    cold: Option<Cold>,
+    hot: Option<Box<HotEntries>>,
+    cold: Option<ColdSummary>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Hot {
+struct HotEntries {
     entries: SmallVec<[IndexEntry; 1]>,
-    newest: Newest,
+    newest: NewestFrame,
 }
 
 /// The offset of the newest frame within the last entry, so that a tailing reader can skip the earlier frames. After a
 /// restart it points to the entry's first frame, which is correct but slower.
 #[derive(Debug, Clone, Copy, Default)]
-struct Newest {
+struct NewestFrame {
     records: u32,
     bytes: u32,
 }
@@ -117,11 +117,11 @@ struct Newest {
 impl StreamIndex {
     /// Returns an index with these entries, or `None` if they are out of order.
     #[must_use]
-    pub fn try_from_parts(entries: impl IntoIterator<Item = IndexEntry>, cold: Option<Cold>) -> Option<Self> {
+    pub fn try_from_parts(entries: impl IntoIterator<Item = IndexEntry>, cold: Option<ColdSummary>) -> Option<Self> {
         let entries: SmallVec<[IndexEntry; 1]> = entries.into_iter().collect();
         let is_sorted = entries.is_sorted_by_key(|e| (e.first_seq_num, e.lsn));
         let has_segments = cold.is_none_or(|cold| cold.first <= cold.last);
-        let hot = (!entries.is_empty()).then(|| Box::new(Hot { entries, newest: Newest::default() }));
+        let hot = (!entries.is_empty()).then(|| Box::new(HotEntries { entries, newest: NewestFrame::default() }));
         (is_sorted && has_segments).then_some(Self { hot, cold })
     }
 
@@ -133,7 +133,7 @@ impl StreamIndex {
 
     /// Returns the summary of the cold records, if there are any.
     #[must_use]
-    pub const fn cold(&self) -> Option<&Cold> {
+    pub const fn cold(&self) -> Option<&ColdSummary> {
         self.cold.as_ref()
     }
 
@@ -160,7 +160,7 @@ impl StreamIndex {
             if Mutation::IndexEntryLost.is_on() && !hot.entries.is_empty() {
                 return false;
             }
-            hot.newest = Newest::default();
+            hot.newest = NewestFrame::default();
             hot.entries.push(IndexEntry {
                 first_seq_num: op.first.seq_num,
                 first_timestamp: op.first.timestamp,
@@ -180,7 +180,7 @@ impl StreamIndex {
         last.frames_bytes += op.frame_bytes;
         last.frames_count += 1;
         if let Ok(records) = u32::try_from(op.first.seq_num - last.first_seq_num) {
-            hot.newest = Newest { records, bytes: last.span_bytes - op.frame_bytes };
+            hot.newest = NewestFrame { records, bytes: last.span_bytes - op.frame_bytes };
         }
         // A backward jump of the wall clock must not make earlier frames expire early.
         let before_s = planted!(last.last_arrived_s, ClockBackExpires => 0);
@@ -195,7 +195,7 @@ impl StreamIndex {
     }
 
     fn add_cold(&mut self, segment: SegmentNo, metered_bytes: u64, arrived_s: u32) {
-        let cold = self.cold.get_or_insert(Cold { first: segment, last: segment, metered_bytes: 0, arrived_s });
+        let cold = self.cold.get_or_insert(ColdSummary { first: segment, last: segment, metered_bytes: 0, arrived_s });
         cold.last = cold.last.max(segment);
         cold.metered_bytes += metered_bytes;
         // After a backward clock jump, a later frame can have an earlier arrival time.
@@ -203,39 +203,41 @@ impl StreamIndex {
     }
 
     /// Evicts the entries that point into `segment` or an earlier segment, and returns them.
-    pub fn leave(&mut self, segment: SegmentNo, geometry: Geometry) -> Left {
-        let mut left = Left::new();
-        let Some(hot) = &mut self.hot else { return left };
+    pub fn evict_through(&mut self, segment: SegmentNo, geometry: Geometry) -> EvictedEntries {
+        let mut evicted = EvictedEntries::new();
+        let Some(hot) = &mut self.hot else { return evicted };
         let count = hot.entries.iter().take_while(|entry| geometry.segment(entry.lsn) <= segment).count();
-        left.extend(hot.entries.drain(..count));
+        evicted.extend(hot.entries.drain(..count));
         if hot.entries.is_empty() {
             self.hot = None;
         }
-        for entry in &left {
+        for entry in &evicted {
             self.add_cold(geometry.segment(entry.lsn), u64::from(entry.metered_bytes), entry.last_arrived_s);
         }
-        left
+        evicted
     }
 
     /// Returns the entries in `segment` as table rows.
     pub fn rows(
         &self,
-        whose: (GroupId, StreamId),
+        stream_key: (GroupId, StreamId),
         segment: SegmentNo,
         tail: Position,
         geometry: Geometry,
     ) -> impl Iterator<Item = Row> {
         let entries = self.entries();
         let ends = entries.iter().skip(1).map(|e| Position { seq_num: e.first_seq_num, timestamp: e.first_timestamp });
-        let here = move |entry: &IndexEntry| geometry.segment(entry.lsn) == segment;
+        let is_in_segment = move |entry: &IndexEntry| geometry.segment(entry.lsn) == segment;
         let pairs = entries.iter().zip(ends.chain([tail]));
-        pairs.filter(move |(entry, _)| here(entry)).map(move |(entry, next)| entry.to_row(whose, next, geometry))
+        pairs
+            .filter(move |(entry, _)| is_in_segment(entry))
+            .map(move |(entry, next)| entry.to_row(stream_key, next, geometry))
     }
 
     /// Removes the entries that have no record at or above `trim_point`. `tail` is the sequence number after the last
     /// record.
-    pub fn trim(&mut self, trim_point: u64, tail: u64) -> Dropped {
-        let mut dropped = Dropped::default();
+    pub fn trim(&mut self, trim_point: u64, tail: u64) -> TrimmedEntries {
+        let mut dropped = TrimmedEntries::default();
         if let Some(cold) = self.cold {
             dropped.reaches_cold = true;
             if trim_point >= self.first_hot(tail) {
@@ -280,7 +282,7 @@ impl StreamIndex {
     }
 
     /// Sets the lower bound on the arrival times of the untrimmed cold records.
-    pub const fn age_cold(&mut self, arrived_s: u32) {
+    pub const fn set_cold_arrival(&mut self, arrived_s: u32) {
         if let Some(cold) = &mut self.cold {
             cold.arrived_s = arrived_s;
         }
@@ -308,7 +310,7 @@ impl StreamIndex {
 
     /// Returns the LSN within `entry` at which to start scanning for `seq_num`.
     #[must_use]
-    pub fn place_in(&self, entry: &IndexEntry, seq_num: u64) -> Lsn {
+    pub fn scan_start(&self, entry: &IndexEntry, seq_num: u64) -> Lsn {
         if let Some(hot) = &self.hot
             && hot.entries.last().is_some_and(|last| last.lsn == entry.lsn)
             && seq_num >= entry.first_seq_num + u64::from(hot.newest.records)
@@ -328,11 +330,11 @@ impl StreamIndex {
 }
 
 /// Index entries that were evicted from memory.
-pub type Left = SmallVec<[IndexEntry; 4]>;
+pub type EvictedEntries = SmallVec<[IndexEntry; 4]>;
 
 /// The part of an index that a trim removed.
 #[derive(Debug, Default)]
-pub struct Dropped {
+pub struct TrimmedEntries {
     /// The removed in-memory entries.
     pub entries: SmallVec<[IndexEntry; 1]>,
     /// Metered bytes of the removed records.
@@ -388,23 +390,23 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_only_the_newest_frame_begins_there() {
+    fn a_read_of_the_newest_frame_starts_at_that_frame() {
         let mut index = index();
-        let begins = |index: &StreamIndex, at: usize, seq_num| {
+        let start_offset = |index: &StreamIndex, at: usize, seq_num| {
             let entry = &index.entries()[at];
-            index.place_in(entry, seq_num).0 - entry.lsn.0
+            index.scan_start(entry, seq_num).0 - entry.lsn.0
         };
-        assert_eq!((begins(&index, 3, 20), begins(&index, 3, 25)), (0, 0));
+        assert_eq!((start_offset(&index, 3, 20), start_offset(&index, 3, 25)), (0, 0));
         assert!(!index.push(&op(25, 5, 201), Lsn((2 << 20) + 6096), WINDOW, GEOMETRY));
         assert!(!index.push(&op(30, 5, 201), Lsn((2 << 20) + 9000), WINDOW, GEOMETRY));
-        assert_eq!([20, 25, 29, 30, 99].map(|seq| begins(&index, 3, seq)), [0, 0, 0, 4904, 4904]);
-        assert_eq!(begins(&index, 0, 30), 0, "another entry");
-        let again = StreamIndex::try_from_parts(index.entries().to_vec(), None).expect("the entries are in order");
-        assert_eq!(begins(&again, 3, 30), 0, "after a restart");
+        assert_eq!([20, 25, 29, 30, 99].map(|seq| start_offset(&index, 3, seq)), [0, 0, 0, 4904, 4904]);
+        assert_eq!(start_offset(&index, 0, 30), 0, "another entry");
+        let reloaded = StreamIndex::try_from_parts(index.entries().to_vec(), None).expect("the entries are in order");
+        assert_eq!(start_offset(&reloaded, 3, 30), 0, "after a restart");
     }
 
     #[test]
-    fn trimming_drops_only_what_nobody_can_read() {
+    fn trimming_drops_only_fully_trimmed_entries() {
         let mut index = index();
         assert_eq!(index.metered_bytes(), 500);
         let mut trim = |trim_point| {
@@ -428,11 +430,11 @@ mod tests {
     }
 
     #[test]
-    fn entries_out_of_order_are_no_index() {
+    fn entries_out_of_order_are_rejected() {
         let index = index();
         let mut entries = index.entries().to_vec();
-        let again = StreamIndex::try_from_parts(entries.clone(), None).expect("the entries are in order");
-        assert_eq!(again.entries(), index.entries());
+        let reloaded = StreamIndex::try_from_parts(entries.clone(), None).expect("the entries are in order");
+        assert_eq!(reloaded.entries(), index.entries());
         entries.swap(0, 1);
         assert!(StreamIndex::try_from_parts(entries, None).is_none());
     }

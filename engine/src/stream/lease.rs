@@ -17,7 +17,7 @@ use crate::format::codec::{Malformed, Reader, Writer};
 
 /// The holder and duration of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct LeaseGrant {
     /// The client that holds the lease.
     pub holder: LeaseHolder,
     /// The time for which the lease lasts after it is granted or renewed.
@@ -30,44 +30,45 @@ pub struct Lease {
     /// Number of times that the lease has been granted.
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
-    pub held: Option<Held>,
+    pub held: Option<LeaseGrant>,
 }
 
 /// The deadlines of the leases that this leader has granted or renewed, on the clock of `Now::mono_us`.
 #[derive(Debug)]
-pub(crate) struct LeaseEnds {
+pub(crate) struct LeaseDeadlines {
     /// The generation and deadline of each lease.
-    ends: BTreeMap<StreamId, (u64, u64)>,
+    deadlines: BTreeMap<StreamId, (u64, u64)>,
     /// Time at which this node became the leader. All other leases are measured from it.
     since_us: u64,
 }
 
-impl LeaseEnds {
+impl LeaseDeadlines {
     pub(crate) const fn new(since_us: u64) -> Self {
-        Self { ends: BTreeMap::new(), since_us }
+        Self { deadlines: BTreeMap::new(), since_us }
     }
 
     /// Records that a lease was granted or renewed at `now_us`.
     pub(crate) fn put(&mut self, id: StreamId, generation: u64, duration: LeaseDuration, now_us: u64) {
-        let stands = Mutation::LeaseTimeStands.is_on() && self.ends.get(&id).is_some_and(|end| end.0 == generation);
-        if !stands {
-            self.ends.insert(id, (generation, now_us + us(duration)));
+        let keeps_old_deadline =
+            Mutation::LeaseNotExtended.is_on() && self.deadlines.get(&id).is_some_and(|end| end.0 == generation);
+        if !keeps_old_deadline {
+            self.deadlines.insert(id, (generation, now_us + us(duration)));
         }
     }
 
     /// Forgets the lease of a deleted stream.
     pub(crate) fn forget(&mut self, id: StreamId) {
-        self.ends.remove(&id);
+        self.deadlines.remove(&id);
     }
 
     /// Returns the lease if it is active at `now_us`.
-    pub(crate) fn held(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
+    pub(crate) fn active_lease(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
         let held = lease.held.as_ref()?;
         let grace_us = planted!(GRACE_US, LeaseWithoutGrace => 0);
-        let anew_us = planted!(us(held.duration) + grace_us, LeaseNotAnew => 0);
-        let known = self.ends.get(&id).filter(|end| end.0 == lease.generation);
-        let deadline_us = known.map_or(self.since_us + anew_us, |end| end.1);
-        let now_us = planted!(now_us, LeaseNeverRunsOut => now_us.min(deadline_us - 1));
+        let restarted_duration_us = planted!(us(held.duration) + grace_us, LeaseExpiresOnRestart => 0);
+        let known = self.deadlines.get(&id).filter(|end| end.0 == lease.generation);
+        let deadline_us = known.map_or(self.since_us + restarted_duration_us, |end| end.1);
+        let now_us = planted!(now_us, LeaseNeverExpires => now_us.min(deadline_us - 1));
         let left_us = deadline_us.checked_sub(now_us).filter(|left| *left > 0)?;
         Some(LeaseInfo {
             holder: held.holder.clone(),
@@ -90,7 +91,7 @@ impl Lease {
         w.u64(self.generation);
         w.u8(u8::from(self.held.is_some()));
         if let Some(held) = &self.held {
-            put_held(w, held);
+            put_lease_grant(w, held);
         }
     }
 
@@ -99,7 +100,7 @@ impl Lease {
         let generation = r.u64()?;
         let held = match r.u8()? {
             0 => None,
-            1 => Some(get_held(r)?),
+            1 => Some(get_lease_grant(r)?),
             _ => return Err(Malformed),
         };
         Ok(Self { generation, held })
@@ -107,13 +108,13 @@ impl Lease {
 }
 
 /// Encodes a lease's holder and duration.
-pub(crate) fn put_held(w: &mut Writer, held: &Held) {
+pub(crate) fn put_lease_grant(w: &mut Writer, held: &LeaseGrant) {
     w.bytes(held.holder.as_str().as_bytes()).u32(held.duration.as_ms());
 }
 
 /// Decodes the output of [`put_lease_grant`].
-pub(crate) fn get_held(r: &mut Reader<'_>) -> Result<Held, Malformed> {
-    Ok(Held {
+pub(crate) fn get_lease_grant(r: &mut Reader<'_>) -> Result<LeaseGrant, Malformed> {
+    Ok(LeaseGrant {
         holder: LeaseHolder::try_from(r.str()?).map_err(|_| Malformed)?,
         duration: LeaseDuration::try_from(u64::from(r.u32()?)).map_err(|_| Malformed)?,
     })

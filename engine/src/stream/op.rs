@@ -11,7 +11,7 @@ use tiering::{Chunk, ChunkId};
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::chunk::{get_chunk, put_chunk};
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::stream::lease::{Held, get_held, put_held};
+use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
 use crate::stream::token_codec::{get_token, put_token};
 
 /// An appended batch of one stream, as described by its frame.
@@ -91,7 +91,7 @@ pub enum ControlOp {
         /// The stream.
         id: StreamId,
         /// The holder and duration.
-        held: Held,
+        held: LeaseGrant,
         /// Number of times that the lease has been granted.
         generation: u64,
     },
@@ -117,7 +117,7 @@ pub enum ControlOp {
         /// The records of all entries up to this index are now in the tier or trimmed.
         up_to: u64,
         /// The chunks to remove, at most [`MERGE_CHUNKS_MAX`].
-        gone: Vec<ChunkId>,
+        removed: Vec<ChunkId>,
     },
     /// Marks the preceding batch as forwarded by another node.
     Origin {
@@ -185,7 +185,7 @@ impl ControlOp {
             }
             Self::PutLease { id, held, generation } => {
                 w.u8(9).u64(id.0);
-                put_held(&mut w, held);
+                put_lease_grant(&mut w, held);
                 w.u64(*generation);
             }
             Self::ChangeToken(TokenChange::Put(token)) => {
@@ -195,11 +195,11 @@ impl ControlOp {
             Self::ChangeToken(TokenChange::Removed(id)) => {
                 w.u8(11).bytes(id.as_str().as_bytes());
             }
-            Self::ChangeChunks { put, up_to, gone } => {
+            Self::ChangeChunks { put, up_to, removed } => {
                 w.u8(12).u64(*up_to).u8(u8::from(put.is_some()));
                 put.iter().for_each(|chunk| put_chunk(&mut w, chunk));
-                w.u32(u32::try_from(gone.len()).expect("only a few chunks are removed at a time"));
-                for ChunkId { term, number } in gone {
+                w.u32(u32::try_from(removed.len()).expect("only a few chunks are removed at a time"));
+                for ChunkId { term, number } in removed {
                     w.u64(*term).u32(*number);
                 }
             }
@@ -237,14 +237,18 @@ impl ControlOp {
             6 => Self::DropBasin { basin: BasinId(r.u64()?) },
             7 => Self::PutBasin { info: Arc::new(get_basin(&mut r)?), request_key: r.option_u64()? },
             8 => Self::PurgeBasin { name: BasinName::try_from(r.str()?).map_err(|_| Malformed)? },
-            9 => Self::PutLease { id: StreamId(r.u64()?), held: get_held(&mut r)?, generation: r.u64()? },
+            9 => Self::PutLease { id: StreamId(r.u64()?), held: get_lease_grant(&mut r)?, generation: r.u64()? },
             10 => Self::ChangeToken(TokenChange::Put(Arc::new(get_token(&mut r)?))),
             11 => Self::ChangeToken(TokenChange::Removed(TokenId::try_from(r.str()?).map_err(|_| Malformed)?)),
             12 => {
                 let up_to = r.u64()?;
                 let put = if r.u8()? == 0 { None } else { Some(get_chunk(&mut r)?) };
                 let name = |r: &mut Reader<'_>| Ok(ChunkId { term: r.u64()?, number: r.u32()? });
-                Self::ChangeChunks { put, up_to, gone: (0..r.u32()?).map(|_| name(&mut r)).collect::<Result<_, _>>()? }
+                Self::ChangeChunks {
+                    put,
+                    up_to,
+                    removed: (0..r.u32()?).map(|_| name(&mut r)).collect::<Result<_, _>>()?,
+                }
             }
             14 => Self::Origin { node: ReplicaId(r.u64()?), number: r.u64()? },
             _ => return Err(Malformed),
@@ -254,7 +258,7 @@ impl ControlOp {
 }
 
 /// Maximum number of chunks in one merge.
-pub const MERGED: usize = 8;
+pub const MERGE_CHUNKS_MAX: usize = 8;
 
 /// Encodes a stream configuration: a bitmap of the fields that are set, followed by all fields.
 pub(crate) fn put_stream_config(w: &mut Writer, config: &StreamConfig) {
@@ -414,7 +418,10 @@ mod tests {
             ControlOp::TrimStream { id, up_to: 12 },
             ControlOp::PutLease {
                 id,
-                held: Held { holder: "a holder".try_into().expect("valid"), duration: 5000.try_into().expect("valid") },
+                held: LeaseGrant {
+                    holder: "a holder".try_into().expect("valid"),
+                    duration: 5000.try_into().expect("valid"),
+                },
                 generation: 3,
             },
             ControlOp::DropBasin { basin: BasinId(5) },
@@ -426,8 +433,12 @@ mod tests {
                 AccessToken { scope: Scope::all(), expires_at_ms: None, ..largest_token() }.into(),
             )),
             ControlOp::ChangeToken(TokenChange::Removed(largest_token().id)),
-            ControlOp::ChangeChunks { put: None, up_to: 7, gone: vec![] },
-            ControlOp::ChangeChunks { put: None, up_to: 0, gone: vec![ChunkId { term: 3, number: 4 }; MERGED] },
+            ControlOp::ChangeChunks { put: None, up_to: 7, removed: vec![] },
+            ControlOp::ChangeChunks {
+                put: None,
+                up_to: 0,
+                removed: vec![ChunkId { term: 3, number: 4 }; MERGE_CHUNKS_MAX],
+            },
             ControlOp::ChangeChunks {
                 put: Some(Chunk {
                     id: ChunkId { term: 3, number: 4 },
@@ -437,7 +448,7 @@ mod tests {
                     arrived_s: (5, 6),
                 }),
                 up_to: 8,
-                gone: vec![ChunkId { term: 3, number: 4 }; MERGED],
+                removed: vec![ChunkId { term: 3, number: 4 }; MERGE_CHUNKS_MAX],
             },
         ]
     }
@@ -456,13 +467,13 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_token_fits_what_is_set_aside_for_a_control_frame() {
+    fn the_largest_token_fits_in_a_control_frame() {
         let bytes = ControlOp::ChangeToken(TokenChange::Put(largest_token().into())).encode().len();
         assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
     }
 
     #[test]
-    fn every_operation_reads_back_and_no_cut_one_does() {
+    fn every_operation_round_trips_and_truncation_is_rejected() {
         for op in samples() {
             let bytes = op.encode();
             assert_eq!(ControlOp::decode(&bytes), Ok(op));

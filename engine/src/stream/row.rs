@@ -15,10 +15,10 @@ use model::{BasinId, FencingToken, Position, StreamId, StreamName};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::place::{Lsn, SegmentNo};
-use crate::stream::index::{Cold, IndexEntry, StreamIndex};
+use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
 use crate::stream::op::{get_cipher, get_stream_config, put_cipher, put_stream_config};
-use crate::stream::state::{Life, Stream};
+use crate::stream::state::{Lifecycle, Stream};
 
 /// Writes a row.
 pub(crate) fn put_row(w: &mut Writer, stream: &Stream) {
@@ -26,14 +26,14 @@ pub(crate) fn put_row(w: &mut Writer, stream: &Stream) {
 }
 
 /// Writes a row without its index, for use in another log where this log's positions are meaningless.
-pub(crate) fn put_row_to_copy(w: &mut Writer, stream: &Stream) {
+pub(crate) fn put_row_without_index(w: &mut Writer, stream: &Stream) {
     put_row_with(w, stream, &StreamIndex::default());
 }
 
 fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     w.u64(stream.id.0).u64(stream.basin.0).bytes(stream.name.as_str().as_bytes()).u64(stream.created_ms);
     w.option_u64(stream.request_key);
-    w.u64(if stream.life == Life::Deleting && !Mutation::DeletionNotInCheckpoint.is_on() {
+    w.u64(if stream.lifecycle == Lifecycle::Deleting && !Mutation::DeletionNotInCheckpoint.is_on() {
         stream.deleted_ms.max(1)
     } else {
         0
@@ -57,7 +57,7 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
         w.u32(entry.frames_bytes).u32(entry.frames_count);
     }
     w.u8(u8::from(index.cold().is_some()));
-    if let Some(Cold { first, last, metered_bytes, arrived_s }) = index.cold() {
+    if let Some(ColdSummary { first, last, metered_bytes, arrived_s }) = index.cold() {
         let metered_bytes = planted!(*metered_bytes, StorageNotInCheckpoint => 0);
         w.u64(first.0).u64(last.0).u64(metered_bytes).u32(*arrived_s);
     }
@@ -65,17 +65,17 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
 
 /// The version of the row layout, which determines the fields of its index entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Entries {
+pub(crate) enum RowLayout {
     /// Entries have a position and an arrival time.
-    Placed,
+    Basic,
     /// Entries also have metered bytes.
-    Metered,
+    WithMeteredBytes,
     /// Entries also have the size and count of their frames, and the row has a cold summary.
-    Counted,
+    WithFrameCounts,
 }
 
 /// Decodes a row in the current or an older layout.
-pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Malformed> {
+pub(crate) fn get_row(r: &mut Reader<'_>, layout: RowLayout) -> Result<Stream, Malformed> {
     let (id, basin) = (StreamId(r.u64()?), BasinId(r.u64()?));
     let name = StreamName::try_from(r.str()?).map_err(|_| Malformed)?;
     let created_ms = r.u64()?;
@@ -98,9 +98,9 @@ pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Ma
     for _ in 0..r.u32()? {
         let (first_seq_num, first_timestamp, lsn) = (r.u64()?, r.u64()?, Lsn(r.u64()?));
         let (span_bytes, last_arrived_s) = (r.u32()?, r.u32()?);
-        let metered_bytes = if entries >= Entries::Metered { r.u32()? } else { 0 };
+        let metered_bytes = if layout >= RowLayout::WithMeteredBytes { r.u32()? } else { 0 };
         let (frames_bytes, frames_count) =
-            if entries >= Entries::Counted { (r.u32()?, r.u32()?) } else { (span_bytes, 1) };
+            if layout >= RowLayout::WithFrameCounts { (r.u32()?, r.u32()?) } else { (span_bytes, 1) };
         index.push(IndexEntry {
             first_seq_num,
             first_timestamp,
@@ -112,16 +112,16 @@ pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Ma
             metered_bytes,
         });
     }
-    let has_cold = entries >= Entries::Counted && r.u8()? != 0;
+    let has_cold = layout >= RowLayout::WithFrameCounts && r.u8()? != 0;
     let cold = if has_cold {
         let (first, last) = (SegmentNo(r.u64()?), SegmentNo(r.u64()?));
-        Some(Cold { first, last, metered_bytes: r.u64()?, arrived_s: r.u32()? })
+        Some(ColdSummary { first, last, metered_bytes: r.u64()?, arrived_s: r.u32()? })
     } else {
         None
     };
     let index = StreamIndex::try_from_parts(index, cold).ok_or(Malformed)?;
     let mut stream = Stream::new(id, basin, name, config.into(), created_ms);
-    stream.life = if deleted_ms == 0 { Life::Active } else { Life::Deleting };
+    stream.lifecycle = if deleted_ms == 0 { Lifecycle::Active } else { Lifecycle::Deleting };
     (stream.request_key, stream.deleted_ms, stream.cipher) = (request_key, deleted_ms, cipher);
     (stream.tail, stream.trim_point, stream.token) = (tail, trim_point, token);
     stream.written_s = written_s;
@@ -135,12 +135,12 @@ const HAS_LEASE: u8 = 0x80;
 
 /// Encodes and decodes a stream's row.
 #[cfg(test)]
-pub(crate) fn row_there_and_back(stream: &Stream) -> Stream {
+pub(crate) fn round_trip_row(stream: &Stream) -> Stream {
     let mut w = Writer::new();
     put_row(&mut w, stream);
     let bytes = w.finish();
     let mut r = Reader::new(&bytes);
-    let read = get_row(&mut r, Entries::Counted).expect("the row was just encoded");
+    let read = get_row(&mut r, RowLayout::WithFrameCounts).expect("the row was just encoded");
     assert!(r.is_empty());
     read
 }

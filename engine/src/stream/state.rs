@@ -14,7 +14,7 @@ use crate::stream::op::BatchOp;
 
 /// The lifecycle state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Life {
+pub enum Lifecycle {
     /// The stream exists.
     Active,
     /// The stream is being deleted. Every operation fails except another deletion.
@@ -56,13 +56,13 @@ pub struct Stream {
     /// The deadline under which the catalog lists the stream, in seconds since the Unix epoch, or 0 for none.
     pub deadline_s: u32,
     /// Time of the last request from a read session, in seconds on the shard's monotonic clock, or 0 for never.
-    pub attended_s: u32,
+    pub last_tailed_s: u32,
     /// The lease state, if the stream has ever had a lease.
     pub lease: Option<Box<Lease>>,
     /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
     /// The lifecycle state.
-    pub life: Life,
+    pub lifecycle: Lifecycle,
 }
 
 impl Stream {
@@ -90,10 +90,10 @@ impl Stream {
             as_of: 0,
             written_s: seconds(created_ms),
             deadline_s: 0,
-            attended_s: 0,
+            last_tailed_s: 0,
             lease: None,
             cipher: None,
-            life: Life::Active,
+            lifecycle: Lifecycle::Active,
         }
     }
 
@@ -127,8 +127,8 @@ impl Stream {
             match command {
                 Command::Fence(token) => {
                     let token = (!token.as_str().is_empty()).then(|| token.clone());
-                    let ends = planted!(token != self.token, LeaseOutlivesFenceOnDisk => false);
-                    if let Some(lease) = self.lease.as_mut().filter(|_| ends) {
+                    let ends_lease = planted!(token != self.token, LeaseOutlivesFenceOnDisk => false);
+                    if let Some(lease) = self.lease.as_mut().filter(|_| ends_lease) {
                         lease.held = None;
                     }
                     self.token = token;
@@ -146,9 +146,9 @@ impl Stream {
     /// for none.
     #[must_use]
     pub fn next_deadline_s(&self) -> u32 {
-        match self.life {
-            Life::Deleting => seconds(self.deleted_ms).saturating_add(PURGE_DELAY_S),
-            Life::Active => {
+        match self.lifecycle {
+            Lifecycle::Deleting => seconds(self.deleted_ms).saturating_add(PURGE_DELAY_S),
+            Lifecycle::Active => {
                 let expiry = self.expiry_s();
                 let empty = self.empty_deadline_s(&self.config);
                 if expiry == 0 || (empty != 0 && empty < expiry) { empty } else { expiry }
@@ -209,8 +209,15 @@ impl Stream {
     /// If an invariant is violated.
     pub(crate) fn check(&self) {
         assert!(self.trim_point <= self.tail.seq_num, "the trim point does not exceed the tail");
-        assert!(self.token.as_ref().is_none_or(|token| !token.as_str().is_empty()), "the empty token is stored as None");
-        assert_eq!(self.life == Life::Active, self.deleted_ms == 0, "exactly the deleted streams have a deletion time");
+        assert!(
+            self.token.as_ref().is_none_or(|token| !token.as_str().is_empty()),
+            "the empty token is stored as None"
+        );
+        assert_eq!(
+            self.lifecycle == Lifecycle::Active,
+            self.deleted_ms == 0,
+            "exactly the deleted streams have a deletion time"
+        );
         match (self.index.cold(), self.index.entries().first()) {
             (Some(cold), _) => assert!(cold.first <= cold.last, "the range of cold segments is not empty"),
             (None, Some(first)) => {

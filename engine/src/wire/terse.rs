@@ -22,23 +22,23 @@ use crate::format::frame::FRAME_HEADER_BYTES;
 /// Invariant: both ends have the same state, because the receiver decodes every message that the sender encodes, in
 /// order.
 #[derive(Debug)]
-pub struct Terse {
+pub struct DeltaCodec {
     /// The last head of each length. The length is a good enough proxy for the message type.
     heads: [Vec<u8>; HEADS_COUNT],
     header: [u8; FRAME_HEADER_BYTES],
 }
 
-impl Default for Terse {
+impl Default for DeltaCodec {
     fn default() -> Self {
         Self { heads: [const { Vec::new() }; HEADS_COUNT], header: [0; FRAME_HEADER_BYTES] }
     }
 }
 
-impl Terse {
+impl DeltaCodec {
     /// Encodes a message, which the caller must then send. Returns `None` if the payload does not consist of frames, or
     /// is too large to be worth copying.
     #[must_use]
-    pub fn shorten(&mut self, head: &[u8], payload: &[Bytes]) -> Option<Vec<u8>> {
+    pub fn encode(&mut self, head: &[u8], payload: &[Bytes]) -> Option<Vec<u8>> {
         let head_bytes = u16::try_from(head.len()).ok().filter(|bytes| *bytes <= HEAD_BYTES_MAX)?;
         let bytes = head.len() + payload.iter().map(Bytes::len).sum::<usize>();
         if bytes > BYTES_MAX || payload.first().map_or(Some(0), |first| payload_bytes(first))? > SMALL_BYTES_MAX {
@@ -48,9 +48,9 @@ impl Terse {
         let frames = frames(&payload)?;
         let mut out = Vec::with_capacity(bytes);
         out.extend(head_bytes.to_le_bytes());
-        put_changes(self.head(head_bytes), head, &mut out);
+        put_delta(self.head(head_bytes), head, &mut out);
         for (header, payload) in frames {
-            put_changes(&mut self.header, header, &mut out);
+            put_delta(&mut self.header, header, &mut out);
             out.extend_from_slice(payload);
         }
         Some(out)
@@ -61,13 +61,13 @@ impl Terse {
     /// # Errors
     ///
     /// If the bytes are not a valid encoding. The connection is then unusable.
-    pub fn restore(&mut self, short: &[u8]) -> Result<Vec<u8>, Malformed> {
-        let mut from = Reader::new(short);
+    pub fn decode(&mut self, encoded: &[u8]) -> Result<Vec<u8>, Malformed> {
+        let mut from = Reader::new(encoded);
         let head_bytes = Some(from.u16()?).filter(|bytes| *bytes <= HEAD_BYTES_MAX).ok_or(Malformed)?;
-        let mut out = Vec::with_capacity(BYTES_MAX.min(usize::from(head_bytes) + short.len() / 8 * 9));
-        out.extend_from_slice(take_changes(self.head(head_bytes), &mut from)?);
+        let mut out = Vec::with_capacity(BYTES_MAX.min(usize::from(head_bytes) + encoded.len() / 8 * 9));
+        out.extend_from_slice(apply_delta(self.head(head_bytes), &mut from)?);
         while !from.is_empty() {
-            let header = take_changes(&mut self.header, &mut from)?;
+            let header = apply_delta(&mut self.header, &mut from)?;
             let payload = from.take(payload_bytes(header).ok_or(Malformed)?)?;
             if out.len() + header.len() + payload.len() > BYTES_MAX {
                 return Err(Malformed);
@@ -100,33 +100,33 @@ fn payload_bytes(header: &[u8]) -> Option<usize> {
 }
 
 /// Writes the delta from `previous` to `next`, and updates `previous`.
-fn put_changes(known: &mut [u8], next: &[u8], out: &mut Vec<u8>) {
-    for (known, next) in known.chunks(64).zip(next.chunks(64)) {
-        let words = known.chunks(8).zip(next.chunks(8));
+fn put_delta(previous: &mut [u8], next: &[u8], out: &mut Vec<u8>) {
+    for (previous, next) in previous.chunks(64).zip(next.chunks(64)) {
+        let words = previous.chunks(8).zip(next.chunks(8));
         out.push(bits(words.clone()));
-        for (known, next) in words.filter(|(known, next)| known != next) {
-            let bytes = known.iter().zip(next);
+        for (previous, next) in words.filter(|(previous, next)| previous != next) {
+            let bytes = previous.iter().zip(next);
             out.push(bits(bytes.clone()));
-            out.extend(bytes.filter(|(known, next)| known != next).map(|(_, next)| next));
+            out.extend(bytes.filter(|(previous, next)| previous != next).map(|(_, next)| next));
         }
     }
-    known.copy_from_slice(next);
+    previous.copy_from_slice(next);
 }
 
-fn take_changes<'a>(known: &'a mut [u8], from: &mut Reader<'_>) -> Result<&'a [u8], Malformed> {
-    for words in known.chunks_mut(64) {
+fn apply_delta<'a>(previous: &'a mut [u8], from: &mut Reader<'_>) -> Result<&'a [u8], Malformed> {
+    for words in previous.chunks_mut(64) {
         for word in marked(words.chunks_mut(8), from.u8()?) {
             for byte in marked(word.iter_mut(), from.u8()?) {
                 *byte = from.u8()?;
             }
         }
     }
-    Ok(known)
+    Ok(previous)
 }
 
 /// Returns a bitmap of the differing pairs among at most eight, starting with the lowest bit.
 fn bits<T: PartialEq>(pairs: impl Iterator<Item = (T, T)>) -> u8 {
-    pairs.enumerate().map(|(at, (known, next))| u8::from(known != next) << at).sum()
+    pairs.enumerate().map(|(at, (previous, next))| u8::from(previous != next) << at).sum()
 }
 
 fn marked<T>(all: impl Iterator<Item = T>, bits: u8) -> impl Iterator<Item = T> {
@@ -159,32 +159,32 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_said() {
-        let mut terse = Terse::default();
-        let mut said = |head: &[u8]| terse.shorten(head, &[]).expect("small");
-        assert_eq!(said(b"\0a\0\0\0\0\0\0\0b"), [10, 0, 0b11, 0b10, b'a', 0b10, b'b']);
-        assert_eq!(said(b"x"), [1, 0, 1, 1, b'x']);
-        assert_eq!(said(b"\0a\0\0\0\0\0\0cb"), [10, 0, 0b10, 0b1, b'c']);
+    fn only_changed_bytes_are_encoded() {
+        let mut codec = DeltaCodec::default();
+        let mut encode = |head: &[u8]| codec.encode(head, &[]).expect("small");
+        assert_eq!(encode(b"\0a\0\0\0\0\0\0\0b"), [10, 0, 0b11, 0b10, b'a', 0b10, b'b']);
+        assert_eq!(encode(b"x"), [1, 0, 1, 1, b'x']);
+        assert_eq!(encode(b"\0a\0\0\0\0\0\0cb"), [10, 0, 0b10, 0b1, b'c']);
     }
 
     #[test]
-    fn a_few_bytes_do_not_become_more_than_a_message_may_have() {
-        let restored = |frames_count| Terse::default().restore(&vec![0; 2 + frames_count]).map(|all| all.len());
+    fn decoding_cannot_exceed_the_message_size_limit() {
+        let restored = |frames_count| DeltaCodec::default().decode(&vec![0; 2 + frames_count]).map(|all| all.len());
         assert_eq!(restored(BYTES_MAX / FRAME_HEADER_BYTES), Ok(BYTES_MAX));
         assert_eq!(restored(BYTES_MAX / FRAME_HEADER_BYTES + 1), Err(Malformed));
     }
 
     proptest! {
         #[test]
-        fn messages_come_out_as_they_went_in_though_others_go_around(
+        fn messages_round_trip_although_some_bypass_the_codec(
             messages in vec((vec(0..3_u8, 0..140), vec((0..600_u64, vec(any::<u8>(), 0..9)), 0..4), 8..300_usize, any::<bool>()), 1..40),
         ) {
-            let (mut near, mut far) = (Terse::default(), Terse::default());
+            let (mut sender, mut receiver) = (DeltaCodec::default(), DeltaCodec::default());
             for (head, frames, piece_bytes, is_whole) in messages {
                 let mut payload: Vec<u8> = frames.iter().flat_map(|(first, payload)| frame(*first, payload)).collect();
                 payload.extend((!is_whole).then_some(1));
                 let pieces: Vec<_> = payload.chunks(piece_bytes).map(Bytes::copy_from_slice).collect();
-                let restored = near.shorten(&head, &pieces).map(|short| far.restore(&short));
+                let restored = sender.encode(&head, &pieces).map(|encoded| receiver.decode(&encoded));
                 prop_assert_eq!(restored, is_whole.then(|| Ok([head, payload].concat())));
             }
         }

@@ -14,15 +14,15 @@
 
 use std::collections::BTreeMap;
 
-use super::{Replica, ReplicaId, Restored, Voters};
+use super::{RecoveredRaftState, Replica, ReplicaConfig, ReplicaId};
 use crate::message::{Message, MessageKind};
 
 /// The state of a rejoin: the terms that other voters have reported so far.
 #[derive(Debug, Default)]
-pub(super) struct Amends {
+pub(super) struct Rejoin {
     /// Start time of this attempt in microseconds. It serves as the request ID, so responses to earlier attempts are
     /// ignored.
-    since_us: u64,
+    started_us: u64,
     terms: BTreeMap<ReplicaId, u64>,
 }
 
@@ -34,47 +34,50 @@ impl Replica {
     ///
     /// See [`Replica::new`].
     #[must_use]
-    pub fn behind_copy(&self, voters: &Voters, restored: Restored) -> Self {
-        let mut behind = Self::new(voters, restored);
-        behind.amends = self.amends.is_some().then(Amends::default);
-        behind.is_mute = self.is_mute;
-        behind.has_detected_lost_state = self.has_detected_lost_state;
-        behind
+    pub fn after_snapshot(&self, voters: &ReplicaConfig, restored: RecoveredRaftState) -> Self {
+        let mut replica = Self::new(voters, restored);
+        replica.rejoin = self.rejoin.is_some().then(Rejoin::default);
+        replica.is_non_voting = self.is_non_voting;
+        replica.has_detected_lost_state = self.has_detected_lost_state;
+        replica
     }
 
     /// Sends RequestTerm to the other voters if a rejoin is in progress.
-    pub(super) fn ask_for_terms(&mut self, now_us: u64) {
-        let Some(amends) = &mut self.amends else { return };
-        if amends.since_us == 0 {
-            amends.since_us = now_us.max(1);
+    pub(super) fn request_terms(&mut self, now_us: u64) {
+        let Some(rejoin) = &mut self.rejoin else { return };
+        if rejoin.started_us == 0 {
+            rejoin.started_us = now_us.max(1);
         }
-        let question =
-            Message { hint: amends.since_us, ..Message::new(MessageKind::AskTerm, self.node.raft.term.max(1)) };
+        let request =
+            Message { hint: rejoin.started_us, ..Message::new(MessageKind::RequestTerm, self.node.raft.term.max(1)) };
         let me = self.node.raft.id;
         let others = self.node.store().members().voters.iter().filter(|id| **id != me);
-        self.sends.extend(others.map(|id| (ReplicaId(*id), question.clone())));
+        self.outbox.extend(others.map(|id| (ReplicaId(*id), request.clone())));
     }
 
     /// Responds to RequestTerm. A non-voting replica does not respond, because it may have lost a term itself.
-    pub(super) fn tell_term(&mut self, to: ReplicaId, question: &Message) {
-        if !self.is_mute {
-            let term = Message { hint: question.hint, ..Message::new(MessageKind::Term, self.node.raft.term.max(1)) };
-            self.sends.push_back((to, term));
+    pub(super) fn handle_request_term(&mut self, to: ReplicaId, request: &Message) {
+        if !self.is_non_voting {
+            let term = Message {
+                hint: request.hint,
+                ..Message::new(MessageKind::RequestTermResponse, self.node.raft.term.max(1))
+            };
+            self.outbox.push_back((to, term));
         }
     }
 
     /// Records a peer's term, and completes the rejoin once a quorum has responded.
-    pub(super) fn hear_term(&mut self, from: ReplicaId, told: &Message) {
+    pub(super) fn handle_request_term_response(&mut self, from: ReplicaId, response: &Message) {
         let voters = &self.node.store().members().voters;
-        let Some(amends) = self.amends.as_mut().filter(|amends| amends.since_us == told.hint) else { return };
+        let Some(rejoin) = self.rejoin.as_mut().filter(|rejoin| rejoin.started_us == response.hint) else { return };
         if voters.contains(&from.0) {
-            amends.terms.insert(from, told.term);
+            rejoin.terms.insert(from, response.term);
         }
-        if 2 * amends.terms.len() > voters.len() {
-            let last = amends.terms.values().copied().max().unwrap_or(0).max(self.node.raft.term);
-            self.amends = None;
-            self.node.raft.become_follower(last + TERMS_ON_THEIR_WAY, raft::INVALID_ID);
-            self.choose_timeout();
+        if 2 * rejoin.terms.len() > voters.len() {
+            let highest_term = rejoin.terms.values().copied().max().unwrap_or(0).max(self.node.raft.term);
+            self.rejoin = None;
+            self.node.raft.become_follower(highest_term + REJOIN_TERM_MARGIN, raft::INVALID_ID);
+            self.reset_election_timeout();
         }
     }
 }
@@ -82,4 +85,4 @@ impl Replica {
 /// Number of terms that a rejoining replica skips. A lost vote may still be in flight to a candidate, in a term that
 /// only that candidate knows. The candidate needed a pre-vote quorum for each earlier term, so reaching this many terms
 /// would take days.
-const TERMS_ON_THEIR_WAY: u64 = 1 << 20;
+const REJOIN_TERM_MARGIN: u64 = 1 << 20;

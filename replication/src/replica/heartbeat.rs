@@ -11,7 +11,7 @@
 
 use model::mutation::planted;
 
-use super::amends::Amends;
+use super::amends::Rejoin;
 use super::{Replica, ReplicaId};
 use crate::message::Message;
 
@@ -51,38 +51,40 @@ impl Replica {
     /// Stops voting and starts to rejoin, after a heartbeat of `leader_term` has revealed lost state.
     pub(super) fn rejoin_after_lost_state(&mut self, leader_term: u64) {
         self.has_detected_lost_state = true;
-        self.is_mute = true;
-        self.amends = Some(Amends::default());
+        self.is_non_voting = true;
+        self.rejoin = Some(Rejoin::default());
         self.node.raft.become_follower(leader_term, raft::INVALID_ID);
-        self.choose_timeout();
+        self.reset_election_timeout();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{EntryHead, HardState, Message, MessageKind, Output, Replica, ReplicaId, Restored, Voters};
+    use crate::{
+        EntryHeader, HardState, Message, MessageKind, Output, RecoveredRaftState, Replica, ReplicaConfig, ReplicaId,
+    };
 
     const LEADER: ReplicaId = ReplicaId(2);
 
-    fn voters() -> Voters {
-        Voters::of(ReplicaId(1), (1..=3).map(ReplicaId).collect())
+    fn voters() -> ReplicaConfig {
+        ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect())
     }
 
     /// A follower that has committed entry 1 and holds the uncommitted entries 2 to 4, all of term 1.
     fn follower() -> Replica {
-        let entries = (2..=4).map(|index| EntryHead { term: 1, index, descriptor: None }).collect();
+        let entries = (2..=4).map(|index| EntryHeader { term: 1, index, descriptor: None }).collect();
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };
-        Replica::new(&voters(), Restored { hard_state, applied_index: 1, applied_term: 1, entries })
+        Replica::new(&voters(), RecoveredRaftState { hard_state, applied_index: 1, applied_term: 1, entries })
     }
 
     fn drain(replica: &mut Replica) -> Vec<Message> {
         let mut sent = Vec::new();
         while let Some(output) = replica.poll() {
             match output {
-                Output::Persist(persist) => replica.persisted(persist.number),
+                Output::Persist(persist) => replica.on_persisted(persist.number),
                 Output::Send(_, message) => sent.push(message),
-                Output::Committed(index) => replica.applied(index),
-                Output::Confirmed(_) | Output::Lacks(_) => {}
+                Output::Committed(index) => replica.on_applied(index),
+                Output::LeadershipConfirmed(_) | Output::SnapshotNeeded(_) => {}
             }
         }
         sent
@@ -91,9 +93,9 @@ mod tests {
     /// Returns the follower's commit index after a heartbeat, and whether the follower detected lost state.
     fn after_heartbeat(term: u64, commit: u64, index_term: u64) -> (u64, bool) {
         let mut replica = follower();
-        let heartbeat = Message { commit, index_term, ..Message::new(MessageKind::Beat, term) };
-        replica.receive(1, LEADER, heartbeat).expect("the heartbeat is valid");
-        assert_eq!(replica.is_mute(), replica.has_detected_lost_state());
+        let heartbeat = Message { commit, index_term, ..Message::new(MessageKind::Heartbeat, term) };
+        replica.step(1, LEADER, heartbeat).expect("the heartbeat is valid");
+        assert_eq!(replica.is_non_voting(), replica.has_detected_lost_state());
         (replica.hard_state().commit, replica.has_detected_lost_state())
     }
 
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_index_beyond_the_log_or_on_another_entry_proves_lost_state() {
+    fn a_commit_index_beyond_the_log_or_on_another_entry_reveals_lost_state() {
         assert_eq!(after_heartbeat(2, 9, 2), (1, true));
         assert_eq!(after_heartbeat(2, 3, 2), (1, true));
     }
@@ -118,14 +120,14 @@ mod tests {
     #[test]
     fn a_replica_that_lost_state_does_not_vote_even_after_a_snapshot() {
         let mut replica = follower();
-        let heartbeat = Message { commit: 9, index_term: 2, ..Message::new(MessageKind::Beat, 2) };
-        replica.receive(1, LEADER, heartbeat).expect("the heartbeat is valid");
+        let heartbeat = Message { commit: 9, index_term: 2, ..Message::new(MessageKind::Heartbeat, 2) };
+        replica.step(1, LEADER, heartbeat).expect("the heartbeat is valid");
         drain(&mut replica);
         let hard_state = HardState { commit: 5, ..replica.hard_state() };
-        let restored = Restored { hard_state, applied_index: 5, applied_term: 2, entries: Vec::new() };
-        let mut replica = replica.behind_copy(&voters(), restored);
-        let request = Message { index: 9, index_term: 2, ..Message::new(MessageKind::Vote, 3) };
-        replica.receive(2, ReplicaId(3), request).expect("the request is valid");
+        let restored = RecoveredRaftState { hard_state, applied_index: 5, applied_term: 2, entries: Vec::new() };
+        let mut replica = replica.after_snapshot(&voters(), restored);
+        let request = Message { index: 9, index_term: 2, ..Message::new(MessageKind::RequestVote, 3) };
+        replica.step(2, ReplicaId(3), request).expect("the request is valid");
         assert_eq!(drain(&mut replica), []);
         assert!(replica.has_detected_lost_state());
     }
@@ -133,25 +135,25 @@ mod tests {
     #[test]
     fn the_leader_omits_the_term_for_a_follower_that_needs_a_snapshot() {
         let mut leader = follower();
-        leader.stand();
+        leader.campaign();
         let respond = |leader: &mut Replica, from, kind, index| {
             drain(leader);
-            leader.receive(1, ReplicaId(from), Message { index, ..Message::new(kind, 2) }).expect("valid");
+            leader.step(1, ReplicaId(from), Message { index, ..Message::new(kind, 2) }).expect("valid");
             drain(leader);
         };
-        respond(&mut leader, 2, MessageKind::PreVoted, 0);
-        respond(&mut leader, 2, MessageKind::Voted, 0);
-        respond(&mut leader, 2, MessageKind::Appended, 5);
-        respond(&mut leader, 3, MessageKind::Appended, 4);
+        respond(&mut leader, 2, MessageKind::PreVoteResponse, 0);
+        respond(&mut leader, 2, MessageKind::RequestVoteResponse, 0);
+        respond(&mut leader, 2, MessageKind::AppendEntriesResponse, 5);
+        respond(&mut leader, 3, MessageKind::AppendEntriesResponse, 4);
         let heartbeats = |leader: &mut Replica, number| {
-            leader.confirm(number);
-            let heartbeats = drain(leader).into_iter().filter(|message| message.kind == MessageKind::Beat);
+            leader.read_index(number);
+            let heartbeats = drain(leader).into_iter().filter(|message| message.kind == MessageKind::Heartbeat);
             let mut commits: Vec<_> = heartbeats.map(|message| (message.commit, message.index_term)).collect();
             commits.sort_unstable();
             commits
         };
         assert_eq!(heartbeats(&mut leader, 1), [(4, 1), (5, 2)]);
-        leader.leave_behind(ReplicaId(3));
+        leader.force_snapshot(ReplicaId(3));
         assert_eq!(heartbeats(&mut leader, 2), [(4, 0), (5, 2)]);
     }
 }

@@ -12,9 +12,11 @@ impl Replica {
     /// Returns how many entries up to `index` to retain: the entries that some replica is missing, a few more for a
     /// replica that loses the end of its log, and all that [`Replica::retain_after`] covers.
     #[must_use]
-    pub fn kept_count(&self, index: u64) -> usize {
+    pub fn retained_count(&self, index: u64) -> usize {
         let count_after = |first: u64| usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX);
-        let usual = count_after(self.everywhere).saturating_add(self.entries_kept.div_ceil(16)).min(self.entries_kept);
+        let usual = count_after(self.min_match_index)
+            .saturating_add(self.retained_entries_max.div_ceil(16))
+            .min(self.retained_entries_max);
         usual.max(self.retained_after.map_or(0, count_after))
     }
 }

@@ -9,8 +9,8 @@ use super::*;
 
 const ROOT: &str = "a-root-token-of-the-tests";
 
-fn gate(is_required: bool) -> Gate {
-    Gate::new(Arc::default(), is_required, Some(crate::start::root::of_settings(ROOT)))
+fn authenticator(is_required: bool) -> Authenticator {
+    Authenticator::new(Arc::default(), is_required, Some(crate::start::root::from_settings(ROOT)))
 }
 
 fn headers(value: &str) -> HeaderMap {
@@ -21,7 +21,7 @@ fn headers(value: &str) -> HeaderMap {
 
 fn token(scope: Scope, expires_at_ms: Option<u64>) -> Access {
     let token =
-        AccessToken { scope, expires_at_ms, auto_prefix_streams: true, ..crate::start::root::of_settings(ROOT) };
+        AccessToken { scope, expires_at_ms, auto_prefix_streams: true, ..crate::start::root::from_settings(ROOT) };
     Access::Token(Arc::new(Grant::new(Arc::new(token))))
 }
 
@@ -30,54 +30,58 @@ fn code(result: Result<Access, ApiError>) -> Option<Code> {
 }
 
 #[test]
-fn a_server_that_requires_tokens_lets_in_only_those_it_knows() {
-    let gate = gate(true);
-    let shown = Shown::default();
-    assert_eq!(code(gate.access(&HeaderMap::new(), &shown)), Some(Code::Authn));
+fn server_that_requires_tokens_accepts_only_known_tokens() {
+    let authenticator = authenticator(true);
+    let cache = TokenCache::default();
+    assert_eq!(code(authenticator.authenticate(&HeaderMap::new(), &cache)), Some(Code::Authn));
     for bad in ["", "Bearer", "Bearer ", "Basic abc", ROOT, "Bearer no-such-token", &format!("Bearer {ROOT}x")] {
-        assert_eq!(code(gate.access(&headers(bad), &shown)), Some(Code::Authn), "{bad}");
+        assert_eq!(code(authenticator.authenticate(&headers(bad), &cache)), Some(Code::Authn), "{bad}");
     }
     for good in [format!("Bearer {ROOT}"), format!("bearer {ROOT}"), format!("BEARER  {ROOT}")] {
         for _ in 0..2 {
-            assert!(matches!(gate.access(&headers(&good), &shown), Ok(Access::Token(_))), "{good}");
+            assert!(matches!(authenticator.authenticate(&headers(&good), &cache), Ok(Access::Token(_))), "{good}");
         }
     }
     assert_eq!(
-        code(gate.access(&headers("Bearer other"), &shown)),
+        code(authenticator.authenticate(&headers("Bearer other"), &cache)),
         Some(Code::Authn),
         "a different token on the same connection"
     );
 }
 
 #[test]
-fn an_open_server_refuses_only_what_looks_like_a_token_of_ours() {
-    let gate = gate(false);
-    let shown = Shown::default();
-    assert!(matches!(gate.access(&HeaderMap::new(), &shown), Ok(Access::Open)));
+fn open_server_rejects_only_unknown_millrace_tokens() {
+    let authenticator = authenticator(false);
+    let cache = TokenCache::default();
+    assert!(matches!(authenticator.authenticate(&HeaderMap::new(), &cache), Ok(Access::Open)));
     for any in ["Bearer any", "Basic abc", "x"] {
-        assert!(matches!(gate.access(&headers(any), &shown), Ok(Access::Open)), "{any}");
+        assert!(matches!(authenticator.authenticate(&headers(any), &cache), Ok(Access::Open)), "{any}");
     }
-    assert!(matches!(gate.access(&headers(&format!("Bearer {ROOT}")), &shown), Ok(Access::Token(_))));
+    assert!(matches!(authenticator.authenticate(&headers(&format!("Bearer {ROOT}")), &cache), Ok(Access::Token(_))));
     let unknown = secret::Secret::new().expect("random");
-    assert_eq!(code(gate.access(&headers(&format!("Bearer {}", unknown.reveal())), &shown)), Some(Code::Authn));
+    assert_eq!(
+        code(authenticator.authenticate(&headers(&format!("Bearer {}", unknown.reveal())), &cache)),
+        Some(Code::Authn)
+    );
 }
 
 #[test]
-fn no_refusal_repeats_what_was_shown() {
-    let error = gate(true).access(&headers("Bearer SECRETSECRET"), &Shown::default()).expect_err("unknown");
+fn errors_do_not_echo_the_credentials() {
+    let error =
+        authenticator(true).authenticate(&headers("Bearer SECRETSECRET"), &TokenCache::default()).expect_err("unknown");
     assert!(!error.body_json().contains("SECRET"));
 }
 
 #[test]
-fn a_token_that_has_ended_is_refused_wherever_it_is_held() {
+fn revoked_or_expired_token_is_rejected_in_every_clone() {
     let (past, future) = (token(Scope::all(), Some(1)), token(Scope::all(), Some(u64::MAX)));
-    assert_eq!(code(checked(past)), Some(Code::Authn));
-    assert!(!future.has_ended() && !Access::Open.has_ended());
+    assert_eq!(code(reject_if_ended(past)), Some(Code::Authn));
+    assert!(!future.is_revoked_or_expired() && !Access::Open.is_revoked_or_expired());
     let held = future.clone();
     let Access::Token(grant) = &future else { panic!("a token") };
-    grant.end();
-    assert!(held.has_ended());
-    assert_eq!(code(checked(held)), Some(Code::Authn));
+    grant.revoke();
+    assert!(held.is_revoked_or_expired());
+    assert_eq!(code(reject_if_ended(held)), Some(Code::Authn));
 }
 
 /// Builds a batch with one record of each kind.
@@ -105,7 +109,7 @@ fn batch(kinds: &[&str]) -> Batch {
 
 #[test]
 fn each_record_of_a_batch_needs_the_operation_of_its_kind() {
-    for (ops, kinds, refused) in [
+    for (ops, kinds, denied_operation) in [
         (&[Operation::Append][..], &["", ""][..], None),
         (&[Operation::Append], &["", "trim"], Some("`trim`")),
         (&[Operation::Append, Operation::Trim], &["", "trim", "fence"], Some("`fence`")),
@@ -116,8 +120,8 @@ fn each_record_of_a_batch_needs_the_operation_of_its_kind() {
     ] {
         let scope = Scope { ops: Operations::of(ops), ..Scope::default() };
         let error = token(scope, None).permit_batch(&batch(kinds)).err();
-        assert_eq!(error.is_some(), refused.is_some(), "{ops:?} {kinds:?}");
-        if let (Some(error), Some(op)) = (error, refused) {
+        assert_eq!(error.is_some(), denied_operation.is_some(), "{ops:?} {kinds:?}");
+        if let (Some(error), Some(op)) = (error, denied_operation) {
             assert!(error.code() == Some(Code::PermissionDenied) && error.body_json().contains(op), "{error}");
         }
     }
@@ -125,15 +129,15 @@ fn each_record_of_a_batch_needs_the_operation_of_its_kind() {
 }
 
 #[test]
-fn the_prefix_is_put_in_front_and_taken_off_again() {
+fn stream_prefix_is_added_and_stripped() {
     let name = |text: &str| StreamName::try_from(text).expect("valid");
     let access = token(Scope { streams: Some(ResourceSet::Prefix("app/".into())), ..Scope::all() }, None);
-    assert_eq!(access.stream_in(name("a")), Ok(name("app/a")));
-    assert_eq!(access.stream_out(name("app/a")), Some(name("a")));
-    assert_eq!((access.stream_out(name("app/")), access.stream_out(name("other"))), (None, None));
-    assert!(access.stream_in(name(&"x".repeat(509))).is_err(), "the length limit applies to the full name");
+    assert_eq!(access.add_stream_prefix(name("a")), Ok(name("app/a")));
+    assert_eq!(access.strip_stream_prefix(name("app/a")), Some(name("a")));
+    assert_eq!((access.strip_stream_prefix(name("app/")), access.strip_stream_prefix(name("other"))), (None, None));
+    assert!(access.add_stream_prefix(name(&"x".repeat(509))).is_err(), "the length limit applies to the full name");
     let mut error = ApiError::new(Code::StreamNotFound, "stream `app/a` in basin `b` not found");
-    access.error_out(&mut error);
+    access.strip_prefix_from_error(&mut error);
     assert!(error.body_json().contains("stream `a` in basin"), "{error}");
-    assert_eq!(Access::Open.stream_in(name("a")), Ok(name("a")));
+    assert_eq!(Access::Open.add_stream_prefix(name("a")), Ok(name("a")));
 }

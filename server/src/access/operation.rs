@@ -8,17 +8,17 @@ use crate::route::Route;
 /// Returns the operations that authorize a request; the token needs at least one of them. For an append, the records
 /// determine which ones are required.
 #[must_use]
-pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operation] {
+pub(crate) fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Operation] {
     use Operation::*;
     match (route, method) {
         // These routes require a token only if the settings demand it.
         (
-            Route::About
+            Route::Root
             | Route::Health
             | Route::Live
             | Route::Ready
             | Route::CaughtUp
-            | Route::Scrape
+            | Route::Metrics
             | Route::OpenApi,
             _,
         ) => &[AccountMetrics],
@@ -35,7 +35,7 @@ pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operat
         (Route::Stream(_), &Method::PUT) => &[CreateStream],
         (Route::Stream(_), &Method::PATCH) => &[ReconfigureStream],
         (Route::Stream(_), _) => &[DeleteStream],
-        (Route::Records(_), &Method::POST) | (Route::FirstForm(..), _) => &[Append, Trim, Fence],
+        (Route::Records(_), &Method::POST) | (Route::LegacyAppend(..), _) => &[Append, Trim, Fence],
         (Route::Lease(_), &Method::GET) => &[CheckTail, Fence],
         (Route::Lease(_), _) => &[Fence],
         (Route::Records(_), _) => &[Read],
@@ -55,7 +55,7 @@ pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operat
 /// Returns the operation that an ensure (PUT) needs in addition to creation, because it may reconfigure an existing
 /// resource.
 #[must_use]
-pub(crate) fn also(route: &Route<'_>, method: &Method) -> Option<Operation> {
+pub(crate) fn additional_operation(route: &Route<'_>, method: &Method) -> Option<Operation> {
     match (route, method) {
         (Route::Basin(_), &Method::PUT) => Some(Operation::ReconfigureBasin),
         (Route::Stream(_), &Method::PUT) => Some(Operation::ReconfigureStream),
@@ -66,8 +66,8 @@ pub(crate) fn also(route: &Route<'_>, method: &Method) -> Option<Operation> {
 /// Returns the operation under which a request is metered. Any append counts as `Append`, and an ensure counts as a
 /// creation.
 #[must_use]
-pub(crate) fn metered(route: &Route<'_>, method: &Method) -> Operation {
-    operations(route, method)[0]
+pub(crate) fn metered_operation(route: &Route<'_>, method: &Method) -> Operation {
+    required_operations(route, method)[0]
 }
 
 #[cfg(test)]
@@ -91,13 +91,15 @@ mod tests {
             Route::Locations,
             Route::DefaultLocation,
             Route::Lease("s"),
-            Route::FirstForm("b", "s"),
+            Route::LegacyAppend("b", "s"),
         ];
         let mut seen = Vec::new();
         for route in routes {
-            for method in route.allow().split(", ") {
+            for method in route.allowed_methods().split(", ") {
                 let method: Method = method.parse().expect("a method");
-                seen.extend(operations(&route, &method).iter().copied().chain(also(&route, &method)));
+                seen.extend(
+                    required_operations(&route, &method).iter().copied().chain(additional_operation(&route, &method)),
+                );
             }
         }
         for op in Operation::ALL {

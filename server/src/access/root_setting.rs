@@ -42,18 +42,18 @@ impl RootToken {
                 return Err("both root-token and root-token-file are set; remove one of them".to_owned());
             }
             if file.as_os_str().is_empty() {
-                return Err(is_empty("root-token-file"));
+                return Err(empty_setting_error("root-token-file"));
             }
             let text = std::fs::read_to_string(file)
                 .map_err(|e| format!("cannot read the root token from {}: {e}", file.display()))?;
             let text = text.trim();
             if text.is_empty() {
-                return Err(is_empty(&format!("root token in {}", file.display())));
+                return Err(empty_setting_error(&format!("root token in {}", file.display())));
             }
             self.0 = Some(text.to_owned());
         }
         if self.get() == Some("") {
-            return Err(is_empty("root-token"));
+            return Err(empty_setting_error("root-token"));
         }
         let is_valid =
             |token: &str| ROOT_TOKEN_BYTES.contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
@@ -115,9 +115,9 @@ impl From<String> for RootTokenFile {
     }
 }
 
-fn is_empty(what: &str) -> String {
+fn empty_setting_error(setting: &str) -> String {
     format!(
-        "the {what} is set but empty; provide a root token of 16 to 512 visible ASCII characters, or remove the \
+        "the {setting} is set but empty; provide a root token of 16 to 512 visible ASCII characters, or remove the \
          setting"
     )
 }

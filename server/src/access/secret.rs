@@ -50,7 +50,7 @@ pub(crate) fn hash(secret: &[u8]) -> SecretHash {
 
 /// Returns true if `secret` has the prefix and length of a Millrace secret.
 #[must_use]
-pub(crate) fn looks_like_ours(secret: &[u8]) -> bool {
+pub(crate) fn has_millrace_format(secret: &[u8]) -> bool {
     secret.len() == SECRET_CHARS && secret.starts_with(PREFIX.as_bytes())
 }
 
@@ -59,11 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_new_and_looks_like_ours() {
+    fn secrets_are_unique_and_have_the_millrace_format() {
         let (one, other) = (Secret::new().expect("random"), Secret::new().expect("random"));
         assert!(one.reveal() != other.reveal() && one.hash() != other.hash());
-        assert!(looks_like_ours(one.reveal().as_bytes()), "{}", one.reveal().len());
-        assert!(!looks_like_ours(b"any") && !looks_like_ours(b"") && !looks_like_ours(&[b'x'; SECRET_CHARS]));
+        assert!(has_millrace_format(one.reveal().as_bytes()), "{}", one.reveal().len());
+        assert!(
+            !has_millrace_format(b"any") && !has_millrace_format(b"") && !has_millrace_format(&[b'x'; SECRET_CHARS])
+        );
     }
 
     #[test]

@@ -8,94 +8,97 @@ use super::*;
 
 const SECOND: u64 = 1_000_000_000;
 
-fn shared(limits: [&str; 3]) -> Arc<Shared> {
+fn shared(limits: [&str; 3]) -> Arc<SharedLimits> {
     let limits = limits.map(|text| text.parse::<NameLimits>().expect("limits"));
-    Shared::new(limits.each_ref()).expect("something is limited")
+    SharedLimits::new(limits.each_ref()).expect("something is limited")
 }
 
-fn subject(shared: &Arc<Shared>, token: Option<&str>, basin: &str, stream: &str) -> Subject {
+fn limit_keys(shared: &Arc<SharedLimits>, token: Option<&str>, basin: &str, stream: &str) -> LimitKeys {
     let token = token.map(|id| TokenId::try_from(id).expect("an id"));
     let (basin, stream) = (BasinName::try_from(basin).expect("a name"), StreamName::try_from(stream).expect("a name"));
-    Limits::new(Some(Arc::clone(shared)), Arc::default()).subject(token.as_ref(), &basin, &stream)
+    RateLimiter::new(Some(Arc::clone(shared)), Arc::default()).keys(token.as_ref(), &basin, &stream)
 }
 
 #[test]
 fn without_limits_nothing_is_shared() {
     let off = NameLimits::off();
-    assert!(Shared::new([&off, &off, &off]).is_none());
-    let limits = Limits::new(None, Arc::default());
-    assert!(limits.admit(&Subject::default(), u64::MAX).is_ok() && limits.seat(Subject::default()).is_ok());
+    assert!(SharedLimits::new([&off, &off, &off]).is_none());
+    let limits = RateLimiter::new(None, Arc::default());
+    assert!(
+        limits.admit(&LimitKeys::default(), u64::MAX).is_ok() && limits.acquire_permit(LimitKeys::default()).is_ok()
+    );
 }
 
 #[test]
 fn each_name_has_its_own_limit_and_all_of_them_count() {
     let shared = shared(["appends-per-second=3", "appends-per-second=2", "appends-per-second=1"]);
     let (basin, other) = ("the-first-basin", "the-other-basin");
-    let refused_by = |token, basin, stream| {
-        shared.admit(&subject(&shared, token, basin, stream), 1, Turn::Once, 0).err().map(|limited| limited.scope)
+    let rejected_by = |token, basin, stream| {
+        shared
+            .admit(&limit_keys(&shared, token, basin, stream), 1, RetryMode::Independent, 0)
+            .err()
+            .map(|exceeded| exceeded.scope)
     };
-    assert_eq!(refused_by(Some("t"), basin, "a"), None);
-    assert_eq!(refused_by(Some("t"), basin, "a"), Some(Scope::Stream));
-    assert_eq!(refused_by(Some("t"), basin, "b"), None);
+    assert_eq!(rejected_by(Some("t"), basin, "a"), None);
+    assert_eq!(rejected_by(Some("t"), basin, "a"), Some(LimitScope::Stream));
+    assert_eq!(rejected_by(Some("t"), basin, "b"), None);
     // The rejected batch was not charged, so the token has one append left.
-    assert_eq!(refused_by(Some("t"), basin, "c"), Some(Scope::Basin));
-    assert_eq!(refused_by(Some("t"), other, "a"), None);
-    assert_eq!(refused_by(Some("t"), other, "b"), Some(Scope::Token));
-    assert_eq!(refused_by(Some("u"), other, "b"), None);
+    assert_eq!(rejected_by(Some("t"), basin, "c"), Some(LimitScope::Basin));
+    assert_eq!(rejected_by(Some("t"), other, "a"), None);
+    assert_eq!(rejected_by(Some("t"), other, "b"), Some(LimitScope::Token));
+    assert_eq!(rejected_by(Some("u"), other, "b"), None);
     // The token limit does not apply to anonymous clients.
-    assert_eq!(refused_by(None, "a-third-basin", "a"), None);
+    assert_eq!(rejected_by(None, "a-third-basin", "a"), None);
 }
 
 #[test]
-fn a_refusal_names_the_limit_and_the_time() {
+fn rejection_names_the_limit_and_the_retry_delay() {
     let shared = shared(["", "bytes-per-second=3000", "appends-per-second=5"]);
-    let subject = subject(&shared, None, "the-first-basin", "a");
-    shared.admit(&subject, 6000, Turn::Once, 0).expect("a batch beyond the burst");
-    let limited = shared.admit(&subject, 1, Turn::Once, 0).expect_err("the basin is in debt");
-    assert_eq!((limited.scope, limited.kind, limited.most), (Scope::Basin, Kind::Bytes, 3000));
-    let error = ApiError::from(limited);
+    let limit_keys = limit_keys(&shared, None, "the-first-basin", "a");
+    shared.admit(&limit_keys, 6000, RetryMode::Independent, 0).expect("a batch beyond the burst");
+    let exceeded = shared.admit(&limit_keys, 1, RetryMode::Independent, 0).expect_err("the basin is in debt");
+    assert_eq!((exceeded.scope, exceeded.kind, exceeded.limit), (LimitScope::Basin, LimitKind::Bytes, 3000));
+    let error = ApiError::from(exceeded);
     // The wait is for a debt of 3000 bytes plus one byte; a third of a millisecond rounds up.
     assert_eq!((error.status(), error.retry_after_ms), (429, Some(1001)));
-    assert!(
-        error.body_json().starts_with(
-            r#"{"code":"rate_limited","message":"this basin exceeded its limit of 3000 metered bytes of appends per second"#
-        )
-    );
-    assert!(shared.admit(&subject, 1, Turn::Once, limited.retry_after_ns).is_ok());
+    assert!(error.body_json().starts_with(
+        r#"{"code":"rate_limited","message":"this basin exceeded its limit of 3000 metered bytes of appends per second"#
+    ));
+    assert!(shared.admit(&limit_keys, 1, RetryMode::Independent, exceeded.retry_after_ns).is_ok());
 }
 
 #[test]
 fn sessions_are_counted_for_all_names_or_none() {
     let shared = shared(["sessions=2", "", "sessions=1"]);
-    let limits = Limits::new(Some(Arc::clone(&shared)), Arc::default());
-    let at = |stream| subject(&shared, Some("t"), "the-first-basin", stream);
-    let first = limits.seat(at("a")).expect("a permit");
-    let refused = limits.seat(at("a")).err().expect("the stream is at its limit");
-    assert_eq!((refused.scope, refused.kind, refused.most), (Scope::Stream, Kind::Sessions, 1));
+    let limits = RateLimiter::new(Some(Arc::clone(&shared)), Arc::default());
+    let at = |stream| limit_keys(&shared, Some("t"), "the-first-basin", stream);
+    let first = limits.acquire_permit(at("a")).expect("a permit");
+    let rejection = limits.acquire_permit(at("a")).err().expect("the stream is at its limit");
+    assert_eq!((rejection.scope, rejection.kind, rejection.limit), (LimitScope::Stream, LimitKind::Sessions, 1));
     // The rejected session did not count against the token.
-    let second = limits.seat(at("b")).expect("a permit");
-    assert_eq!(limits.seat(at("c")).err().expect("the token is at its limit").scope, Scope::Token);
+    let second = limits.acquire_permit(at("b")).expect("a permit");
+    assert_eq!(limits.acquire_permit(at("c")).err().expect("the token is at its limit").scope, LimitScope::Token);
     drop(first);
-    let third = limits.seat(at("a")).expect("the permit was released");
+    let third = limits.acquire_permit(at("a")).expect("the permit was released");
     drop((second, third));
-    assert!(limits.seat(at("b")).is_ok());
+    assert!(limits.acquire_permit(at("b")).is_ok());
 }
 
 #[test]
-fn many_threads_get_what_one_would() {
+fn concurrent_threads_share_one_limit() {
     let shared = shared(["", "appends-per-second=500", "bytes-per-second=1000000000"]);
     let (now_ns, admitted) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let subject = subject(&shared, None, "the-first-basin", "a");
+                let limit_keys = limit_keys(&shared, None, "the-first-basin", "a");
                 loop {
                     // The threads share one clock, and each read advances it by 100 us.
                     let now = now_ns.fetch_add(100_000, Ordering::Relaxed);
                     if now > 10 * SECOND {
                         break;
                     }
-                    if shared.admit(&subject, 1, Turn::Once, now).is_ok() {
+                    if shared.admit(&limit_keys, 1, RetryMode::Independent, now).is_ok() {
                         admitted.fetch_add(1, Ordering::Relaxed);
                     }
                 }

@@ -18,7 +18,7 @@ pub(crate) struct Rate {
 
 /// The fill state of a token bucket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Bucket {
+pub(crate) struct TokenBucket {
     /// The bucket is full once `now_ns * per_second` reaches this value. It is measured in billionths of a unit, so
     /// that whole units and whole nanoseconds are both integers. At 2^40 units per second, a century needs 102 of the
     /// 128 bits.
@@ -42,7 +42,7 @@ impl Rate {
 
     /// Returns the time to refill `units`, in nanoseconds.
     #[must_use]
-    pub(crate) fn time_of_ns(self, units: u64) -> u64 {
+    pub(crate) fn refill_time_ns(self, units: u64) -> u64 {
         (u128::from(units) * SECOND_NS).div_ceil(self.per_second.into()).try_into().unwrap_or(u64::MAX)
     }
 
@@ -51,13 +51,13 @@ impl Rate {
     }
 }
 
-impl Bucket {
+impl TokenBucket {
     /// Returns the nanoseconds until a batch is admitted, assuming no other batch arrives. 0 means now.
     #[must_use]
     pub(crate) fn wait_ns(self, rate: Rate, now_ns: u64) -> u64 {
         let needed = self.full_at + SECOND_NS;
-        let there = rate.position(now_ns) + u128::from(rate.burst) * SECOND_NS;
-        needed.saturating_sub(there).div_ceil(rate.per_second.into()).try_into().unwrap_or(u64::MAX)
+        let available = rate.position(now_ns) + u128::from(rate.burst) * SECOND_NS;
+        needed.saturating_sub(available).div_ceil(rate.per_second.into()).try_into().unwrap_or(u64::MAX)
     }
 
     /// Charges a batch. The caller must have checked that `wait_ns` is 0.
@@ -88,7 +88,7 @@ mod tests {
         for (per_second, burst_ms, burst) in [(1, 1000, 1), (3, 1000, 3), (200, 1000, 200), (10, 50, 1), (7, 2000, 14)]
         {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, now) = (Bucket::default(), 5 * SECOND);
+            let (mut bucket, now) = (TokenBucket::default(), 5 * SECOND);
             for _ in 0..burst {
                 assert_eq!(bucket.wait_ns(rate, now), 0, "{rate:?}");
                 bucket.take(rate, now, 1);
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn a_batch_beyond_the_burst_passes_and_the_next_waits_for_its_debt() {
         let rate = Rate::new(1000, 100);
-        let mut bucket = Bucket::default();
+        let mut bucket = TokenBucket::default();
         bucket.take(rate, 0, 5000);
         // The bucket held 100 units. The debt is 4900, and admission needs one more unit.
         assert_eq!(bucket.wait_ns(rate, 0), 4_901_000_000);
@@ -111,9 +111,9 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_another_thread_has_read_earlier_gives_nothing_back() {
+    fn stale_timestamp_does_not_refill_the_bucket() {
         let rate = Rate::new(10, 1000);
-        let mut bucket = Bucket::default();
+        let mut bucket = TokenBucket::default();
         bucket.take(rate, 9 * SECOND, 10);
         assert_ne!(bucket.wait_ns(rate, 8 * SECOND), 0);
         assert_ne!(bucket.wait_ns(rate, 9 * SECOND), 0);
@@ -127,10 +127,10 @@ mod tests {
             tries in prop::collection::vec((0u64..300_000_000, 1u64..3_000), 1..120),
         ) {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, mut now) = (Bucket::default(), 0);
+            let (mut bucket, mut now) = (TokenBucket::default(), 0);
             let mut admitted: Vec<(u64, u64)> = Vec::new();
-            for (later, units) in tries {
-                now += later;
+            for (delay_ns, units) in tries {
+                now += delay_ns;
                 if bucket.wait_ns(rate, now) == 0 {
                     bucket.take(rate, now, units);
                     admitted.push((now, units));
@@ -140,21 +140,21 @@ mod tests {
                 let mut sum = 0;
                 for (at, units) in &admitted[first..] {
                     // Before the last batch there was at least one unit left.
-                    let most = u128::from(rate.burst) * SECOND_NS + u128::from(at - from) * u128::from(per_second);
-                    prop_assert!((u128::from(sum) + 1) * SECOND_NS <= most);
+                    let bound = u128::from(rate.burst) * SECOND_NS + u128::from(at - from) * u128::from(per_second);
+                    prop_assert!((u128::from(sum) + 1) * SECOND_NS <= bound);
                     sum += units;
                 }
             }
         }
 
         #[test]
-        fn whoever_waits_as_told_is_admitted(
+        fn batch_is_admitted_after_the_retry_delay(
             per_second in 1u64..(1 << 40),
             burst_ms in 1u64..3_600_000,
             batches in prop::collection::vec(1u64..(1 << 21), 1..60),
         ) {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, mut now) = (Bucket::default(), 0u64);
+            let (mut bucket, mut now) = (TokenBucket::default(), 0u64);
             for units in batches {
                 let wait = bucket.wait_ns(rate, now);
                 if wait > 0 {
@@ -163,7 +163,7 @@ mod tests {
                 now += wait;
                 bucket.take(rate, now, units);
             }
-            prop_assert!(bucket.is_full(rate, now + rate.time_of_ns(rate.burst) + rate.time_of_ns(60 << 21)));
+            prop_assert!(bucket.is_full(rate, now + rate.refill_time_ns(rate.burst) + rate.refill_time_ns(60 << 21)));
         }
     }
 }

@@ -57,8 +57,8 @@ impl NameLimits {
         let (field, max) = match key {
             "appends-per-second" => (&mut self.appends_per_second, RATE_MAX),
             "bytes-per-second" => {
-                let size: ByteSize = value.parse().map_err(|why| format!("{key}: {why}"))?;
-                self.bytes_per_second = at_most(key, size.0, RATE_MAX)?;
+                let size: ByteSize = value.parse().map_err(|reason| format!("{key}: {reason}"))?;
+                self.bytes_per_second = check_max(key, size.0, RATE_MAX)?;
                 return Ok(());
             }
             "burst-ms" => (&mut self.burst_ms, BURST_MS_MAX),
@@ -66,12 +66,12 @@ impl NameLimits {
             _ => return Err(format!("unknown limit `{key}`; the valid limits are {KEYS}")),
         };
         let number = value.parse().map_err(|_| format!("{key} must be a whole number, but is `{value}`"))?;
-        *field = at_most(key, number, max)?;
+        *field = check_max(key, number, max)?;
         Ok(())
     }
 }
 
-fn at_most(key: &str, number: u64, max: u64) -> Result<u64, String> {
+fn check_max(key: &str, number: u64, max: u64) -> Result<u64, String> {
     if number > max { Err(format!("{key} must be at most {max}, but is {number}")) } else { Ok(number) }
 }
 
@@ -82,10 +82,10 @@ impl FromStr for NameLimits {
         let mut limits = Self::off();
         let mut seen = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (key, value) = part
-                .split_once('=')
-                .map(|(key, value)| (key.trim(), value.trim()))
-                .ok_or_else(|| format!("invalid limit `{part}`; expected a name and a value, like `appends-per-second=200`"))?;
+            let (key, value) =
+                part.split_once('=').map(|(key, value)| (key.trim(), value.trim())).ok_or_else(|| {
+                    format!("invalid limit `{part}`; expected a name and a value, like `appends-per-second=200`")
+                })?;
             if seen.contains(&key) {
                 return Err(format!("{key} is given twice; remove one of them"));
             }
@@ -96,8 +96,9 @@ impl FromStr for NameLimits {
             return Err("burst-ms must be at least 1; omit it for the default of one second".to_owned());
         }
         if seen.contains(&"burst-ms") && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
-            return Err("burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms"
-                .to_owned());
+            return Err(
+                "burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms".to_owned()
+            );
         }
         Ok(limits)
     }
@@ -144,8 +145,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_as_written_and_written_as_read() {
-        for (text, shown) in [
+    fn limits_round_trip_through_text() {
+        for (text, formatted) in [
             ("", ""),
             ("appends-per-second=0", ""),
             ("appends-per-second=200", "appends-per-second=200"),
@@ -154,15 +155,15 @@ mod tests {
             ("bytes-per-second=1000,burst-ms=50", "bytes-per-second=1KB, burst-ms=50"),
         ] {
             let limits: NameLimits = text.parse().expect(text);
-            assert_eq!(limits.to_string(), shown);
-            assert_eq!(shown.parse(), Ok(limits), "{text}");
-            assert_eq!(limits.is_off(), shown.is_empty(), "{text}");
+            assert_eq!(limits.to_string(), formatted);
+            assert_eq!(formatted.parse(), Ok(limits), "{text}");
+            assert_eq!(limits.is_off(), formatted.is_empty(), "{text}");
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_what_to_do() {
-        for (text, why) in [
+    fn invalid_limits_are_rejected_with_a_hint() {
+        for (text, reason) in [
             ("200", "like `appends-per-second=200`"),
             ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
             ("appends-per-second=-1", "must be a whole number"),
@@ -175,7 +176,7 @@ mod tests {
             ("sessions=1,burst-ms=5", "set appends-per-second or bytes-per-second"),
         ] {
             let error = text.parse::<NameLimits>().expect_err(text);
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

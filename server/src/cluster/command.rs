@@ -9,9 +9,9 @@ use super::init::init;
 use super::lead::{drain, move_leader};
 use super::replace::replace;
 use super::resize::{add, remove};
-use super::seat::Seat;
+use super::seat::NodeAddress;
 use super::status::{StatusArgs, status};
-use crate::peers::certified::Certified;
+use crate::peers::certified::PeerCertificates;
 
 /// Arguments of `millrace cluster`.
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ enum Command {
         /// Peer addresses of the three or five nodes, as the other nodes reach them. Prefix each address with the join
         /// code that the node prints, unless the node listens on loopback
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
-        nodes: Vec<Seat>,
+        nodes: Vec<NodeAddress>,
         /// Encrypt peer connections even if all nodes are on this machine
         #[arg(long)]
         encrypt: bool,
@@ -59,7 +59,7 @@ enum Command {
         also_lost: Vec<String>,
         /// Peer address of the new node, prefixed with the join code that it prints
         #[arg(value_name = "[CODE@]ADDRESS:PORT")]
-        successor: Seat,
+        successor: NodeAddress,
     },
     /// Add nodes to a running cluster, for example to grow from three to five
     ///
@@ -71,7 +71,7 @@ enum Command {
         data: PathBuf,
         /// Peer addresses of the new nodes, each prefixed with the join code that the node prints
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
-        nodes: Vec<Seat>,
+        nodes: Vec<NodeAddress>,
     },
     /// Permanently remove a node from the cluster, whether it is up or down
     ///
@@ -125,14 +125,14 @@ enum Command {
 #[must_use]
 pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
     let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));
-    if let Err(why) = Certified::load(files) {
-        return failed(&why);
+    if let Err(message) = PeerCertificates::load(files) {
+        return report_failure(&message);
     }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&error.to_string()),
+        Err(error) => return report_failure(&error.to_string()),
     };
-    let done = runtime.block_on(async {
+    let result = runtime.block_on(async {
         match &args.command {
             Command::Init { nodes, encrypt } => init(nodes, *encrypt).await.map(|text| (text, true)),
             Command::Replace { data, lost, also_lost, successor } => {
@@ -145,16 +145,16 @@ pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
             Command::Status(args) => status(args).await,
         }
     });
-    match done {
-        Ok((text, is_well)) => {
+    match result {
+        Ok((text, is_healthy)) => {
             println!("{text}");
-            if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
-        Err(why) => failed(&why),
+        Err(message) => report_failure(&message),
     }
 }
 
-fn failed(why: &str) -> ExitCode {
-    eprintln!("millrace cluster: {why}");
+fn report_failure(message: &str) -> ExitCode {
+    eprintln!("millrace cluster: {message}");
     ExitCode::from(2)
 }

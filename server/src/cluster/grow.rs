@@ -11,70 +11,71 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::PeerDoor;
-use super::replace::{ask, begin_again};
-use super::seat::who;
+use super::PeerServer;
+use super::replace::{restart_and_await_leaders, send_admin_request};
+use super::seat::fetch_status;
 use crate::peers::Peers;
-use crate::peers::handshake::Hello;
+use crate::peers::handshake::HandshakeRequest;
 use crate::peers::membership::{Member, Membership};
 use crate::process;
 
 /// Promotes the learners if this node is the origin. Returns when all nodes are voters, or when a restart is due.
-pub(crate) async fn grow(door: Rc<PeerDoor>) {
-    let membership = &door.peers.membership;
-    let Some(origin) = membership.origin.filter(|origin| origin.node.0 == door.peers.me.0) else { return };
-    if let Some(grown) = membership.grown() {
-        while !door.has_company() || door.health.certificates.would_start().is_err() {
-            tokio::time::sleep(LOOK).await;
+pub(crate) async fn promote_learners(server: Rc<PeerServer>) {
+    let membership = &server.peers.membership;
+    let Some(origin) = membership.origin.filter(|origin| origin.node.0 == server.peers.me.0) else { return };
+    if let Some(promoted) = membership.with_origin_promotion() {
+        while !server.followers_are_caught_up() || server.health.certificates.check_restart().is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         tracing::info!("learners caught up; promoting them and restarting");
-        let taken = door.peers.change.take(membership, &grown);
-        if let Err(why) = taken.and_then(|()| process::end_to_begin_again().map_err(|error| error.to_string())) {
-            tracing::error!(error = %why, "failed to promote learners");
+        let recorded = server.peers.reconfiguration.record_next(membership, &promoted);
+        if let Err(reason) = recorded.and_then(|()| process::request_restart().map_err(|error| error.to_string())) {
+            tracing::error!(error = %reason, "failed to promote learners");
         }
         return;
     }
     loop {
-        let (mut without_vote, mut answered) = (None, Vec::new());
+        let (mut learner, mut memberships) = (None, Vec::new());
         for node in membership.nodes.iter().filter(|node| node.id != origin.node) {
-            let known = who(&node.address).await.ok().and_then(|about| about.cluster);
-            if known.as_ref().is_some_and(|known| known.grown().is_some()) {
-                without_vote = Some(node);
+            let known = fetch_status(&node.address).await.ok().and_then(|about| about.cluster);
+            if known.as_ref().is_some_and(|known| known.with_origin_promotion().is_some()) {
+                learner = Some(node);
             }
-            answered.push(known);
+            memberships.push(known);
         }
-        let have_all_votes = |known: &Option<Membership>| known.as_ref().is_some_and(|known| known.grown().is_none());
-        if answered.iter().all(have_all_votes) && door.health.certificates.would_start().is_ok() {
-            return finish(&door);
+        let is_promoted =
+            |known: &Option<Membership>| known.as_ref().is_some_and(|known| known.with_origin_promotion().is_none());
+        if memberships.iter().all(is_promoted) && server.health.certificates.check_restart().is_ok() {
+            return finish(&server);
         }
         // If any node has been promoted, the origin has already led all groups with the new voters.
-        let may_vote = answered.iter().any(have_all_votes) || door.leads_all();
-        if let Some(node) = without_vote.filter(|_| may_vote) {
-            match give_vote(&door, node).await {
+        let may_vote = memberships.iter().any(is_promoted) || server.leads_all();
+        if let Some(node) = learner.filter(|_| may_vote) {
+            match promote_learner(&server, node).await {
                 Ok(()) => tracing::info!(node = %node.id, "learner promoted to voter"),
-                Err(why) => tracing::warn!(node = %node.id, error = %why, "failed to promote learner; retrying"),
+                Err(reason) => tracing::warn!(node = %node.id, error = %reason, "failed to promote learner; retrying"),
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Removes the origin's marker and restarts. Afterwards other nodes may lead, and the origin replicates entries in
 /// parallel with its own write.
-fn finish(door: &PeerDoor) {
-    let Peers { change, .. } = &door.peers;
-    if change.first().is_there() {
+fn finish(server: &PeerServer) {
+    let Peers { reconfiguration: change, .. } = &server.peers;
+    if change.origin_marker().exists() {
         tracing::info!("all learners promoted; restarting to complete the change");
-        if let Err(error) = change.first().end().and_then(|()| process::end_to_begin_again()) {
+        if let Err(error) = change.origin_marker().remove().and_then(|()| process::request_restart()) {
             tracing::warn!(%error, "restart after learner promotion failed; appends are slower until you restart this node");
         }
     }
 }
 
-async fn give_vote(door: &PeerDoor, node: &Member) -> Result<(), String> {
-    let (me, membership) = (&door.peers.identity, &door.peers.membership);
-    ask(node, me, &Hello::Change { membership: (**membership).clone() }).await?;
-    begin_again(node, me, membership).await
+async fn promote_learner(server: &PeerServer, node: &Member) -> Result<(), String> {
+    let (me, membership) = (&server.peers.identity, &server.peers.membership);
+    send_admin_request(node, me, &HandshakeRequest::RecordMembership { membership: (**membership).clone() }).await?;
+    restart_and_await_leaders(node, me, membership).await
 }
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,26 +6,26 @@
 use std::time::Duration;
 
 use super::init::init;
-use super::seat::{Seat, who};
+use super::seat::{NodeAddress, fetch_status};
 use crate::peers::identity::JoinSecret;
 use crate::peers::membership::NodeId;
 use crate::settings::Settings;
 
 /// The settings for automatic bootstrap.
-pub(super) struct Join {
+pub(super) struct AutoJoin {
     addresses: Vec<String>,
     /// `None` if all nodes are on this machine.
     pub(super) secret: Option<JoinSecret>,
 }
 
-impl Join {
+impl AutoJoin {
     /// Returns `None` unless `--join` is set.
     ///
     /// # Errors
     ///
     /// A message for the operator, if the join secret cannot be read.
-    pub(super) fn of(settings: &Settings) -> Result<Option<Self>, String> {
-        let (addresses, secret) = (settings.joined(), JoinSecret::read(&settings.join_secret_file)?);
+    pub(super) fn from_settings(settings: &Settings) -> Result<Option<Self>, String> {
+        let (addresses, secret) = (settings.join_addresses(), JoinSecret::read(&settings.join_secret_file)?);
         Ok((!addresses.is_empty()).then_some(Self { addresses, secret }))
     }
 
@@ -35,24 +35,27 @@ impl Join {
     /// # Errors
     ///
     /// If the runtime or the thread cannot be created.
-    pub(super) fn begin(self, me: NodeId) -> std::io::Result<()> {
+    pub(super) fn spawn(self, me: NodeId) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new().name("join".to_owned()).spawn(move || runtime.block_on(self.found(me))).map(drop)
+        std::thread::Builder::new()
+            .name("join".to_owned())
+            .spawn(move || runtime.block_on(self.bootstrap_until_done(me)))
+            .map(drop)
     }
 
-    async fn found(self, me: NodeId) {
-        let mut told = String::new();
-        while let Err(why) = self.try_to_found(me).await {
-            if why != told {
-                tracing::warn!(reason = %why, "cluster not formed yet; retrying");
-                told = why;
+    async fn bootstrap_until_done(self, me: NodeId) {
+        let mut last_logged = String::new();
+        while let Err(reason) = self.try_bootstrap(me).await {
+            if reason != last_logged {
+                tracing::warn!(reason = %reason, "cluster not formed yet; retrying");
+                last_logged = reason;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn try_to_found(&self, me: NodeId) -> Result<(), String> {
-        let first = who(&self.addresses[0]).await?;
+    async fn try_bootstrap(&self, me: NodeId) -> Result<(), String> {
+        let first = fetch_status(&self.addresses[0]).await?;
         if first.id != me || first.cluster.is_some() {
             return match first.cluster {
                 Some(cluster) if cluster.member(me.into()).is_none() => Err(format!(
@@ -63,25 +66,27 @@ impl Join {
                 Some(_) | None => Ok(()),
             };
         }
-        let mut seats = Vec::new();
+        let mut nodes = Vec::new();
         for address in &self.addresses {
-            let about = who(address).await?;
-            if self.secret.as_ref().is_some_and(|secret| about.proof != Some(secret.proof(about.key))) {
-                return Err(format!("the node at {address} has a different join secret. Use the same --join-secret-file on all nodes"));
+            let status = fetch_status(address).await?;
+            if self.secret.as_ref().is_some_and(|secret| status.proof != Some(secret.proof(status.key))) {
+                return Err(format!(
+                    "the node at {address} has a different join secret. Use the same --join-secret-file on all nodes"
+                ));
             }
-            if about.has_data && about.id != me {
+            if status.has_data && status.id != me {
                 return Err(format!("the node at {address} has data. List it first in --join on all nodes"));
             }
-            seats.push(Seat {
-                code: self.secret.as_ref().map(|secret| secret.code(about.key)),
+            nodes.push(NodeAddress {
+                code: self.secret.as_ref().map(|secret| secret.code(status.key)),
                 address: address.clone(),
             });
         }
         // This node joins last, so if it stops earlier, its next start resumes the bootstrap.
-        let summary = init(&seats, false).await?;
+        let summary = init(&nodes, false).await?;
         tracing::info!(%summary, "cluster formed");
         Ok(())
     }
 }
 
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);

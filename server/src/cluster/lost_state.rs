@@ -8,28 +8,28 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::PeerDoor;
+use super::PeerServer;
 use crate::process;
 
 /// Waits until a replica detects lost state, and then restarts the node as non-voting.
-pub(crate) async fn restart_on_lost_state(door: Rc<PeerDoor>) {
-    while !door.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
+pub(crate) async fn restart_on_lost_state(server: Rc<PeerServer>) {
+    while !server.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     tracing::error!(
         "stale data directory: entries that this node acknowledged are missing; restarting as non-voting until \
          caught up"
     );
-    while let Err(error) = mark_and_restart(&door).await {
+    while let Err(error) = mark_and_restart(&server).await {
         tracing::error!(%error, "failed to restart as non-voting; retrying");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn mark_and_restart(door: &PeerDoor) -> io::Result<()> {
-    let marker = door.peers.change.damaged();
-    tokio::task::spawn_blocking(move || marker.begin()).await??;
-    process::end_to_begin_again()
+async fn mark_and_restart(server: &PeerServer) -> io::Result<()> {
+    let marker = server.peers.reconfiguration.corruption_marker();
+    tokio::task::spawn_blocking(move || marker.create()).await??;
+    process::request_restart()
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,13 +11,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::configurations::latest;
-use super::door::LAG_MAX;
-use super::replace::{SILENCE_MAX, ask, begin_again, catch_up, lost_as_well, member_of, named, record};
-use super::same_tier::have_one_tier;
-use super::seat::{Seat, found_at, is_up, join};
-use super::seen::{Seen, leaders, look_at};
-use crate::peers::handshake::{About, Hello};
+use super::configurations::latest_membership;
+use super::door::CAUGHT_UP_LAG_ENTRIES;
+use super::replace::{
+    UNREACHABLE_TIMEOUT, complete_interrupted_change, find_member, load_member, record_membership, resolve_also_lost,
+    restart_and_await_leaders, send_admin_request,
+};
+use super::same_tier::require_same_tier;
+use super::seat::{NodeAddress, is_up, join, verify_join_target};
+use super::seen::{SurveyedNode, confirmed_leaders, survey_nodes};
+use crate::peers::handshake::{HandshakeRequest, NodeStatus};
 use crate::peers::identity::Identity;
 use crate::peers::membership::{Member, Membership};
 
@@ -26,18 +29,20 @@ use crate::peers::membership::{Member, Membership};
 /// # Errors
 ///
 /// A message for the operator, if a node cannot join or a member does not take part.
-pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
-    let (me, local) = member_of(data)?;
-    let mut cluster = latest(local, &me).await;
-    let mut found = Vec::new();
-    for seat in seats {
-        found.push((seat, found_at(seat).await?));
+pub(super) async fn add(data: &Path, targets: &[NodeAddress]) -> Result<String, String> {
+    let (me, local) = load_member(data)?;
+    let mut cluster = latest_membership(local, &me).await;
+    let mut statuses = Vec::new();
+    for target in targets {
+        statuses.push((target, verify_join_target(target).await?));
     }
-    let is_new = |about: &About| cluster.member(about.id.into()).is_none();
-    let new: Vec<&(&Seat, About)> = found.iter().filter(|(_, about)| is_new(about)).collect();
-    if let Some((seat, about)) = new.iter().find(|(_, about)| about.cluster.is_some() || about.has_data) {
-        let (id, address) = (about.id, &seat.address);
-        return Err(format!("node {id} at {address} has data or belongs to another cluster. Start it with an empty data directory"));
+    let is_new = |status: &NodeStatus| cluster.member(status.id.into()).is_none();
+    let new: Vec<&(&NodeAddress, NodeStatus)> = statuses.iter().filter(|(_, status)| is_new(status)).collect();
+    if let Some((target, status)) = new.iter().find(|(_, status)| status.cluster.is_some() || status.has_data) {
+        let (id, address) = (status.id, &target.address);
+        return Err(format!(
+            "node {id} at {address} has data or belongs to another cluster. Start it with an empty data directory"
+        ));
     }
     if cluster.nodes.len() + new.len() > NODES_MAX {
         return Err(format!(
@@ -47,26 +52,30 @@ pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
         ));
     }
     if !new.is_empty() {
-        catch_up(&cluster.nodes, &me, &cluster).await?;
-        let seen = look_at(&cluster.nodes).await;
-        have_one_tier(seen.iter().filter_map(|node| node.about.as_ref()).chain(new.iter().map(|(_, about)| about)))?;
-        wait_until_it_serves(&cluster, &cluster.nodes, false).await?;
-        cluster = cluster.with_learners(&new.iter().map(|(seat, about)| seat.member(about)).collect::<Vec<_>>());
+        complete_interrupted_change(&cluster.nodes, &me, &cluster).await?;
+        let surveyed = survey_nodes(&cluster.nodes).await;
+        require_same_tier(
+            surveyed.iter().filter_map(|node| node.status.as_ref()).chain(new.iter().map(|(_, status)| status)),
+        )?;
+        wait_until_serving(&cluster, &cluster.nodes, false).await?;
+        cluster =
+            cluster.with_learners(&new.iter().map(|(target, status)| target.to_member(status)).collect::<Vec<_>>());
     }
-    let is_there = |node: &&Member| !found.iter().any(|(_, about)| about.id == node.id && about.cluster.is_none());
-    record(cluster.nodes.iter().filter(is_there), &me, &cluster).await?;
-    for (seat, about) in found.iter().filter(|(_, about)| about.cluster.is_none()) {
-        join(seat, about, &cluster).await?;
+    let has_joined =
+        |node: &&Member| !statuses.iter().any(|(_, status)| status.id == node.id && status.cluster.is_none());
+    record_membership(cluster.nodes.iter().filter(has_joined), &me, &cluster).await?;
+    for (target, status) in statuses.iter().filter(|(_, status)| status.cluster.is_none()) {
+        join(target, status, &cluster).await?;
     }
-    put_in_force(&cluster, &cluster.nodes, &me).await?;
-    while let Some(next) = cluster.with_vote() {
-        wait_until_it_serves(&cluster, &cluster.nodes, true).await?;
-        record(&next.nodes, &me, &next).await?;
-        put_in_force(&next, &next.nodes, &me).await?;
+    rolling_restart(&cluster, &cluster.nodes, &me).await?;
+    while let Some(next) = cluster.with_next_promotion() {
+        wait_until_serving(&cluster, &cluster.nodes, true).await?;
+        record_membership(&next.nodes, &me, &next).await?;
+        rolling_restart(&next, &next.nodes, &me).await?;
         cluster = next;
     }
-    wait_until_it_serves(&cluster, &cluster.nodes, true).await?;
-    Ok(format!("cluster {} has {} nodes; {}", cluster.cluster, cluster.nodes.len(), bears(&cluster)))
+    wait_until_serving(&cluster, &cluster.nodes, true).await?;
+    Ok(format!("cluster {} has {} nodes; {}", cluster.cluster, cluster.nodes.len(), describe_fault_tolerance(&cluster)))
 }
 
 /// Removes a node. `data` is the data directory of a node that stays, and `also_lost` names other lost nodes.
@@ -75,60 +84,65 @@ pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
 ///
 /// A message for the operator, if the removal is not safe or a remaining node does not take part.
 pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> Result<String, String> {
-    let (me, local) = member_of(data)?;
-    let cluster = latest(local, &me).await;
-    let gone = lost_as_well(&cluster, node, also_lost).await?;
-    let is_left = |node: &&Member| !gone.contains(&node.id);
-    let going = match named(&cluster, node) {
-        Ok(going) => going,
+    let (me, local) = load_member(data)?;
+    let cluster = latest_membership(local, &me).await;
+    let other_lost = resolve_also_lost(&cluster, node, also_lost).await?;
+    let is_survivor = |node: &&Member| !other_lost.contains(&node.id);
+    let departing = match find_member(&cluster, node) {
+        Ok(departing) => departing,
         // An interrupted run may already have recorded the removal.
         Err(_)
-            if look_at(&cluster.nodes).await.iter().any(|seen| is_left(&seen.member) && !seen.runs_with(&cluster)) =>
+            if survey_nodes(&cluster.nodes)
+                .await
+                .iter()
+                .any(|surveyed| is_survivor(&surveyed.member) && !surveyed.has_activated(&cluster)) =>
         {
-            catch_up(cluster.nodes.iter().filter(is_left), &me, &cluster).await?;
-            return Ok(format!("node {node} was removed from the cluster; {}", bears(&cluster)));
+            complete_interrupted_change(cluster.nodes.iter().filter(is_survivor), &me, &cluster).await?;
+            return Ok(format!("node {node} was removed from the cluster; {}", describe_fault_tolerance(&cluster)));
         }
-        Err(why) => return Err(why),
+        Err(reason) => return Err(reason),
     };
-    if going.key == me.fingerprint() {
-        return Err("--data is the directory of the node to be removed. Run this command on a node that stays".to_owned());
+    if departing.key == me.fingerprint() {
+        return Err(
+            "--data is the directory of the node to be removed. Run this command on a node that stays".to_owned()
+        );
     }
-    if cluster.nodes.len() <= NODES_MIN || (cluster.has_vote(going) && cluster.voters().count() <= NODES_MIN) {
+    if cluster.nodes.len() <= NODES_MIN || (cluster.has_vote(departing) && cluster.voters().count() <= NODES_MIN) {
         return Err(format!(
             "a cluster with fewer than {NODES_MIN} voters cannot tolerate any failure. Replace the node with \
              `millrace cluster replace`, or first add voters with `millrace cluster add`"
         ));
     }
-    let next = cluster.without(going.id);
-    let is_up = is_up(going).await?;
+    let next = cluster.without(departing.id);
+    let is_up = is_up(departing).await?;
     // The departing node may still rely on a quorum of the previous configuration.
-    let here = || cluster.nodes.iter().filter(is_left).filter(|node| is_up || node.id != going.id);
-    catch_up(here(), &me, &cluster).await?;
+    let participants = || cluster.nodes.iter().filter(is_survivor).filter(|node| is_up || node.id != departing.id);
+    complete_interrupted_change(participants(), &me, &cluster).await?;
     if is_up {
         // The remaining nodes must lead all groups.
-        ask(going, &me, &Hello::Rest { is_resting: true }).await?;
+        send_admin_request(departing, &me, &HandshakeRequest::Drain { is_drained: true }).await?;
     }
-    let staying: Vec<Member> = next.nodes.iter().filter(is_left).cloned().collect();
-    wait_until_it_serves(&cluster, &staying, false).await?;
-    record(here(), &me, &next).await?;
+    let staying: Vec<Member> = next.nodes.iter().filter(is_survivor).cloned().collect();
+    wait_until_serving(&cluster, &staying, false).await?;
+    record_membership(participants(), &me, &next).await?;
     if is_up {
         // The node is fenced and stops by itself, so this may fail. Only version 0.2.0 needs the request.
-        let _ = ask(going, &me, &Hello::BeginAgain).await;
+        let _ = send_admin_request(departing, &me, &HandshakeRequest::Restart).await;
     }
-    put_in_force(&next, &staying, &me).await?;
-    Ok(format!("node {} was removed from the cluster; {}", going.id, bears(&next)))
+    rolling_restart(&next, &staying, &me).await?;
+    Ok(format!("node {} was removed from the cluster; {}", departing.id, describe_fault_tolerance(&next)))
 }
 
-fn bears(cluster: &Membership) -> String {
+fn describe_fault_tolerance(cluster: &Membership) -> String {
     let count = cluster.voters().count();
     let failures = (count - 1) / 2;
     format!("its {count} voters tolerate {failures} failure{}", if failures == 1 { "" } else { "s" })
 }
 
 /// Activates `cluster` with a rolling restart, and skips nodes on which it is already active.
-async fn put_in_force(cluster: &Membership, nodes: &[Member], me: &Identity) -> Result<(), String> {
+async fn rolling_restart(cluster: &Membership, nodes: &[Member], me: &Identity) -> Result<(), String> {
     for node in nodes {
-        begin_again(node, me, cluster).await?;
+        restart_and_await_leaders(node, me, cluster).await?;
     }
     Ok(())
 }
@@ -136,55 +150,63 @@ async fn put_in_force(cluster: &Membership, nodes: &[Member], me: &Identity) -> 
 /// Waits until `cluster` is active on all `nodes` and every group has a serving leader.
 ///
 /// With `require_caught_up`, also waits until no replica lags by more than the entries in flight.
-async fn wait_until_it_serves(cluster: &Membership, nodes: &[Member], by_all: bool) -> Result<(), String> {
-    let (mut heard, mut told) = (Instant::now(), Instant::now());
+async fn wait_until_serving(cluster: &Membership, nodes: &[Member], require_caught_up: bool) -> Result<(), String> {
+    let (mut all_reachable_at, mut reported_at) = (Instant::now(), Instant::now());
     loop {
-        let seen = look_at(nodes).await;
-        let why = if let Some(Seen { member, .. }) = seen.iter().find(|node| node.about.is_none()) {
+        let surveyed = survey_nodes(nodes).await;
+        let reason = if let Some(SurveyedNode { member, .. }) = surveyed.iter().find(|node| node.status.is_none()) {
             format!("node {} at {} is unreachable", member.id, member.address)
-        } else if let Some(Seen { member, .. }) = seen.iter().find(|node| !node.runs_with(cluster)) {
-            return Err(format!("node {} has not activated an earlier membership change yet. Run this command again", member.id));
+        } else if let Some(SurveyedNode { member, .. }) = surveyed.iter().find(|node| !node.has_activated(cluster)) {
+            return Err(format!(
+                "node {} has not activated an earlier membership change yet. Run this command again",
+                member.id
+            ));
         } else {
-            heard = Instant::now();
-            match missing(&seen, by_all) {
+            all_reachable_at = Instant::now();
+            match blocking_reason(&surveyed, require_caught_up) {
                 None => return Ok(()),
-                Some(why) => why,
+                Some(reason) => reason,
             }
         };
-        if heard.elapsed() > SILENCE_MAX {
-            return Err(format!("all nodes must be up for a membership change, but {why}. Start it, and run this command again"));
+        if all_reachable_at.elapsed() > UNREACHABLE_TIMEOUT {
+            return Err(format!(
+                "all nodes must be up for a membership change, but {reason}. Start it, and run this command again"
+            ));
         }
-        if told.elapsed() > TELL_PAUSE {
-            eprintln!("waiting: {why}");
-            told = Instant::now();
+        if reported_at.elapsed() > PROGRESS_INTERVAL {
+            eprintln!("waiting: {reason}");
+            reported_at = Instant::now();
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the reason why the next step cannot start yet, if there is one.
-fn missing(seen: &[Seen<'_>], by_all: bool) -> Option<String> {
-    let abouts: Vec<&About> = seen.iter().filter_map(|node| node.about.as_ref()).collect();
-    let groups_count = abouts.first()?.groups_count;
-    let led = leaders(seen, groups_count);
-    let leads = |about: &About| about.leaders.iter().filter(|(_, leader)| *leader == about.id).count() as u64;
-    let unserved = abouts.iter().any(|about| about.serving_count < leads(about));
-    if led.len() <= groups_count as usize || unserved {
+fn blocking_reason(surveyed: &[SurveyedNode<'_>], require_caught_up: bool) -> Option<String> {
+    let statuses: Vec<&NodeStatus> = surveyed.iter().filter_map(|node| node.status.as_ref()).collect();
+    let groups_count = statuses.first()?.groups_count;
+    let group_leaders = confirmed_leaders(surveyed, groups_count);
+    let leads = |status: &NodeStatus| status.leaders.iter().filter(|(_, leader)| *leader == status.id).count() as u64;
+    let unserved = statuses.iter().any(|status| status.serving_count < leads(status));
+    if group_leaders.len() <= groups_count as usize || unserved {
         return Some("some groups have no leader".to_owned());
     }
     // Without this node's vote, the next configuration may have no quorum.
-    let is_mute =
-        |node: &&Seen<'_>| !node.member.is_learner && node.about.as_ref().is_some_and(|about| about.mute_count > 0);
-    if let Some(node) = seen.iter().find(is_mute) {
+    let is_non_voting = |node: &&SurveyedNode<'_>| {
+        !node.member.is_learner && node.status.as_ref().is_some_and(|status| status.non_voting_count > 0)
+    };
+    if let Some(node) = surveyed.iter().find(is_non_voting) {
         return Some(format!("node {} is catching up and is non-voting", node.member.id));
     }
-    if !by_all {
+    if !require_caught_up {
         return None;
     }
-    let lag = abouts.iter().try_fold(0, |max, about| Some(about.lag_entries?.max(max)));
+    let lag = statuses.iter().try_fold(0, |max, status| Some(status.lag_entries?.max(max)));
     match lag {
         None => Some("some nodes cannot reach each other".to_owned()),
-        Some(lag) => (lag > LAG_MAX).then(|| format!("a replica is {lag} entries behind and is catching up")),
+        Some(lag) => {
+            (lag > CAUGHT_UP_LAG_ENTRIES).then(|| format!("a replica is {lag} entries behind and is catching up"))
+        }
     }
 }
 
@@ -192,6 +214,6 @@ fn missing(seen: &[Seen<'_>], by_all: bool) -> Option<String> {
 const NODES_MAX: usize = 5;
 /// Smallest cluster that tolerates a failure.
 const NODES_MIN: usize = 3;
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between progress messages.
-const TELL_PAUSE: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

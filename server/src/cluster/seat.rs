@@ -8,18 +8,18 @@ use std::str::FromStr;
 use tokio::runtime::Builder;
 
 use crate::peers::channel;
-use crate::peers::handshake::{About, Hello, Welcome, hear, say};
+use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
 use crate::peers::identity::{Fingerprint, JoinCode};
 use crate::peers::membership::{Member, Membership};
 
 /// A peer address from the command line, with the node's join code if one was given.
 #[derive(Debug, Clone)]
-pub(super) struct Seat {
+pub(super) struct NodeAddress {
     pub(super) code: Option<JoinCode>,
     pub(super) address: String,
 }
 
-impl FromStr for Seat {
+impl FromStr for NodeAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -31,7 +31,7 @@ impl FromStr for Seat {
     }
 }
 
-impl Seat {
+impl NodeAddress {
     /// Returns whether this is a loopback address.
     pub(super) fn is_local(&self) -> bool {
         let host = self.address.rsplit_once(':').map_or("", |(host, _)| host);
@@ -39,31 +39,31 @@ impl Seat {
     }
 
     /// Returns the membership entry for the node at this address.
-    pub(super) fn member(&self, about: &About) -> Member {
-        Member { id: about.id, address: self.address.clone(), key: about.key, is_learner: false }
+    pub(super) fn to_member(&self, status: &NodeStatus) -> Member {
+        Member { id: status.id, address: self.address.clone(), key: status.key, is_learner: false }
     }
 }
 
 /// The reason why a node's status could not be fetched. The messages are for the operator.
 #[derive(Debug)]
-pub(super) enum Unheard {
+pub(super) enum StatusError {
     /// No node responds at the address, or a different node does.
-    Away(String),
+    Unreachable(String),
     /// Certificate verification failed. The node may still vote and lead over connections that were opened earlier.
-    Refused(String),
+    CertificateRejected(String),
 }
 
-impl From<Unheard> for String {
-    fn from((Unheard::Away(why) | Unheard::Refused(why)): Unheard) -> Self {
-        why
+impl From<StatusError> for String {
+    fn from((StatusError::Unreachable(reason) | StatusError::CertificateRejected(reason)): StatusError) -> Self {
+        reason
     }
 }
 
 /// Sends a request to any node at `address`. Returns the response and the fingerprint of the node's key.
-async fn ask(address: &str, hello: &Hello) -> io::Result<(Welcome, Fingerprint)> {
-    let (mut stream, who) = channel::open(address, None).await?;
-    say(&mut stream, hello).await?;
-    Ok((hear(&mut stream).await?, who))
+async fn send_request(address: &str, hello: &HandshakeRequest) -> io::Result<(HandshakeResponse, Fingerprint)> {
+    let (mut stream, peer_key) = channel::open(address, None).await?;
+    send_handshake(&mut stream, hello).await?;
+    Ok((receive_handshake(&mut stream).await?, peer_key))
 }
 
 /// Fetches the status of the node at `address`.
@@ -71,18 +71,20 @@ async fn ask(address: &str, hello: &Hello) -> io::Result<(Welcome, Fingerprint)>
 /// # Errors
 ///
 /// If no node responds there, or certificate verification fails.
-pub(super) async fn who(address: &str) -> Result<About, Unheard> {
-    let away = |why| Err(Unheard::Away(why));
+pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
+    let unreachable = |reason| Err(StatusError::Unreachable(reason));
     if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return away(format!("address `{address}` has no port. Use the node's --peer-listen address, for example {address}:7070"));
+        return unreachable(format!(
+            "address `{address}` has no port. Use the node's --peer-listen address, for example {address}:7070"
+        ));
     }
-    match ask(address, &Hello::Who).await {
-        Ok((Welcome::Node(about), key)) if about.key == key => Ok(*about),
-        Ok(_) => away(format!("the node at {address} sent an invalid status response")),
+    match send_request(address, &HandshakeRequest::Status).await {
+        Ok((HandshakeResponse::Node(status), key)) if status.key == key => Ok(*status),
+        Ok(_) => unreachable(format!("the node at {address} sent an invalid status response")),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() => {
-            Err(Unheard::Refused(error.to_string()))
+            Err(StatusError::CertificateRejected(error.to_string()))
         }
-        Err(error) => away(format!(
+        Err(error) => unreachable(format!(
             "cannot reach a node at {address}: {error}. Check that the node runs with --peer-listen, and that \
              this is its peer address rather than its client address"
         )),
@@ -94,12 +96,12 @@ pub(super) async fn who(address: &str) -> Result<About, Unheard> {
 /// # Errors
 ///
 /// If the member is unreachable, or a different node responds at its address.
-pub(super) async fn hear_from(member: &Member) -> Result<About, Unheard> {
-    let about = who(&member.address).await?;
-    if (about.id, about.key) == (member.id, member.key) {
-        Ok(about)
+pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, StatusError> {
+    let status = fetch_status(&member.address).await?;
+    if (status.id, status.key) == (member.id, member.key) {
+        Ok(status)
     } else {
-        Err(Unheard::Away(format!("the node at {} is not node {}", member.address, member.id)))
+        Err(StatusError::Unreachable(format!("the node at {} is not node {}", member.address, member.id)))
     }
 }
 
@@ -109,10 +111,10 @@ pub(super) async fn hear_from(member: &Member) -> Result<About, Unheard> {
 ///
 /// A message for the operator, if a certificate error prevents the check.
 pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
-    match hear_from(member).await {
+    match fetch_member_status(member).await {
         Ok(_) => Ok(true),
-        Err(Unheard::Away(_)) => Ok(false),
-        Err(Unheard::Refused(why)) => Err(format!("node {} may be running: {why}", member.id)),
+        Err(StatusError::Unreachable(_)) => Ok(false),
+        Err(StatusError::CertificateRejected(reason)) => Err(format!("node {} may be running: {reason}", member.id)),
     }
 }
 
@@ -121,7 +123,7 @@ pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
 /// # Errors
 ///
 /// A message for the operator, if this node already responds at its member address.
-pub(super) fn be_the_only(me: &Member, data: &Path) -> Result<(), String> {
+pub(super) fn ensure_not_running(me: &Member, data: &Path) -> Result<(), String> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
     match runtime.block_on(is_up(me)) {
         Ok(true) => Err(format!(
@@ -131,7 +133,7 @@ pub(super) fn be_the_only(me: &Member, data: &Path) -> Result<(), String> {
             me.address,
             data.display()
         )),
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
         Ok(false) => Ok(()),
     }
 }
@@ -139,10 +141,10 @@ pub(super) fn be_the_only(me: &Member, data: &Path) -> Result<(), String> {
 /// Returns whether connections to `member_address` can arrive at `listen_address`.
 ///
 /// Host names and other networks get the benefit of the doubt, because their routing is unknown here.
-pub(super) fn may_be_at(known: &str, listens: SocketAddr) -> bool {
-    known.parse::<SocketAddr>().map_or(true, |known| {
-        let is_same = known.ip() == listens.ip() || listens.ip().is_unspecified();
-        known.port() == listens.port() && (is_same || !known.ip().is_loopback())
+pub(super) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> bool {
+    member_address.parse::<SocketAddr>().map_or(true, |member_address| {
+        let is_same = member_address.ip() == listen_address.ip() || listen_address.ip().is_unspecified();
+        member_address.port() == listen_address.port() && (is_same || !member_address.ip().is_loopback())
     })
 }
 
@@ -151,13 +153,15 @@ pub(super) fn may_be_at(known: &str, listens: SocketAddr) -> bool {
 /// # Errors
 ///
 /// A message for the operator, if the node is unreachable or the code does not match its key.
-pub(super) async fn found_at(Seat { code, address }: &Seat) -> Result<About, String> {
-    let about = who(address).await?;
-    if code.is_some_and(|code| !code.is_of(about.key)) {
-        return Err(format!("the join code does not match the node at {address}. Check the code and the address; if both are \
-         correct, the connection may be intercepted"));
+pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> Result<NodeStatus, String> {
+    let status = fetch_status(address).await?;
+    if code.is_some_and(|code| !code.belongs_to(status.key)) {
+        return Err(format!(
+            "the join code does not match the node at {address}. Check the code and the address; if both are \
+         correct, the connection may be intercepted"
+        ));
     }
-    Ok(about)
+    Ok(status)
 }
 
 /// Admits a waiting node to a cluster. The join code is sent only to the node whose key it matches.
@@ -165,20 +169,25 @@ pub(super) async fn found_at(Seat { code, address }: &Seat) -> Result<About, Str
 /// # Errors
 ///
 /// A message for the operator, if the node rejects the request or is unreachable.
-pub(super) async fn join(seat: &Seat, about: &About, membership: &Membership) -> Result<(), String> {
-    let Seat { code, address } = seat;
-    let joined = async {
-        let mut stream = channel::open_to(address, about.key, None).await?;
+pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership) -> Result<(), String> {
+    let NodeAddress { code, address } = target;
+    let request = async {
+        let mut stream = channel::open_to(address, status.key, None).await?;
         let code = code.map(|code| code.to_string());
-        say(&mut stream, &Hello::Join { membership: membership.clone(), code }).await?;
-        hear(&mut stream).await
+        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code }).await?;
+        receive_handshake(&mut stream).await
     };
-    match joined.await {
-        Ok(Welcome::Joined) => Ok(()),
-        Ok(Welcome::Refused { why }) => Err(format!("node {} at {address} rejected the join request: {why}", about.id)),
-        Ok(Welcome::Node(_) | Welcome::Linked { .. } | Welcome::Forgotten { .. } | Welcome::Done) => {
-            Err(format!("the node at {address} sent an unexpected response"))
+    match request.await {
+        Ok(HandshakeResponse::Joined) => Ok(()),
+        Ok(HandshakeResponse::Rejected { reason }) => {
+            Err(format!("node {} at {address} rejected the join request: {reason}", status.id))
         }
+        Ok(
+            HandshakeResponse::Node(_)
+            | HandshakeResponse::Connected { .. }
+            | HandshakeResponse::StaleDirectory { .. }
+            | HandshakeResponse::Done,
+        ) => Err(format!("the node at {address} sent an unexpected response")),
         Err(error) => Err(format!("no response from {address}: {error}. Run this command again")),
     }
 }

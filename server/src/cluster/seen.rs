@@ -2,48 +2,51 @@
 
 use std::collections::BTreeMap;
 
-use super::seat::{Unheard, hear_from};
-use crate::peers::handshake::About;
+use super::seat::{StatusError, fetch_member_status};
+use crate::peers::handshake::NodeStatus;
 use crate::peers::membership::{Member, Membership, NodeId};
 
 /// The survey result for one member. `status` is `None` if the member did not respond.
-pub(super) struct Seen<'a> {
+pub(super) struct SurveyedNode<'a> {
     pub(super) member: &'a Member,
-    pub(super) about: Option<About>,
+    pub(super) status: Option<NodeStatus>,
     /// The certificate error that prevented the request. See [`Unheard::Refused`].
-    pub(super) refusal: Option<String>,
+    pub(super) error: Option<String>,
 }
 
-impl Seen<'_> {
+impl SurveyedNode<'_> {
     /// Returns the node's health conditions, or its certificate error.
     pub(super) fn conditions(&self) -> &[String] {
-        self.about.as_ref().map_or(self.refusal.as_slice(), |about| &about.conditions)
+        self.status.as_ref().map_or(self.error.as_slice(), |status| &status.conditions)
     }
 
     /// Returns whether `cluster` is the node's active membership, rather than only recorded.
-    pub(super) fn runs_with(&self, cluster: &Membership) -> bool {
-        self.about.as_ref().is_some_and(|about| about.cluster.as_ref() == Some(cluster))
+    pub(super) fn has_activated(&self, cluster: &Membership) -> bool {
+        self.status.as_ref().is_some_and(|status| status.cluster.as_ref() == Some(cluster))
     }
 }
 
 /// Fetches the status of each node in turn.
-pub(super) async fn look_at(nodes: &[Member]) -> Vec<Seen<'_>> {
-    let mut seen = Vec::new();
+pub(super) async fn survey_nodes(nodes: &[Member]) -> Vec<SurveyedNode<'_>> {
+    let mut surveyed = Vec::new();
     for member in nodes {
-        let (about, refusal) = match hear_from(member).await {
-            Ok(about) => (Some(about), None),
-            Err(Unheard::Away(_)) => (None, None),
-            Err(Unheard::Refused(why)) => (None, Some(why)),
+        let (status, error) = match fetch_member_status(member).await {
+            Ok(status) => (Some(status), None),
+            Err(StatusError::Unreachable(_)) => (None, None),
+            Err(StatusError::CertificateRejected(reason)) => (None, Some(reason)),
         };
-        seen.push(Seen { member, about, refusal });
+        surveyed.push(SurveyedNode { member, status, error });
     }
-    seen
+    surveyed
 }
 
 /// Returns the leader of each group, counting only nodes that report themselves as the leader.
-pub(super) fn leaders(seen: &[Seen<'_>], groups_count: u32) -> BTreeMap<u32, NodeId> {
-    let claims = |group: u32| {
-        seen.iter().filter_map(|node| node.about.as_ref()).find(|about| about.leaders.contains(&(group, about.id)))
+pub(super) fn confirmed_leaders(surveyed: &[SurveyedNode<'_>], groups_count: u32) -> BTreeMap<u32, NodeId> {
+    let claimant = |group: u32| {
+        surveyed
+            .iter()
+            .filter_map(|node| node.status.as_ref())
+            .find(|status| status.leaders.contains(&(group, status.id)))
     };
-    (0..=groups_count).filter_map(|group| Some((group, claims(group)?.id))).collect()
+    (0..=groups_count).filter_map(|group| Some((group, claimant(group)?.id))).collect()
 }

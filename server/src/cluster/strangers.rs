@@ -7,22 +7,22 @@ use tokio::task::AbortHandle;
 
 /// The unauthenticated connections. At the limit the oldest is closed, because a real peer authenticates immediately.
 #[derive(Default)]
-pub(super) struct Strangers {
+pub(super) struct UnauthenticatedConnections {
     next: Cell<u64>,
     open: RefCell<BTreeMap<u64, AbortHandle>>,
 }
 
-impl Strangers {
+impl UnauthenticatedConnections {
     /// Allocates the ID of a new connection.
-    pub(super) fn name(&self) -> u64 {
+    pub(super) fn next_id(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
     /// Registers a connection with the task that serves it.
-    pub(super) fn came(&self, name: u64, task: AbortHandle) {
+    pub(super) fn register(&self, connection_id: u64, task: AbortHandle) {
         let mut open = self.open.borrow_mut();
-        open.insert(name, task);
-        if open.len() > STRANGERS_MAX
+        open.insert(connection_id, task);
+        if open.len() > UNAUTHENTICATED_MAX
             && let Some((_, oldest)) = open.pop_first()
         {
             oldest.abort();
@@ -30,10 +30,10 @@ impl Strangers {
     }
 
     /// Unregisters a connection that has authenticated or closed.
-    pub(super) fn left(&self, name: u64) {
-        self.open.borrow_mut().remove(&name);
+    pub(super) fn unregister(&self, connection_id: u64) {
+        self.open.borrow_mut().remove(&connection_id);
     }
 }
 
 /// Maximum number of unauthenticated connections for each listener.
-const STRANGERS_MAX: usize = 64;
+const UNAUTHENTICATED_MAX: usize = 64;

@@ -22,12 +22,12 @@ use tokio_rustls::TlsAcceptor;
 use super::dispatch;
 use super::dispatch::HEAD_BYTES_MAX;
 use crate::clock;
-use crate::grpc::foreign::Services;
-use crate::http::Front;
+use crate::grpc::foreign::TonicServices;
+use crate::http::Worker;
 use crate::http::intake::HTTP1_BUFFER_BYTES_MAX;
-use crate::http::watch::{Connection, Watched};
-use crate::http::watched_io::WatchedIo;
-use crate::phase::Phase;
+use crate::http::watch::{ClientConnection, ConnectionGuard};
+use crate::http::watched_io::MonitoredSocket;
+use crate::phase::ShutdownPhase;
 use crate::settings::Settings;
 use crate::tls::Tls;
 
@@ -56,50 +56,57 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, so that file descriptors can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines about failed accepts.
-const FAILURE_PERIOD: Duration = Duration::from_secs(10);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The protocol handlers for accepted connections.
 struct Protocols {
     http: auto::Builder<LocalExec>,
     /// The gRPC health and reflection services.
-    services: Rc<Services>,
+    tonic_services: Rc<TonicServices>,
 }
 
 /// Accepts client connections for one worker.
-pub(crate) struct Door {
-    front: Rc<Front>,
+pub(crate) struct ClientListener {
+    worker: Rc<Worker>,
     protocols: Rc<Protocols>,
     tls: Option<Tls>,
     connections_max: usize,
     /// Time of the last log line about a failed accept.
-    failure_said: Cell<Option<Instant>>,
+    last_failure_logged: Cell<Option<Instant>>,
     /// True once the system clock has been seen past 1970. With an earlier clock, hyper panics when it writes the
     /// `Date` header.
-    has_date: Cell<bool>,
+    is_clock_valid: Cell<bool>,
 }
 
-impl Door {
+impl ClientListener {
     /// Creates the listener of `worker`. Connections beyond the configured limit receive a 429 and are closed.
     #[must_use]
-    pub(crate) fn new(front: &Rc<Front>, services: Rc<Services>, tls: Option<Tls>, settings: &Settings) -> Self {
-        let http = builder(front, Windows::of(settings.front_bytes_max.as_usize()));
+    pub(crate) fn new(
+        worker: &Rc<Worker>,
+        tonic_services: Rc<TonicServices>,
+        tls: Option<Tls>,
+        settings: &Settings,
+    ) -> Self {
+        let http = builder(worker, FlowControlWindows::for_memory_budget(settings.front_bytes_max.as_usize()));
         Self {
-            front: Rc::clone(front),
-            protocols: Rc::new(Protocols { http, services }),
+            worker: Rc::clone(worker),
+            protocols: Rc::new(Protocols { http, tonic_services }),
             tls,
             connections_max: settings.connections_max,
-            failure_said: Cell::new(None),
-            has_date: Cell::new(false),
+            last_failure_logged: Cell::new(None),
+            is_clock_valid: Cell::new(false),
         }
     }
 
     /// Accepts connections until the `Closing` phase. Then accepts the backlog and closes the socket.
     pub(crate) async fn accept(&self, listener: TcpListener) {
-        while let Some(accepted) = self.front.back.ending.before(Phase::Closing, listener.accept()).await {
+        while let Some(accepted) =
+            self.worker.services.shutdown.run_until(ShutdownPhase::Closing, listener.accept()).await
+        {
             match accepted {
-                Ok((stream, peer)) => self.admit(stream, peer),
+                Ok((stream, peer)) => self.start_connection(stream, peer),
                 Err(error) => {
-                    self.say_failed(&error);
+                    self.record_accept_failure(&error);
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -111,14 +118,14 @@ impl Door {
 
     /// Counts a failed accept and logs it at a limited rate, because file descriptor exhaustion causes many failures
     /// per second.
-    fn say_failed(&self, error: &std::io::Error) {
-        self.front.metrics.accept_failures_total.add(1);
-        if self.failure_said.get().is_none_or(|said| said.elapsed() >= FAILURE_PERIOD) {
-            self.failure_said.set(Some(Instant::now()));
+    fn record_accept_failure(&self, error: &std::io::Error) {
+        self.worker.metrics.accept_failures_total.add(1);
+        if self.last_failure_logged.get().is_none_or(|logged_at| logged_at.elapsed() >= FAILURE_LOG_INTERVAL) {
+            self.last_failure_logged.set(Some(Instant::now()));
             tracing::warn!(
-                connections = self.front.watch.len(),
+                connections = self.worker.connections.len(),
                 %error,
-                log_interval_secs = FAILURE_PERIOD.as_secs(),
+                log_interval_secs = FAILURE_LOG_INTERVAL.as_secs(),
                 "cannot accept connections; retrying while clients wait in the backlog"
             );
         }
@@ -128,54 +135,54 @@ impl Door {
     /// backlog.
     async fn close(&self, listener: TcpListener) -> std::io::Result<()> {
         // The filter drops new SYNs. The client retransmits after a second and then gets "connection refused".
-        let deaf = socket2::SockRef::from(&listener).attach_filter(NO_NEW_CONNECTIONS);
-        let taking = async {
+        let filter_result = socket2::SockRef::from(&listener).attach_filter(NO_NEW_CONNECTIONS);
+        let accept_backlog = async {
             while let Ok((stream, peer)) = listener.accept().await {
-                self.admit(stream, peer);
+                self.start_connection(stream, peer);
             }
         };
-        let _ = tokio::time::timeout(HANDSHAKE_TIME_MAX, taking).await;
+        let _ = tokio::time::timeout(HANDSHAKE_TIME_MAX, accept_backlog).await;
         let listener = listener.into_std()?;
         while let Ok((stream, peer)) = listener.accept() {
             stream.set_nonblocking(true)?;
-            self.admit(TcpStream::from_std(stream)?, peer);
+            self.start_connection(TcpStream::from_std(stream)?, peer);
         }
-        deaf
+        filter_result
     }
 
-    fn admit(&self, stream: TcpStream, peer: SocketAddr) {
-        let front = Rc::clone(&self.front);
-        let refusal = if front.watch.len() >= self.connections_max {
-            front.metrics.connections_refused_total.add(1);
+    fn start_connection(&self, stream: TcpStream, peer: SocketAddr) {
+        let worker = Rc::clone(&self.worker);
+        let rejection = if worker.connections.len() >= self.connections_max {
+            worker.metrics.connections_refused_total.add(1);
             Some(TOO_MANY_CONNECTIONS)
-        } else if self.has_date.get() || clock::now_ms() > 0 {
-            self.has_date.set(true);
+        } else if self.is_clock_valid.get() || clock::now_ms() > 0 {
+            self.is_clock_valid.set(true);
             None
         } else {
-            Some(NO_DATE)
+            Some(INVALID_CLOCK)
         };
-        if let Some(answer) = refusal {
-            tokio::task::spawn_local(turn_away(stream, if self.tls.is_some() { &[] } else { answer }));
+        if let Some(response) = rejection {
+            tokio::task::spawn_local(reject_connection(stream, if self.tls.is_some() { &[] } else { response }));
             return;
         }
-        if let Err(error) = tune(&stream) {
+        if let Err(error) = configure_socket(&stream) {
             tracing::debug!(%error, "connection closed before it was set up");
             return;
         }
         let protocols = Rc::clone(&self.protocols);
-        let watched = front.watch.open(peer);
+        let watched = worker.connections.register(peer);
         match &self.tls {
-            None => tokio::task::spawn_local(caught(Rc::clone(&front), run(front, stream, watched, protocols))),
+            None => tokio::task::spawn_local(catch_panic(Rc::clone(&worker), run(worker, stream, watched, protocols))),
             Some(tls) => {
-                let run = run_tls(Rc::clone(&front), stream, watched, tls.acceptor(), protocols);
-                tokio::task::spawn_local(caught(front, run))
+                let run = run_tls(Rc::clone(&worker), stream, watched, tls.acceptor(), protocols);
+                tokio::task::spawn_local(catch_panic(worker, run))
             }
         };
     }
 }
 
 /// Disables Nagle's algorithm and enables TCP keepalive, which detects a dead client within two minutes.
-fn tune(stream: &TcpStream) -> std::io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
@@ -186,16 +193,16 @@ fn tune(stream: &TcpStream) -> std::io::Result<()> {
 
 /// HTTP/2 flow-control windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Windows {
+struct FlowControlWindows {
     stream_bytes: u32,
     connection_bytes: u32,
 }
 
-impl Windows {
+impl FlowControlWindows {
     /// Sizes the windows in proportion to the worker's memory budget. The connection window covers all stream windows,
     /// so a stream that is stalled by a limit cannot block the others.
-    fn of(front_bytes_max: usize) -> Self {
-        let stream_bytes = front_bytes_max / WINDOWS_IN_MEMORY;
+    fn for_memory_budget(worker_bytes_max: usize) -> Self {
+        let stream_bytes = worker_bytes_max / WINDOWS_IN_MEMORY;
         let stream_bytes = stream_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX);
         let stream_bytes = u32::try_from(stream_bytes).expect("clamped to the maximum window");
         let connection_bytes = stream_bytes.saturating_mul(STREAMS_MAX).min(CONNECTION_WINDOW_BYTES_MAX);
@@ -203,8 +210,8 @@ impl Windows {
     }
 }
 
-fn builder(front: &Rc<Front>, windows: Windows) -> auto::Builder<LocalExec> {
-    let mut builder = auto::Builder::new(LocalExec(Rc::clone(front)));
+fn builder(worker: &Rc<Worker>, windows: FlowControlWindows) -> auto::Builder<LocalExec> {
+    let mut builder = auto::Builder::new(LocalExec(Rc::clone(worker)));
     // `ConnectionMonitor` enforces timeouts, without a timer per request.
     builder
         .http1()
@@ -229,71 +236,73 @@ fn builder(front: &Rc<Front>, windows: Windows) -> auto::Builder<LocalExec> {
 
 /// Serves a TLS connection. The handshake has the same timeout as a request head.
 async fn run_tls(
-    front: Rc<Front>,
+    worker: Rc<Worker>,
     stream: TcpStream,
-    watched: Watched,
+    watched: ConnectionGuard,
     acceptor: TlsAcceptor,
     protocols: Rc<Protocols>,
 ) {
     let connection = Rc::clone(&watched.connection);
     let mut handshake = pin!(async {
         let mut first = [0];
-        let seen = stream.peek(&mut first).await?;
-        if seen == 1 && first[0].is_ascii_uppercase() {
-            turn_away(stream, NEEDS_TLS).await;
+        let peeked_bytes = stream.peek(&mut first).await?;
+        if peeked_bytes == 1 && first[0].is_ascii_uppercase() {
+            reject_connection(stream, NEEDS_TLS).await;
             return Err(std::io::Error::other("the client sent plaintext HTTP to a TLS port"));
         }
         acceptor.accept(BufReader::with_capacity(TLS_BUFFER_BYTES, stream)).await
     });
-    let shaken = poll_fn(|cx| {
-        if connection.poll_cut(cx) {
+    let handshake_result = poll_fn(|cx| {
+        if connection.poll_aborted(cx) {
             return Poll::Ready(Err(std::io::Error::from(std::io::ErrorKind::TimedOut)));
         }
         handshake.as_mut().poll(cx)
     });
-    match shaken.await {
-        Ok(stream) => run(front, stream, watched, protocols).await,
+    match handshake_result.await {
+        Ok(stream) => run(worker, stream, watched, protocols).await,
         Err(error) => tracing::debug!(%error, "TLS handshake failed"),
     }
 }
 
 /// Serves a connection until it closes.
 async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
-    front: Rc<Front>,
+    worker: Rc<Worker>,
     stream: S,
-    watched: Watched,
+    watched: ConnectionGuard,
     protocols: Rc<Protocols>,
 ) {
     let connection = Rc::clone(&watched.connection);
-    let io = TokioIo::new(WatchedIo::new(stream, &watched));
+    let io = TokioIo::new(MonitoredSocket::new(stream, &watched));
     let service = {
-        let (front, connection) = (Rc::clone(&front), Rc::clone(&connection));
-        let services = Rc::clone(&protocols.services);
+        let (worker, connection) = (Rc::clone(&worker), Rc::clone(&connection));
+        let tonic_services = Rc::clone(&protocols.tonic_services);
         // Box the handler's future, so that its memory is freed once the response head is ready. Otherwise every
         // long-lived response and session would retain the space for the largest possible request.
         service_fn(move |request| {
             // Construct the future in place. It is several kilobytes, and `Box::pin` would move it.
-            let room = Box::new_uninit();
+            let allocation = Box::new_uninit();
             Box::into_pin(Box::write(
-                room,
-                dispatch::serve(Rc::clone(&front), Rc::clone(&services), Rc::clone(&connection), request),
+                allocation,
+                dispatch::serve(Rc::clone(&worker), Rc::clone(&tonic_services), Rc::clone(&connection), request),
             ))
         })
     };
     let mut http = pin!(protocols.http.serve_connection(io, service));
-    let mut said_goaway = false;
+    let mut sent_goaway = false;
     poll_fn(|cx| {
-        if connection.poll_cut(cx) {
+        if connection.poll_aborted(cx) {
             return Poll::Ready(());
         }
         // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
         // here could lose a request in flight.
-        if !said_goaway && (connection.is_leaving() || says_goaway(front.back.ending.phase(), &connection)) {
-            said_goaway = true;
+        if !sent_goaway
+            && (connection.should_drain() || should_send_goaway(worker.services.shutdown.phase(), &connection))
+        {
+            sent_goaway = true;
             http.as_mut().graceful_shutdown();
         }
-        http.as_mut().poll(cx).map(|ended| {
-            if let Err(error) = ended {
+        http.as_mut().poll(cx).map(|result| {
+            if let Err(error) = result {
                 tracing::debug!(%error, "connection failed");
             }
         })
@@ -305,39 +314,39 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
 ///
 /// Some clients, including S2's Python SDK, drop unread responses when they see a GOAWAY. A client that received
 /// `server_draining` therefore gets none.
-fn says_goaway(phase: Phase, connection: &Connection) -> bool {
+fn should_send_goaway(phase: ShutdownPhase, connection: &ClientConnection) -> bool {
     match phase {
-        Phase::Serving | Phase::Draining | Phase::Ending => false,
-        Phase::Closing => connection.is_idle_h2() && !connection.told.get(),
+        ShutdownPhase::Serving | ShutdownPhase::Draining | ShutdownPhase::Ending => false,
+        ShutdownPhase::Closing => connection.is_idle_h2() && !connection.sent_draining.get(),
     }
 }
 
 /// Runs `future` and confines a panic to it, so that the panic ends only one connection or one HTTP/2 stream.
-async fn caught(front: Rc<Front>, future: impl Future) {
+async fn catch_panic(worker: Rc<Worker>, future: impl Future) {
     let mut future = pin!(future);
     poll_fn(|cx| {
         catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx).map(drop))).unwrap_or_else(|_| {
             // The panic hook has already logged the message and location.
-            front.metrics.panics_total.add(1);
+            worker.metrics.panics_total.add(1);
             Poll::Ready(())
         })
     })
     .await;
 }
 
-async fn turn_away(mut stream: TcpStream, answer: &[u8]) {
+async fn reject_connection(mut stream: TcpStream, response: &[u8]) {
     // Ignore errors: the client may already have disconnected.
-    let _ = stream.write_all(answer).await;
+    let _ = stream.write_all(response).await;
     let _ = stream.shutdown().await;
 }
 
 /// Runs the tasks of HTTP/2 connections on this worker.
 #[derive(Clone)]
-struct LocalExec(Rc<Front>);
+struct LocalExec(Rc<Worker>);
 
 impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExec {
     fn execute(&self, future: F) {
-        tokio::task::spawn_local(caught(Rc::clone(&self.0), future));
+        tokio::task::spawn_local(catch_panic(Rc::clone(&self.0), future));
     }
 }
 
@@ -363,7 +372,7 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\ncontent-
     retry-after-ms: 1000\r\nconnection: close\r\ncontent-length: 67\r\n\r\n\
     {\"code\":\"rate_limited\",\"message\":\"too many connections, try later\"}";
 
-const NO_DATE: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: application/json\r\n\
+const INVALID_CLOCK: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: application/json\r\n\
     connection: close\r\ncontent-length: 85\r\n\r\n\
     {\"code\":\"other\",\"message\":\"the server's system clock is set before 1970; correct it\"}";
 
@@ -373,19 +382,22 @@ mod tests {
 
     #[test]
     fn windows_are_in_proportion_to_memory() {
-        for (front_bytes_max, stream_bytes) in
+        for (worker_bytes_max, stream_bytes) in
             [(8 << 20, 64 << 10), (512 << 20, 2 << 20), (1 << 30, 4 << 20), (usize::MAX, 4 << 20)]
         {
-            let windows = Windows::of(front_bytes_max);
+            let windows = FlowControlWindows::for_memory_budget(worker_bytes_max);
             assert_eq!(windows.stream_bytes, stream_bytes);
-            assert!(windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1, "the connection window covers all stream windows");
+            assert!(
+                windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1,
+                "the connection window covers all stream windows"
+            );
         }
     }
 
     #[test]
-    fn answers_by_hand_are_well_formed() {
-        for answer in [TOO_MANY_CONNECTIONS, NEEDS_TLS, NO_DATE] {
-            let text = std::str::from_utf8(answer).expect("text");
+    fn canned_responses_have_the_correct_content_length() {
+        for response in [TOO_MANY_CONNECTIONS, NEEDS_TLS, INVALID_CLOCK] {
+            let text = std::str::from_utf8(response).expect("text");
             let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");
             assert!(head.ends_with(&format!("content-length: {}", body.len())), "{}", body.len());
         }

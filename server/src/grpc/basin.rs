@@ -10,58 +10,58 @@ use v1alpha::{
     CreateStreamRequest, DeleteStreamRequest, GetStreamConfigRequest, ListStreamsRequest, ReconfigureStreamRequest,
 };
 
-use super::refused::Refused;
-use super::{Call, Reply};
+use super::refused::CallError;
+use super::{CallOutput, GrpcCall};
 use crate::resource::request_token;
 
-impl Call<'_> {
-    pub(super) async fn list_streams(&self, message: Bytes) -> Result<Reply, Refused> {
+impl GrpcCall<'_> {
+    pub(super) async fn list_streams(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListStreamsRequest = decode(message)?;
-        let basin = self.basin(&[Operation::ListStreams], None)?;
+        let basin = self.authorize_basin(&[Operation::ListStreams], None)?;
         let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_stream)?;
         let (streams, has_more) = self.caller().list_streams(&basin, page).await?;
-        let streams = streams.iter().map(shown).collect();
-        Ok(Reply::of(&v1alpha::ListStreamsResponse { streams, has_more }))
+        let streams = streams.iter().map(stream_to_proto).collect();
+        Ok(CallOutput::from_message(&v1alpha::ListStreamsResponse { streams, has_more }))
     }
 
-    pub(super) async fn create_stream(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn create_stream(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: CreateStreamRequest = decode_strict("CreateStreamRequest", message)?;
-        let name = self.stream(&request.stream)?;
-        let basin = self.basin(&[Operation::CreateStream], Some(&name))?;
+        let name = self.full_stream_name(&request.stream)?;
+        let basin = self.authorize_basin(&[Operation::CreateStream], Some(&name))?;
         let config = config::stream_config(request.config.as_ref())?;
         let token = request_token(self.headers())?;
         let (stream, _) = self.caller().create_stream(&basin, (name, config), token).await?;
-        Ok(Reply::of(&v1alpha::CreateStreamResponse { info: Some(shown(&stream)) }))
+        Ok(CallOutput::from_message(&v1alpha::CreateStreamResponse { info: Some(stream_to_proto(&stream)) }))
     }
 
-    pub(super) async fn delete_stream(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn delete_stream(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: DeleteStreamRequest = decode(message)?;
-        let name = self.stream(&request.stream)?;
-        let basin = self.basin(&[Operation::DeleteStream], Some(&name))?;
+        let name = self.full_stream_name(&request.stream)?;
+        let basin = self.authorize_basin(&[Operation::DeleteStream], Some(&name))?;
         self.caller().delete_stream(&basin, name).await?;
-        Ok(Reply::of(&v1alpha::DeleteStreamResponse {}))
+        Ok(CallOutput::from_message(&v1alpha::DeleteStreamResponse {}))
     }
 
-    pub(super) async fn stream_config(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn stream_config(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: GetStreamConfigRequest = decode(message)?;
-        let name = self.stream(&request.stream)?;
-        let basin = self.basin(&[Operation::GetStreamConfig], Some(&name))?;
+        let name = self.full_stream_name(&request.stream)?;
+        let basin = self.authorize_basin(&[Operation::GetStreamConfig], Some(&name))?;
         let config = self.caller().stream_config(&basin, name).await?;
-        Ok(Reply::of(&v1alpha::GetStreamConfigResponse { config: shown_config(&config) }))
+        Ok(CallOutput::from_message(&v1alpha::GetStreamConfigResponse { config: config_to_proto(&config) }))
     }
 
-    pub(super) async fn reconfigure_stream(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn reconfigure_stream(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ReconfigureStreamRequest = decode_strict("ReconfigureStreamRequest", message)?;
-        let name = self.stream(&request.stream)?;
-        let basin = self.basin(&[Operation::ReconfigureStream], Some(&name))?;
+        let name = self.full_stream_name(&request.stream)?;
+        let basin = self.authorize_basin(&[Operation::ReconfigureStream], Some(&name))?;
         let mask = request.mask.as_ref().map(|mask| &*mask.paths);
         let change = config::stream_change(request.config.as_ref(), mask)?;
         let config = self.caller().reconfigure_stream(&basin, name, change).await?;
-        Ok(Reply::of(&v1alpha::ReconfigureStreamResponse { config: shown_config(&config) }))
+        Ok(CallOutput::from_message(&v1alpha::ReconfigureStreamResponse { config: config_to_proto(&config) }))
     }
 }
 
-fn shown(stream: &json::StreamInfo) -> v1alpha::StreamInfo {
+fn stream_to_proto(stream: &json::StreamInfo) -> v1alpha::StreamInfo {
     v1alpha::StreamInfo {
         name: stream.name.to_string(),
         created_at: seconds(stream.created_at_ms),
@@ -70,6 +70,6 @@ fn shown(stream: &json::StreamInfo) -> v1alpha::StreamInfo {
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional in the response messages")]
-fn shown_config(config: &ResolvedStreamConfig) -> Option<v1alpha::StreamConfig> {
-    Some(config::shown_stream_config(&config.to_config()))
+fn config_to_proto(config: &ResolvedStreamConfig) -> Option<v1alpha::StreamConfig> {
+    Some(config::stream_config_message(&config.to_config()))
 }

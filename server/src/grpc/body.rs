@@ -12,128 +12,137 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use tokio::time::{Instant, Sleep};
 
-use super::foreign_body::Foreign;
-use super::opening::Opening;
-use super::refused::{Refused, trailers};
+use super::foreign_body::TonicBody;
+use super::opening::AppendStart;
+use super::refused::{CallError, trailers};
 use crate::access::Access;
 use crate::http::append_session::AppendSession;
 use crate::http::ledger::Charge;
-use crate::http::ledger::chunk::Chunk;
+use crate::http::ledger::chunk::ResponseChunk;
 use crate::http::read_session::ReadSession;
 
 /// The body of a gRPC response.
 pub(crate) struct GrpcBody {
-    kind: Kind,
+    state: GrpcBodyState,
     /// Fires at the client's deadline. `None` for a unary response, which is already complete.
     deadline: Option<Pin<Box<Sleep>>>,
     access: Access,
 }
 
 /// The state of a [`GrpcBody`].
-pub(crate) enum Kind {
+pub(crate) enum GrpcBodyState {
     /// A single message. Its memory charge is released with it.
-    Whole(Bytes, Option<Charge>),
+    Unary(Bytes, Option<Charge>),
     /// An append session that is waiting for its first message.
-    Opening(Box<Opening>),
+    AppendStarting(Box<AppendStart>),
     /// An append session, which yields acks as appends become durable.
     Append(Box<AppendSession>),
     /// A read session, which yields records.
     Read(Box<ReadSession>),
     /// The response of a tonic service.
-    Foreign(Box<Foreign>),
+    Tonic(Box<TonicBody>),
     /// Only the trailers remain to be sent.
-    Ending(Status),
+    Trailers(Status),
     /// The body is complete.
-    Over,
+    Finished,
 }
 
 /// The result of polling the current state.
-enum Next {
-    Piece(Chunk),
+enum BodyStep {
+    Data(ResponseChunk),
     End(Option<ApiError>),
-    Becomes(Kind),
+    Transition(GrpcBodyState),
 }
 
 impl GrpcBody {
     /// A body that ends at `deadline`.
     #[must_use]
-    pub(crate) fn new(kind: Kind, deadline: Option<Instant>, access: &Access) -> Self {
-        let deadline = match kind {
-            Kind::Whole(..) | Kind::Ending(_) | Kind::Over => None,
-            Kind::Opening(_) | Kind::Append(_) | Kind::Read(_) | Kind::Foreign(_) => deadline,
+    pub(crate) fn new(state: GrpcBodyState, deadline: Option<Instant>, access: &Access) -> Self {
+        let deadline = match state {
+            GrpcBodyState::Unary(..) | GrpcBodyState::Trailers(_) | GrpcBodyState::Finished => None,
+            GrpcBodyState::AppendStarting(_)
+            | GrpcBodyState::Append(_)
+            | GrpcBodyState::Read(_)
+            | GrpcBodyState::Tonic(_) => deadline,
         };
         let deadline = deadline.map(|at| Box::pin(tokio::time::sleep_until(at)));
-        Self { kind, deadline, access: access.clone() }
+        Self { state, deadline, access: access.clone() }
     }
 
-    fn too_late(&mut self) {
-        let may_have_happened = match self.kind {
-            Kind::Append(_) => true,
-            Kind::Whole(..) | Kind::Opening(_) | Kind::Read(_) | Kind::Foreign(_) | Kind::Ending(_) | Kind::Over => {
-                false
-            }
+    fn end_at_deadline(&mut self) {
+        let may_have_happened = match self.state {
+            GrpcBodyState::Append(_) => true,
+            GrpcBodyState::Unary(..)
+            | GrpcBodyState::AppendStarting(_)
+            | GrpcBodyState::Read(_)
+            | GrpcBodyState::Tonic(_)
+            | GrpcBodyState::Trailers(_)
+            | GrpcBodyState::Finished => false,
         };
-        self.end(Refused::too_late(may_have_happened).status);
+        self.end(CallError::deadline_exceeded(may_have_happened).status);
     }
 
     /// Moves to the trailers. This drops the previous state, which ends any session.
     fn end(&mut self, status: Status) {
         self.deadline = None;
-        self.kind = Kind::Ending(status);
+        self.state = GrpcBodyState::Trailers(status);
     }
 }
 
 impl Body for GrpcBody {
-    type Data = Chunk;
+    type Data = ResponseChunk;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<ResponseChunk>, Infallible>>> {
         let this = &mut *self;
         loop {
             if let Some(deadline) = &mut this.deadline
                 && deadline.as_mut().poll(cx).is_ready()
             {
-                this.too_late();
+                this.end_at_deadline();
             }
-            let next = match &mut this.kind {
-                Kind::Over => return Poll::Ready(None),
-                Kind::Ending(status) => {
-                    this.access.message_out(&mut status.message);
+            let next = match &mut this.state {
+                GrpcBodyState::Finished => return Poll::Ready(None),
+                GrpcBodyState::Trailers(status) => {
+                    this.access.strip_prefix_from_message(&mut status.message);
                     let trailers = trailers(status);
-                    this.kind = Kind::Over;
+                    this.state = GrpcBodyState::Finished;
                     return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
                 }
-                Kind::Foreign(foreign) => {
-                    let frame = std::task::ready!(foreign.poll_frame(cx));
+                GrpcBodyState::Tonic(tonic_body) => {
+                    let frame = std::task::ready!(tonic_body.poll_frame(cx));
                     match frame {
                         Ok(frame) => return Poll::Ready(frame.map(Ok)),
-                        Err(error) => Poll::Ready(Next::End(Some(error))),
+                        Err(error) => Poll::Ready(BodyStep::End(Some(error))),
                     }
                 }
-                Kind::Whole(message, charge) => {
+                GrpcBodyState::Unary(message, charge) => {
                     let charge = charge.take().expect("a unary message has a charge and is sent once");
-                    let message = Chunk::new(std::mem::take(message), charge);
-                    this.kind = Kind::Ending(Status::OK);
+                    let message = ResponseChunk::new(std::mem::take(message), charge);
+                    this.state = GrpcBodyState::Trailers(Status::OK);
                     return Poll::Ready(Some(Ok(Frame::data(message))));
                 }
-                Kind::Opening(opening) => opening.poll(cx).map(|opened| match opened {
-                    Ok(Some(session)) => Next::Becomes(Kind::Append(session)),
-                    Ok(None) => Next::End(None),
-                    Err(error) => Next::End(Some(error)),
+                GrpcBodyState::AppendStarting(opening) => opening.poll(cx).map(|opened| match opened {
+                    Ok(Some(session)) => BodyStep::Transition(GrpcBodyState::Append(session)),
+                    Ok(None) => BodyStep::End(None),
+                    Err(error) => BodyStep::End(Some(error)),
                 }),
-                Kind::Append(session) => session.poll_piece(cx).map(|piece| match piece {
-                    Some(piece) => Next::Piece(piece),
-                    None => Next::End(session.take_ended()),
+                GrpcBodyState::Append(session) => session.poll_chunk(cx).map(|chunk| match chunk {
+                    Some(chunk) => BodyStep::Data(chunk),
+                    None => BodyStep::End(session.take_error()),
                 }),
-                Kind::Read(session) => session.poll_piece(cx).map(|piece| match piece {
-                    Some(piece) => Next::Piece(piece),
-                    None => Next::End(session.take_ended()),
+                GrpcBodyState::Read(session) => session.poll_chunk(cx).map(|chunk| match chunk {
+                    Some(chunk) => BodyStep::Data(chunk),
+                    None => BodyStep::End(session.take_error()),
                 }),
             };
             match std::task::ready!(next) {
-                Next::Piece(piece) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
-                Next::Becomes(kind) => this.kind = kind,
-                Next::End(error) => this.end(error.map_or(Status::OK, |error| Status::from(&error))),
+                BodyStep::Data(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                BodyStep::Transition(state) => this.state = state,
+                BodyStep::End(error) => this.end(error.map_or(Status::OK, |error| Status::from(&error))),
             }
         }
     }

@@ -20,30 +20,30 @@ use tonic::codegen::Service;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::body::{GrpcBody, Kind};
-use super::foreign_body::Foreign;
-use super::guests::Guests;
-use super::refused::Refused;
-use super::{begun, rpc};
+use super::body::{GrpcBody, GrpcBodyState};
+use super::foreign_body::TonicBody;
+use super::guests::AnonymousCalls;
+use super::refused::CallError;
+use super::{grpc_response, rpc};
 use crate::access::Access;
-use crate::http::Front;
-use crate::http::answer::Answer;
-use crate::http::inflow::Inflow;
-use crate::http::ledger::Purpose;
-use crate::http::payload::Kind as PayloadKind;
-use crate::http::watch::Connection;
+use crate::http::Worker;
+use crate::http::answer::HttpResponse;
+use crate::http::inflow::RequestBody;
+use crate::http::ledger::MemoryCategory;
+use crate::http::payload::ResponseContent as PayloadKind;
+use crate::http::watch::ClientConnection;
 
 /// The tonic services of one worker.
-pub(crate) struct Services {
-    services: Vec<(&'static str, RefCell<Serve>)>,
+pub(crate) struct TonicServices {
+    services: Vec<(&'static str, RefCell<BoxedService>)>,
     reporter: HealthReporter,
-    guests: Rc<Guests>,
+    anonymous_calls: Rc<AnonymousCalls>,
 }
 
-type Answering = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>>>>;
-type Serve = Box<dyn FnMut(Request<Fed>) -> Answering>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>>>>;
+type BoxedService = Box<dyn FnMut(Request<ChannelBody>) -> ResponseFuture>;
 
-impl Services {
+impl TonicServices {
     /// Creates the services, with the health status `SERVING`.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl Services {
             ("/grpc.reflection.v1.ServerReflection/", RefCell::new(boxed(v1))),
             ("/grpc.reflection.v1alpha.ServerReflection/", RefCell::new(boxed(v1alpha))),
         ];
-        let services = Self { services, reporter, guests: Rc::default() };
+        let services = Self { services, reporter, anonymous_calls: Rc::default() };
         services.report(ServingStatus::Serving).await;
         Ok(services)
     }
@@ -79,7 +79,7 @@ impl Services {
 
     /// Wakes all open streaming calls.
     pub(crate) fn wake_all(&self) {
-        self.guests.wake_all();
+        self.anonymous_calls.wake_all();
     }
 
     async fn report(&self, status: ServingStatus) {
@@ -90,9 +90,9 @@ impl Services {
     }
 }
 
-fn boxed<S>(mut service: S) -> Serve
+fn boxed<S>(mut service: S) -> BoxedService
 where
-    S: Service<Request<Fed>, Response = Response<Body>, Error = Infallible> + 'static,
+    S: Service<Request<ChannelBody>, Response = Response<Body>, Error = Infallible> + 'static,
     S::Future: 'static,
 {
     Box::new(move |request| Box::pin(service.call(request)))
@@ -104,76 +104,78 @@ where
 /// # Errors
 /// Fails if the method does not exist or no slot is available.
 pub(crate) async fn serve(
-    front: &Rc<Front>,
-    services: &Services,
-    connection: &Rc<Connection>,
+    worker: &Rc<Worker>,
+    services: &TonicServices,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
-    body: Inflow,
-) -> Result<Answer, Refused> {
+    body: RequestBody,
+) -> Result<HttpResponse, CallError> {
     let path = parts.uri.path();
     let Some((_, service)) = services.services.iter().find(|(prefix, _)| path.starts_with(prefix)) else {
-        return Err(Refused::no_such_method(path));
+        return Err(CallError::no_such_method(path));
     };
-    let stays = !matches!(path, "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/List");
-    let place = stays.then(|| services.guests.enter(connection.id())).transpose()?;
-    let place = place.map(|place| (place, connection.party.take(Purpose::Answers, STAY_BYTES)));
-    let answering = service.borrow_mut()(request(parts, body));
-    let Ok(answered) = tokio::time::timeout(REQUEST_TIME_MAX, answering).await else {
-        return Err(Refused::too_late(false));
+    let is_streaming = !matches!(path, "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/List");
+    let slot = is_streaming.then(|| services.anonymous_calls.acquire_slot(connection.id())).transpose()?;
+    let slot =
+        slot.map(|slot| (slot, connection.budget_client.force_charge(MemoryCategory::Responses, STREAMING_CALL_BYTES)));
+    let response_future = service.borrow_mut()(tonic_request(parts, body));
+    let Ok(tonic_response) = tokio::time::timeout(REQUEST_TIME_MAX, response_future).await else {
+        return Err(CallError::deadline_exceeded(false));
     };
-    let (answered, body) = answered.unwrap_or_else(|never| match never {}).into_parts();
+    let (tonic_response, body) = tonic_response.unwrap_or_else(|never| match never {}).into_parts();
     // A trailers-only response has no body.
     let kind = if body.is_end_stream() {
         PayloadKind::Empty
     } else {
-        let foreign = Foreign { body, party: Rc::clone(&connection.party), place, front: Rc::clone(front) };
-        PayloadKind::Framed(Box::pin(GrpcBody::new(Kind::Foreign(Box::new(foreign)), None, &Access::Open)))
+        let tonic_body =
+            TonicBody { body, budget_client: Rc::clone(&connection.budget_client), slot, worker: Rc::clone(worker) };
+        PayloadKind::Framed(Box::pin(GrpcBody::new(GrpcBodyState::Tonic(Box::new(tonic_body)), None, &Access::Open)))
     };
-    let mut answer = begun(kind);
-    *answer.headers_mut() = answered.headers;
-    Ok(answer)
+    let mut response = grpc_response(kind);
+    *response.headers_mut() = tonic_response.headers;
+    Ok(response)
 }
 
 /// Builds the request for a tonic service. Copies only the relevant headers, because the service may retain the request
 /// for a long time.
-fn request(parts: &Parts, body: Inflow) -> Request<Fed> {
-    let mut request = Request::new(Fed::by(body));
+fn tonic_request(parts: &Parts, body: RequestBody) -> Request<ChannelBody> {
+    let mut request = Request::new(ChannelBody::spawn(body));
     *request.method_mut() = parts.method.clone();
     *request.version_mut() = parts.version;
     *request.uri_mut() = parts.uri.path().parse().expect("the path of a URI is a valid URI");
-    let concerns = |name: &str| name.starts_with("grpc-") || matches!(name, "content-type" | "te");
+    let is_relevant = |name: &str| name.starts_with("grpc-") || matches!(name, "content-type" | "te");
     let headers =
-        parts.headers.iter().filter(|(name, value)| concerns(name.as_str()) && value.len() <= VALUE_BYTES_MAX);
+        parts.headers.iter().filter(|(name, value)| is_relevant(name.as_str()) && value.len() <= VALUE_BYTES_MAX);
     request.headers_mut().extend(headers.map(|(name, value)| (name.clone(), value.clone())));
     request
 }
 
 /// A `Send` request body, as tonic requires. A local task feeds it from the non-`Send` body.
-struct Fed(mpsc::Receiver<Bytes>);
+struct ChannelBody(mpsc::Receiver<Bytes>);
 
-impl Fed {
-    fn by(mut body: Inflow) -> Self {
-        let (feed, fed) = mpsc::channel(1);
+impl ChannelBody {
+    fn spawn(mut body: RequestBody) -> Self {
+        let (sender, receiver) = mpsc::channel(1);
         tokio::task::spawn_local(async move {
             loop {
                 let frame = tokio::select! {
                     frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,
-                    () = feed.closed() => return,
+                    () = sender.closed() => return,
                 };
                 // A transport error ends the body early; tonic rejects the truncated message.
                 let Some(Ok(frame)) = frame else { return };
                 if let Ok(data) = frame.into_data()
-                    && feed.send(data).await.is_err()
+                    && sender.send(data).await.is_err()
                 {
                     return;
                 }
             }
         });
-        Self(fed)
+        Self(receiver)
     }
 }
 
-impl http_body::Body for Fed {
+impl http_body::Body for ChannelBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -182,7 +184,7 @@ impl http_body::Body for Fed {
     }
 }
 
-impl fmt::Debug for Services {
+impl fmt::Debug for TonicServices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TonicServices").finish_non_exhaustive()
     }
@@ -191,7 +193,7 @@ impl fmt::Debug for Services {
 /// Maximum size of a request message, which only contains a name. Larger messages are rejected.
 const REQUEST_BYTES_MAX: usize = 4096;
 /// Approximate memory of an open streaming call, in bytes.
-const STAY_BYTES: usize = 8 << 10;
+const STREAMING_CALL_BYTES: usize = 8 << 10;
 /// Maximum length of a forwarded header value. These headers only contain encodings and timeouts.
 const VALUE_BYTES_MAX: usize = 256;
 /// The call ends if its first message does not arrive within this time.

@@ -9,36 +9,36 @@ use http_body::{Body as _, Frame};
 use model::{Failure, Unavailable};
 use tonic::body::Body;
 
-use super::guests::GuestPlace;
-use crate::http::Front;
-use crate::http::ledger::chunk::Chunk;
-use crate::http::ledger::{Charge, Party, Purpose};
-use crate::phase::Phase;
+use super::guests::AnonymousCallSlot;
+use crate::http::Worker;
+use crate::http::ledger::chunk::ResponseChunk;
+use crate::http::ledger::{BudgetClient, Charge, MemoryCategory};
+use crate::phase::ShutdownPhase;
 
 /// The response body of a tonic service.
-pub(crate) struct Foreign {
+pub(crate) struct TonicBody {
     pub(super) body: Body,
-    pub(super) party: Rc<Party>,
+    pub(super) budget_client: Rc<BudgetClient>,
     /// The slot and memory charge of a streaming call.
-    pub(super) place: Option<(GuestPlace, Charge)>,
-    pub(super) front: Rc<Front>,
+    pub(super) slot: Option<(AnonymousCallSlot, Charge)>,
+    pub(super) worker: Rc<Worker>,
 }
 
-impl Foreign {
+impl TonicBody {
     /// Polls for the next frame.
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Chunk>>, ApiError>> {
-        if let Some(Err(error)) = self.place.as_ref().map(|(place, _)| place.polled(cx)) {
+    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<ResponseChunk>>, ApiError>> {
+        if let Some(Err(error)) = self.slot.as_ref().map(|(slot, _)| slot.check_evicted(cx)) {
             return Poll::Ready(Err(error));
         }
-        if self.front.back.ending.phase() == Phase::Ending {
+        if self.worker.services.shutdown.phase() == ShutdownPhase::Ending {
             return Poll::Ready(Err(Failure::from(Unavailable::Draining).into()));
         }
         let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
         Poll::Ready(match frame {
             None => Ok(None),
             Some(Ok(frame)) => Ok(Some(frame.map_data(|data| {
-                let charge = self.party.take(Purpose::Answers, data.len());
-                Chunk::new(data, charge)
+                let charge = self.budget_client.force_charge(MemoryCategory::Responses, data.len());
+                ResponseChunk::new(data, charge)
             }))),
             Some(Err(status)) => Err(ApiError::new(api::Code::Other, status.message())),
         })

@@ -8,55 +8,64 @@ use model::token::Operation;
 use v1alpha::error_detail::Cause;
 use v1alpha::{AcquireRequest, InspectRequest, ReleaseRequest, RenewRequest};
 
-use super::refused::Refused;
-use super::{Call, Reply};
-use crate::resource::leases::{Outcome, Wanted, ask, held_message, lost_message};
+use super::refused::CallError;
+use super::{CallOutput, GrpcCall};
+use crate::resource::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
-impl Call<'_> {
-    pub(super) async fn acquire_lease(&self, message: Bytes) -> Result<Reply, Refused> {
+impl GrpcCall<'_> {
+    pub(super) async fn acquire_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let AcquireRequest { stream, holder, duration_ms, wait_ms } = decode(message)?;
-        self.lease(&[Operation::Fence], &stream, Wanted::acquire(&holder, duration_ms, wait_ms)?).await
+        self.lease_call(&[Operation::Fence], &stream, LeaseCommand::acquire(&holder, duration_ms, wait_ms)?).await
     }
 
-    pub(super) async fn renew_lease(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn renew_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let RenewRequest { stream, token, duration_ms } = decode(message)?;
-        self.lease(&[Operation::Fence], &stream, Wanted::renew(&token, duration_ms)?).await
+        self.lease_call(&[Operation::Fence], &stream, LeaseCommand::renew(&token, duration_ms)?).await
     }
 
-    pub(super) async fn release_lease(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn release_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let ReleaseRequest { stream, token } = decode(message)?;
-        self.lease(&[Operation::Fence], &stream, Wanted::release(&token)?).await
+        self.lease_call(&[Operation::Fence], &stream, LeaseCommand::release(&token)?).await
     }
 
-    pub(super) async fn inspect_lease(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn inspect_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let InspectRequest { stream } = decode(message)?;
-        self.lease(&[Operation::CheckTail, Operation::Fence], &stream, Wanted::Inspect).await
+        self.lease_call(&[Operation::CheckTail, Operation::Fence], &stream, LeaseCommand::Inspect).await
     }
 
-    async fn lease(&self, operations: &[Operation], stream: &str, wanted: Wanted) -> Result<Reply, Refused> {
-        let name = self.stream(stream)?;
-        let basin = self.basin(operations, Some(&name))?;
-        match ask(self.caller(), &basin, name.clone(), wanted).await? {
-            Outcome::Acquired(lease, token) => Ok(Reply::of(&v1alpha::AcquireResponse {
-                lease: Some(shown(&lease)),
+    async fn lease_call(
+        &self,
+        operations: &[Operation],
+        stream: &str,
+        request: LeaseCommand,
+    ) -> Result<CallOutput, CallError> {
+        let name = self.full_stream_name(stream)?;
+        let basin = self.authorize_basin(operations, Some(&name))?;
+        match execute_lease_command(self.caller(), &basin, name.clone(), request).await? {
+            LeaseOutcome::Acquired(lease, token) => Ok(CallOutput::from_message(&v1alpha::AcquireResponse {
+                lease: Some(lease_to_proto(&lease)),
                 token: token.as_str().to_owned(),
             })),
-            Outcome::Renewed(lease) => Ok(Reply::of(&v1alpha::RenewResponse { lease: Some(shown(&lease)) })),
-            Outcome::Released => Ok(Reply::of(&v1alpha::ReleaseResponse {})),
-            Outcome::Seen(lease) => Ok(Reply::of(&v1alpha::InspectResponse { lease: lease.as_ref().map(shown) })),
-            Outcome::Held(lease) => {
-                let status = Status::new(StatusCode::FailedPrecondition, "lease_held", held_message(&name, &lease));
-                Err(Refused { status: status.because(Cause::LeaseHeld(shown(&lease))), http_status: 409 })
+            LeaseOutcome::Renewed(lease) => {
+                Ok(CallOutput::from_message(&v1alpha::RenewResponse { lease: Some(lease_to_proto(&lease)) }))
             }
-            Outcome::Lost => {
+            LeaseOutcome::Released => Ok(CallOutput::from_message(&v1alpha::ReleaseResponse {})),
+            LeaseOutcome::Inspected(lease) => {
+                Ok(CallOutput::from_message(&v1alpha::InspectResponse { lease: lease.as_ref().map(lease_to_proto) }))
+            }
+            LeaseOutcome::Held(lease) => {
+                let status = Status::new(StatusCode::FailedPrecondition, "lease_held", held_message(&name, &lease));
+                Err(CallError { status: status.with_cause(Cause::LeaseHeld(lease_to_proto(&lease))), http_status: 409 })
+            }
+            LeaseOutcome::Lost => {
                 let status = Status::new(StatusCode::FailedPrecondition, "lease_lost", lost_message(&name));
-                Err(Refused { status, http_status: 409 })
+                Err(CallError { status, http_status: 409 })
             }
         }
     }
 }
 
-fn shown(lease: &LeaseInfo) -> v1alpha::Lease {
+fn lease_to_proto(lease: &LeaseInfo) -> v1alpha::Lease {
     v1alpha::Lease {
         holder: lease.holder.as_str().to_owned(),
         generation: lease.generation,

@@ -15,66 +15,66 @@ use api::{ApiError, Code, Compression};
 use engine::event::{BasinInfo, Target};
 use http::HeaderMap;
 use http_body::Body;
-use model::token::{On, Operation};
+use model::token::{AccessTarget, Operation};
 use model::{Failure, ShardId, Unavailable};
 
 use crate::access::Access;
-use crate::admission::Seat;
-use crate::encryption::Sealer;
-use crate::http::Front;
-use crate::http::append::{Opening as Conditions, resolve};
+use crate::admission::SessionPermit;
+use crate::encryption::RecordCipher;
+use crate::http::Worker;
+use crate::http::append::{AppendRequestOptions as Conditions, resolve_session_stream};
 use crate::http::append_session::AppendSession;
 use crate::http::append_wire::AppendWire;
-use crate::http::inflow::Inflow;
-use crate::http::ledger::{Charge, Purpose};
-use crate::http::session::Place;
-use crate::http::watch::Connection;
-use crate::phase::Phase;
+use crate::http::inflow::RequestBody;
+use crate::http::ledger::{Charge, MemoryCategory};
+use crate::http::session::SessionSlot;
+use crate::http::watch::ClientConnection;
+use crate::phase::ShutdownPhase;
 
 /// An append session whose stream is not resolved yet.
-pub(crate) struct Opening {
-    front: Rc<Front>,
-    connection: Rc<Connection>,
+pub(crate) struct AppendStart {
+    worker: Rc<Worker>,
+    connection: Rc<ClientConnection>,
     /// Only the headers that the session needs. The others may be large, and the first message may never arrive.
     headers: HeaderMap,
     access: Access,
     basin: Arc<BasinInfo>,
     /// `None` once the session has taken ownership.
-    parts: Option<Parts>,
+    parts: Option<SessionParts>,
     /// The stream lookup in progress, and the first input with its size in bytes.
-    resolving: Option<(Resolving, (usize, AppendInput))>,
+    resolving: Option<(ResolveFuture, (usize, AppendInput))>,
 }
 
-struct Parts {
-    place: Place,
-    body: Inflow,
+struct SessionParts {
+    slot: SessionSlot,
+    body: RequestBody,
     decoder: MessageDecoder,
     /// Memory charge for the partial message in the decoder.
-    unfinished: Charge,
+    buffer_charge: Charge,
 }
 
-type Resolved = Result<(Seat, ((ShardId, Target), Option<Sealer>)), ApiError>;
-type Resolving = Pin<Box<dyn Future<Output = Resolved>>>;
+type ResolveResult = Result<(SessionPermit, ((ShardId, Target), Option<RecordCipher>)), ApiError>;
+type ResolveFuture = Pin<Box<dyn Future<Output = ResolveResult>>>;
 
-impl Opening {
+impl AppendStart {
     /// Creates the initial state, before any of the body is read.
     #[must_use]
     pub(crate) fn new(
-        (front, connection): (&Rc<Front>, &Rc<Connection>),
+        (worker, connection): (&Rc<Worker>, &Rc<ClientConnection>),
         headers: &HeaderMap,
         access: &Access,
         basin: Arc<BasinInfo>,
-        place: Place,
-        (body, encoding): (Inflow, Compression),
+        slot: SessionSlot,
+        (body, encoding): (RequestBody, Compression),
     ) -> Self {
-        let unfinished = Charge::new(&connection.party(access, Some(basin.id)), Purpose::Inputs);
+        let buffer_charge = Charge::new(&connection.budget_client_for(access, Some(basin.id)), MemoryCategory::Inputs);
         Self {
-            front: Rc::clone(front),
+            worker: Rc::clone(worker),
             connection: Rc::clone(connection),
-            headers: Conditions::kept_of(headers),
+            headers: Conditions::copy_relevant_headers(headers),
             access: access.clone(),
             basin,
-            parts: Some(Parts { place, body, decoder: MessageDecoder::new(encoding), unfinished }),
+            parts: Some(SessionParts { slot, body, decoder: MessageDecoder::new(encoding), buffer_charge }),
             resolving: None,
         }
     }
@@ -84,67 +84,69 @@ impl Opening {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Box<AppendSession>>, ApiError>> {
         if self.resolving.is_none() {
             let Some(first) = ready!(self.poll_first(cx))? else { return Poll::Ready(Ok(None)) };
-            self.resolving = Some((self.resolve(&first.1)?, first));
+            self.resolving = Some((self.start_resolve(&first.1)?, first));
         }
         let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
-        let (seat, (at, sealer)) = ready!(resolving.as_mut().poll(cx))?;
+        let (permit, (target, record_cipher)) = ready!(resolving.as_mut().poll(cx))?;
         let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
             unreachable!("a session is opened once")
         };
-        let Parts { place, body, decoder, unfinished: _ } = parts;
-        let place = place.seated(seat);
+        let SessionParts { slot, body, decoder, buffer_charge: _ } = parts;
+        let slot = slot.with_permit(permit);
         let wire = AppendWire::grpc(decoder, first);
-        let keys = (&self.access, sealer);
-        let session = AppendSession::new(&self.front, &self.connection, place, at, keys, (body, wire));
+        let keys = (&self.access, record_cipher);
+        let session = AppendSession::new(&self.worker, &self.connection, slot, target, keys, (body, wire));
         Poll::Ready(Ok(Some(Box::new(session))))
     }
 
     /// Polls for the first message and its size in bytes.
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, AppendInput)>, ApiError>> {
-        let Parts { place, body, decoder, unfinished } = self.parts.as_mut().expect("the session has not started yet");
-        place.polled(cx);
-        if self.front.back.ending.phase() >= Phase::Ending {
+        let SessionParts { slot, body, decoder, buffer_charge } =
+            self.parts.as_mut().expect("the session has not started yet");
+        slot.on_poll(cx);
+        if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending {
             return Poll::Ready(Err(Failure::from(Unavailable::Draining).into()));
         }
-        place.check()?;
+        slot.check_token()?;
         loop {
             if let Some(message) = decoder.next_message()? {
-                return Poll::Ready(append_request_of(message).map(Some));
+                return Poll::Ready(decode_append_request(message).map(Some));
             }
             match ready!(Pin::new(&mut *body).poll_frame(cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         decoder.push(data);
-                        unfinished.settle(decoder.held_bytes());
-                        unfinished.moved();
+                        buffer_charge.resize(decoder.held_bytes());
+                        buffer_charge.record_progress();
                     }
                 }
                 None => return Poll::Ready(decoder.finish().map(|()| None)),
                 Some(Err(error)) => {
-                    let why = format!("the request body was interrupted: {error}");
-                    return Poll::Ready(Err(ApiError::new(Code::ClientHangup, why)));
+                    let message_text = format!("the request body was interrupted: {error}");
+                    return Poll::Ready(Err(ApiError::new(Code::ClientHangup, message_text)));
                 }
             }
         }
     }
 
-    fn resolve(&mut self, first: &AppendInput) -> Result<Resolving, ApiError> {
+    fn start_resolve(&mut self, first: &AppendInput) -> Result<ResolveFuture, ApiError> {
         let name = stream_name(&first.stream)?;
-        let name = self.access.stream_in(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
-        let on = On { basin: Some(&self.basin.name), stream: Some(&name), token: None };
+        let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
+        let on = AccessTarget { basin: Some(&self.basin.name), stream: Some(&name), token: None };
         self.access.permit_any(&[Operation::Append, Operation::Trim, Operation::Fence], on)?;
-        self.parts.as_mut().expect("the session has not started yet").place.stand_up();
-        let seat = self.front.limits.seat_for(self.access.token_id(), &self.basin.name, &name)?;
-        let (front, headers, access) = (Rc::clone(&self.front), self.headers.clone(), self.access.clone());
+        self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
+        let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.token_id(), &self.basin.name, &name)?;
+        let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
         let stream = (Arc::clone(&self.basin), name);
         Ok(Box::pin(async move {
-            let resolved = resolve(&front, stream, &Conditions::of(&headers, &access)?).await?;
-            Ok((seat, resolved))
+            let resolved =
+                resolve_session_stream(&worker, stream, &Conditions::from_headers(&headers, &access)?).await?;
+            Ok((permit, resolved))
         }))
     }
 }
 
-fn append_request_of(message: bytes::Bytes) -> Result<(usize, AppendInput), ApiError> {
+fn decode_append_request(message: bytes::Bytes) -> Result<(usize, AppendInput), ApiError> {
     let bytes = message.len();
     Ok((bytes, append_request(message)?))
 }

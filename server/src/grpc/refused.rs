@@ -5,35 +5,35 @@ use api::grpc::status::{Status, StatusCode};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::Failure;
 
-use super::begun;
-use crate::http::answer::Answer;
-use crate::http::payload::Kind;
+use super::grpc_response;
+use crate::http::answer::HttpResponse;
+use crate::http::payload::ResponseContent;
 
 /// The error of a failed call.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct CallError {
     /// The status that is sent to the client.
     pub(crate) status: Status,
     /// The equivalent HTTP status, for metrics.
     pub(crate) http_status: u16,
 }
 
-impl From<ApiError> for Refused {
+impl From<ApiError> for CallError {
     fn from(error: ApiError) -> Self {
         Self { status: Status::from(&error), http_status: error.status() }
     }
 }
 
-impl From<Failure> for Refused {
+impl From<Failure> for CallError {
     fn from(failure: Failure) -> Self {
         ApiError::from(failure).into()
     }
 }
 
-impl Refused {
+impl CallError {
     /// Returns the error for an expired client deadline.
     #[must_use]
-    pub(crate) fn too_late(may_have_happened: bool) -> Self {
+    pub(crate) fn deadline_exceeded(may_have_happened: bool) -> Self {
         let message = if may_have_happened {
             "deadline exceeded; the operation may or may not have been applied"
         } else {
@@ -52,10 +52,10 @@ impl Refused {
 
     /// Returns a trailers-only response with the status.
     #[must_use]
-    pub(crate) fn answer(&self) -> Answer {
-        let mut answer = begun(Kind::Empty);
-        put(&self.status, answer.headers_mut());
-        answer
+    pub(crate) fn to_response(&self) -> HttpResponse {
+        let mut response = grpc_response(ResponseContent::Empty);
+        insert_status(&self.status, response.headers_mut());
+        response
     }
 }
 
@@ -63,11 +63,11 @@ impl Refused {
 #[must_use]
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(4);
-    put(status, &mut trailers);
+    insert_status(status, &mut trailers);
     trailers
 }
 
-fn put(status: &Status, headers: &mut HeaderMap) {
+fn insert_status(status: &Status, headers: &mut HeaderMap) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
     if status.code == StatusCode::Ok {
         return;
@@ -97,9 +97,9 @@ mod tests {
     fn a_status_is_in_the_trailers() {
         assert_eq!(trailers(&Status::OK).len(), 1);
         let error = ApiError { retry_after_ms: Some(7), ..ApiError::new(Code::RateLimited, "later\u{1F4A4}") };
-        let refused = Refused::from(error);
-        assert_eq!(refused.http_status, 429);
-        let trailers = trailers(&refused.status);
+        let call_error = CallError::from(error);
+        assert_eq!(call_error.http_status, 429);
+        let trailers = trailers(&call_error.status);
         assert_eq!(trailers["grpc-status"], "8");
         assert_eq!(trailers["grpc-message"], "later%F0%9F%92%A4");
         assert_eq!(trailers["retry-after-ms"], "7");

@@ -68,7 +68,7 @@ impl Rpc {
 
     /// Returns the metrics row, which is that of the equivalent REST route.
     #[must_use]
-    pub(crate) fn row(self) -> usize {
+    pub(crate) fn metrics_row(self) -> usize {
         let (route, method) = match self {
             Self::ListBasins | Self::CreateBasin => (Route::Basins, Method::GET),
             Self::DeleteBasin | Self::ReconfigureBasin | Self::GetBasinConfig => (Route::Basin(""), Method::GET),
@@ -88,7 +88,7 @@ impl Rpc {
 
     /// Returns true if the method has side effects, which may apply even if the client receives no response.
     #[must_use]
-    pub(crate) const fn changes_something(self) -> bool {
+    pub(crate) const fn is_mutating(self) -> bool {
         match self {
             Self::ListBasins
             | Self::GetBasinConfig
@@ -125,36 +125,36 @@ mod tests {
 
     /// The subset of `FileDescriptorSet` that is needed to list the methods.
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Files {
+    struct DescriptorSet {
         #[prost(message, repeated, tag = "1")]
-        files: Vec<File>,
+        files: Vec<FileDescriptor>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
-    struct File {
+    struct FileDescriptor {
         #[prost(string, tag = "2")]
         package: String,
         #[prost(message, repeated, tag = "6")]
-        services: Vec<Service>,
+        services: Vec<ServiceDescriptor>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Service {
+    struct ServiceDescriptor {
         #[prost(string, tag = "1")]
         name: String,
         #[prost(message, repeated, tag = "2")]
-        methods: Vec<Named>,
+        methods: Vec<MethodDescriptor>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Named {
+    struct MethodDescriptor {
         #[prost(string, tag = "1")]
         name: String,
     }
 
     #[test]
     fn every_method_of_the_package_is_served() {
-        let files = Files::decode(api::grpc::DESCRIPTORS).expect("descriptors").files;
+        let files = DescriptorSet::decode(api::grpc::DESCRIPTORS).expect("descriptors").files;
         let mut count = 0;
         for file in &files {
             for service in &file.services {
@@ -163,7 +163,7 @@ mod tests {
                     let path = format!("/{}.{}/{}", file.package, service.name, method.name);
                     let rpc = Rpc::parse(&path).unwrap_or_else(|| panic!("{path} is not served"));
                     assert_eq!(format!("{rpc:?}"), method.name);
-                    assert!(rpc.row() < ROUTE_NAMES.len());
+                    assert!(rpc.metrics_row() < ROUTE_NAMES.len());
                     count += 1;
                 }
             }

@@ -2,7 +2,7 @@
 
 use api::compression::Compressor;
 use api::grpc::append::{AppendInput, append_request, append_response};
-use api::grpc::frame::Outgoing;
+use api::grpc::frame::OutgoingMessage;
 use api::grpc::{decode, read as wire, v1alpha};
 use api::status::ErrorBody;
 use api::{ApiError, Code, Compression};
@@ -11,111 +11,119 @@ use engine::event::ReadBatch;
 use model::token::Operation;
 use v1alpha::{CheckTailRequest, ReadRequest, ReadSessionRequest};
 
-use super::body::Kind;
-use super::opening::Opening;
-use super::refused::Refused;
-use super::{Call, Reply};
-use crate::http::append::{Opening as Conditions, append_batch};
+use super::body::GrpcBodyState;
+use super::opening::AppendStart;
+use super::refused::CallError;
+use super::{CallOutput, GrpcCall};
+use crate::http::append::{AppendRequestOptions as Conditions, append_batch};
 use crate::http::append_wire::ack;
-use crate::http::inflow::Inflow;
-use crate::http::ledger::Purpose;
-use crate::http::read::{self, Found, first_batch};
-use crate::http::read_session::{self, Responses};
+use crate::http::inflow::RequestBody;
+use crate::http::ledger::MemoryCategory;
+use crate::http::read::{self, UnaryRead, read_unary_batch};
+use crate::http::read_session::{self, GrpcReadEncoder};
 use crate::meters::Meter;
-use crate::router::not_deleting;
+use crate::router::check_not_deleting;
 
 /// An append needs at least one of these operations. Its records determine which ones.
-const APPENDS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
+const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
 
-impl Call<'_> {
-    pub(super) async fn check_tail(&self, message: Bytes) -> Result<Reply, Refused> {
+impl GrpcCall<'_> {
+    pub(super) async fn check_tail(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: CheckTailRequest = decode(message)?;
-        let name = self.stream(&request.stream)?;
-        let basin = self.basin(&[Operation::CheckTail], Some(&name))?;
+        let name = self.full_stream_name(&request.stream)?;
+        let basin = self.authorize_basin(&[Operation::CheckTail], Some(&name))?;
         let tail = self.caller().check_tail(&basin, name).await?;
         let (next_seq_num, last_timestamp) = (tail.seq_num, tail.timestamp);
-        Ok(Reply::of(&v1alpha::CheckTailResponse { next_seq_num, last_timestamp }))
+        Ok(CallOutput::from_message(&v1alpha::CheckTailResponse { next_seq_num, last_timestamp }))
     }
 
-    pub(super) async fn append(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let AppendInput { stream, batch, conditions } = append_request(message)?;
-        let name = self.stream(&stream)?;
-        let basin = self.basin(&APPENDS, Some(&name))?;
-        let opening = Conditions::of(self.headers(), &self.access)?;
+        let name = self.full_stream_name(&stream)?;
+        let basin = self.authorize_basin(&APPEND_OPERATIONS, Some(&name))?;
+        let options = Conditions::from_headers(self.headers(), &self.access)?;
         let stream = (basin, name);
-        let appended = append_batch(self.front, self.connection, &stream, &opening, (batch, conditions)).await?;
-        Ok(Reply::Message(append_response(&ack(&appended)), None))
+        let appended = append_batch(self.worker, self.connection, &stream, &options, (batch, conditions)).await?;
+        Ok(CallOutput::Message(append_response(&ack(&appended)), None))
     }
 
     /// Starts an append session. The response starts immediately; the first message names the stream.
-    pub(super) fn append_session(&self, body: Inflow, encoding: Compression) -> Result<Kind, Refused> {
+    pub(super) fn append_session(&self, body: RequestBody, encoding: Compression) -> Result<GrpcBodyState, CallError> {
         // The stream is not known yet. Its permission is checked when the first message arrives.
-        let basin = self.basin(&APPENDS, None)?;
-        Conditions::of(self.headers(), &self.access)?;
-        not_deleting(&basin)?;
-        let place = self.front.sessions.enter(&self.front.watch, self.connection)?.guarded(&self.access);
-        let place =
-            place.seated(self.front.limits.seat_in(self.access.token_id(), &basin.name).map_err(ApiError::from)?);
-        let whose = (self.front, self.connection);
-        let opening = Opening::new(whose, self.headers(), &self.access, basin, place, (body, encoding));
-        Ok(Kind::Opening(Box::new(opening)))
+        let basin = self.authorize_basin(&APPEND_OPERATIONS, None)?;
+        Conditions::from_headers(self.headers(), &self.access)?;
+        check_not_deleting(&basin)?;
+        let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
+        let slot = slot.with_permit(
+            self.worker
+                .rate_limiter
+                .acquire_basin_permit(self.access.token_id(), &basin.name)
+                .map_err(ApiError::from)?,
+        );
+        let context = (self.worker, self.connection);
+        let start = AppendStart::new(context, self.headers(), &self.access, basin, slot, (body, encoding));
+        Ok(GrpcBodyState::AppendStarting(Box::new(start)))
     }
 
-    pub(super) async fn read(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn read(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ReadRequest = decode(message)?;
         let (name, query) = wire::read_request(&request)?;
-        let name = self.whole_name(name)?;
-        let basin = self.basin(&[Operation::Read], Some(&name))?;
-        self.front.back.meters.basin((basin.id, &basin.name), Meter::READ_UNARY, 1);
-        let party = self.connection.party(&self.access, Some(basin.id));
-        let whose = (&party, Purpose::Reads);
-        let opened = match read::open(self.caller(), self.headers(), &basin, name, query.unary(), whose).await {
+        let name = self.add_stream_prefix(name)?;
+        let basin = self.authorize_basin(&[Operation::Read], Some(&name))?;
+        self.worker.services.meters.record_basin((basin.id, &basin.name), Meter::READ_UNARY, 1);
+        let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
+        let budget = (&budget_client, MemoryCategory::Reads);
+        let opened = match read::open_read(self.caller(), self.headers(), &basin, name, query.unary(), budget).await {
             Ok(opened) => opened,
-            Err(error) => return Ok(Reply::Message(at_tail(error)?, None)),
+            Err(error) => return Ok(CallOutput::Message(tail_response_or_error(error)?, None)),
         };
-        let Found { batch, tail: _, nothing_before, charge } = first_batch(self.caller(), opened).await?;
-        let message = match (nothing_before, batch) {
+        let UnaryRead { batch, tail: _, empty_at_tail, charge } = read_unary_batch(self.caller(), opened).await?;
+        let message = match (empty_at_tail, batch) {
             (Some(tail), _) => wire::tail_response(tail),
             (None, batch) => batch_message(batch.as_ref())?,
         };
-        Ok(Reply::Message(message, Some(charge)))
+        Ok(CallOutput::Message(message, Some(charge)))
     }
 
-    pub(super) async fn read_session(&self, message: Bytes) -> Result<Reply, Refused> {
+    pub(super) async fn read_session(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ReadSessionRequest = decode(message)?;
         let (name, query) = wire::read_session_request(&request)?;
-        let name = self.whole_name(name)?;
-        let basin = self.basin(&[Operation::Read], Some(&name))?;
-        let place = self.front.sessions.enter(&self.front.watch, self.connection)?.guarded(&self.access);
-        let seat = self.front.limits.seat_for(self.access.token_id(), &basin.name, &name).map_err(ApiError::from)?;
-        let place = place.seated(seat);
-        let party = self.connection.party(&self.access, Some(basin.id));
-        let whose = (&party, Purpose::Sessions);
-        let opened = match read::open(self.caller(), self.headers(), &basin, name, query, whose).await {
+        let name = self.add_stream_prefix(name)?;
+        let basin = self.authorize_basin(&[Operation::Read], Some(&name))?;
+        let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
+        let permit = self
+            .worker
+            .rate_limiter
+            .acquire_stream_permit(self.access.token_id(), &basin.name, &name)
+            .map_err(ApiError::from)?;
+        let slot = slot.with_permit(permit);
+        let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
+        let budget = (&budget_client, MemoryCategory::Sessions);
+        let opened = match read::open_read(self.caller(), self.headers(), &basin, name, query, budget).await {
             Ok(opened) => opened,
-            Err(error) => return Ok(Reply::Message(at_tail(error)?, None)),
+            Err(error) => return Ok(CallOutput::Message(tail_response_or_error(error)?, None)),
         };
         let compressor = Compressor::new(self.compression);
-        let responses = Responses { compressor, heartbeats: request.heartbeats, has_records: false };
-        let wire = read_session::Wire::Grpc(responses);
-        let session = read::session((self.front, &self.access), self.connection, &basin, (place, opened), wire);
-        Ok(Reply::Session(Box::new(session)))
+        let responses = GrpcReadEncoder { compressor, heartbeats: request.heartbeats, has_records: false };
+        let wire = read_session::ReadWire::Grpc(responses);
+        let session = read::start_session((self.worker, &self.access), self.connection, &basin, (slot, opened), wire);
+        Ok(CallOutput::Session(Box::new(session)))
     }
 
-    fn whole_name(&self, name: model::StreamName) -> Result<model::StreamName, ApiError> {
-        self.access.stream_in(name).map_err(|error| ApiError::new(Code::Invalid, error.0))
+    fn add_stream_prefix(&self, name: model::StreamName) -> Result<model::StreamName, ApiError> {
+        self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))
     }
 }
 
 /// Converts REST's "position not yet written" error into a response that carries the tail, as gRPC requires.
-fn at_tail(error: ApiError) -> Result<Outgoing, ApiError> {
+fn tail_response_or_error(error: ApiError) -> Result<OutgoingMessage, ApiError> {
     match error.body {
         ErrorBody::Unwritten(tail) => Ok(wire::tail_response(tail)),
         ErrorBody::Coded(..) | ErrorBody::FencingTokenMismatch(_) | ErrorBody::SeqNumMismatch(_) => Err(error),
     }
 }
 
-fn batch_message(batch: Option<&ReadBatch>) -> Result<Outgoing, ApiError> {
+fn batch_message(batch: Option<&ReadBatch>) -> Result<OutgoingMessage, ApiError> {
     let runs = batch.map_or(&[][..], |batch| &batch.runs);
-    wire::batch_response(runs).map_err(|_| read_session::grpc_damage())
+    wire::batch_response(runs).map_err(|_| read_session::corrupt_batch_error())
 }

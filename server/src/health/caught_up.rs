@@ -15,7 +15,7 @@ use super::Health;
 use super::readiness::{NotReady, commit_index, has_applied};
 use crate::resource::join_all;
 use crate::router::Router;
-use crate::store::Store;
+use crate::store::ShardClient;
 
 /// Runs the checks of one worker. The endpoint needs no token, so concurrent requests share a check.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(crate) enum NotCaughtUp {
 impl fmt::Display for NotCaughtUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotReady(why) => why.fmt(f),
+            Self::NotReady(reason) => reason.fmt(f),
             Self::NonVoting(count) => write!(f, "this node cannot vote in {count} groups until it has caught up"),
             Self::Lagging(count) => write!(f, "{count} groups have a replica that is unreachable or behind"),
         }
@@ -50,7 +50,7 @@ impl CaughtUpCheck {
     ///
     /// # Errors
     /// [`NotCaughtUp`] with the first condition that is not met.
-    pub(crate) async fn check(&self, store: &Store, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
+    pub(crate) async fn check(&self, store: &ShardClient, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
         let requested_at = Instant::now();
         let mut latest = self.latest.lock().await;
         if let Some((started_at, result)) = *latest {
@@ -66,7 +66,7 @@ impl CaughtUpCheck {
     }
 }
 
-async fn check_groups(store: &Store, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
+async fn check_groups(store: &ShardClient, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
     health.readiness.check().map_err(NotCaughtUp::NotReady)?;
     let non_voting_count = health.non_voting_count();
     if non_voting_count > 0 {
@@ -82,10 +82,10 @@ async fn check_groups(store: &Store, router: &Router, health: &Health) -> Result
 }
 
 /// Waits until every node has applied the entries of `group` that are committed now.
-async fn is_replicated(store: &Store, router: &Router, group: GroupId) -> bool {
+async fn is_replicated(store: &ShardClient, router: &Router, group: GroupId) -> bool {
     // A replica that receives entries but cannot send acknowledgements applies them too, and is of no use to a quorum.
     let Some(index) = commit_index(store, router, group, true).await else { return false };
-    let Some(peers) = store.ask_others(&Op::AwaitApplied { group, index }) else { return false };
+    let Some(peers) = store.broadcast(&Op::AwaitApplied { group, index }) else { return false };
     has_applied(store, router, group, index).await
         && join_all(peers).await.iter().all(|reply| matches!(reply, Reply::Done))
 }

@@ -22,7 +22,7 @@ pub(crate) async fn log_events(leaders: &Leaders, health: &Health) {
         if sample_number.is_multiple_of(SNAPSHOT_SAMPLES) {
             leaders.snapshot_events.take().iter().for_each(|(event, groups)| log_snapshots(*event, groups));
         }
-        let sample = |group| (group, leaders.of(group).map(|leader| NodeId(leader.0)), leaders.term(group));
+        let sample = |group| (group, leaders.leader_of(group).map(|leader| NodeId(leader.0)), leaders.term(group));
         for (change, terms) in history.update(leaders.groups().map(sample)) {
             change.log(&terms);
         }

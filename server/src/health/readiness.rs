@@ -18,7 +18,7 @@ use crate::peers::Peers;
 use crate::peers::membership::NodeId;
 use crate::resource::join_all;
 use crate::router::Router;
-use crate::store::{ELECTION_TIME_MAX, Store};
+use crate::store::{ELECTION_TIME_MAX, ShardClient};
 
 /// Probe results, shared by all workers.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Readiness {
     }
 
     /// Probes all groups until the worker stops. One worker of each node runs this.
-    pub(crate) async fn probe_groups(&self, store: &Store, router: &Router, peers: &Peers) {
+    pub(crate) async fn probe_groups(&self, store: &ShardClient, router: &Router, peers: &Peers) {
         let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(store, router, peers, group)));
         join_all(probes.collect()).await;
     }
@@ -76,7 +76,7 @@ impl Readiness {
         self.lock().keys().copied().collect()
     }
 
-    async fn probe_group(&self, store: &Store, router: &Router, peers: &Peers, group: GroupId) {
+    async fn probe_group(&self, store: &ShardClient, router: &Router, peers: &Peers, group: GroupId) {
         // Skipping missed ticks keeps all groups on one schedule, so that their probes are sent together.
         let mut ticks = interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -106,22 +106,24 @@ pub(crate) fn render(page: &mut String, is_ready: bool) {
 }
 
 /// Probes the leader of `group` once. Returns its commit index, or `None` if the [`Op::Probe`] fails.
-pub(super) async fn commit_index(store: &Store, router: &Router, group: GroupId, needs_all: bool) -> Option<u64> {
-    let reply = store.by(&Access::OURS).submit(router.shard(group), Op::Probe { group, needs_all }).ok()?.await;
+pub(super) async fn commit_index(store: &ShardClient, router: &Router, group: GroupId, needs_all: bool) -> Option<u64> {
+    let reply =
+        store.authorized(&Access::INTERNAL).submit(router.shard(group), Op::Probe { group, needs_all }).ok()?.await;
     if let Reply::Applied(index) = reply { Some(index) } else { None }
 }
 
 /// Waits until the local replica of `group` has applied entry `index`. Returns false if the shard gives up.
-pub(super) async fn has_applied(store: &Store, router: &Router, group: GroupId, index: u64) -> bool {
-    let Ok(pending) = store.send_here(None, router.shard(group), Op::AwaitApplied { group, index }) else {
+pub(super) async fn has_applied(store: &ShardClient, router: &Router, group: GroupId, index: u64) -> bool {
+    let Ok(pending) = store.send_local(None, router.shard(group), Op::AwaitApplied { group, index }) else {
         return false;
     };
     matches!(pending.await, Reply::Done)
 }
 
-async fn is_available(store: &Store, router: &Router, peers: &Peers, group: GroupId) -> bool {
+async fn is_available(store: &ShardClient, router: &Router, peers: &Peers, group: GroupId) -> bool {
     // The probe uses the connections of this worker, but clients reach every worker.
-    if peers.leaders.of(group).is_some_and(|leader| peers.connectivity.unreachable().contains(&NodeId(leader.0))) {
+    if peers.leaders.leader_of(group).is_some_and(|leader| peers.connectivity.unreachable().contains(&NodeId(leader.0)))
+    {
         return false;
     }
     let Some(index) = commit_index(store, router, group, false).await else { return false };

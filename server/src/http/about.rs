@@ -4,15 +4,15 @@ use http::header::VARY;
 use http::{HeaderValue, StatusCode};
 use serde_json::json;
 
-use super::answer::{self, Answer};
+use super::answer::{self, HttpResponse};
 use crate::version::{COMMIT, FULL, VERSION};
 
 /// Returns the root page: JSON if `accept` names `application/json` explicitly, otherwise plain text.
 #[must_use]
-pub(crate) fn answer(accept: Option<&str>) -> Answer {
+pub(crate) fn root_page(accept: Option<&str>) -> HttpResponse {
     let wants_json =
         accept.is_some_and(|accept| accept.split([',', ';']).any(|kind| kind.trim() == "application/json"));
-    let mut answer = if wants_json {
+    let mut response = if wants_json {
         let about = json!({
             "name": "millrace", "version": VERSION, "commit": COMMIT, "api": "/v1", "openapi": "/openapi.json",
             "documentation": DOCUMENTATION, "api_documentation": API_DOCUMENTATION,
@@ -20,7 +20,7 @@ pub(crate) fn answer(accept: Option<&str>) -> Answer {
         answer::json(StatusCode::OK, about.to_string())
     } else {
         let about = format!(
-    "millrace {FULL}: a durable stream store that implements the S2 API\n\n\
+            "millrace {FULL}: a durable stream store that implements the S2 API\n\n\
      API             /v1, described at /openapi.json; gRPC on the same port\n\
      S2 API docs     {API_DOCUMENTATION}\n\
      Documentation   {DOCUMENTATION}\n\
@@ -28,8 +28,8 @@ pub(crate) fn answer(accept: Option<&str>) -> Answer {
         );
         answer::full(StatusCode::OK, "text/plain", about)
     };
-    answer.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
-    answer
+    response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
+    response
 }
 
 const API_DOCUMENTATION: &str = "https://s2.dev/docs";

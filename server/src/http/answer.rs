@@ -12,121 +12,123 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body as _;
 
-use super::ledger::Purpose;
-use super::ledger::chunk::CHUNK_BYTES;
-use super::payload::{Kind, Payload};
-use super::watch::Connection;
+use super::ledger::MemoryCategory;
+use super::ledger::chunk::CHUNK_OVERHEAD_BYTES;
+use super::payload::{ResponseBody, ResponseContent};
+use super::watch::ClientConnection;
 use crate::openapi;
 
 /// An HTTP response.
-pub(crate) type Answer = Response<Payload>;
+pub(crate) type HttpResponse = Response<ResponseBody>;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 /// Response headers that browsers may read in addition to the CORS-safelisted ones.
-const EXPOSED: HeaderValue = HeaderValue::from_static("s2-provision-result, retry-after-ms, content-encoding");
+const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static("s2-provision-result, retry-after-ms, content-encoding");
 /// Time for which browsers may cache a preflight response, in seconds.
 const PREFLIGHT_SECS: HeaderValue = HeaderValue::from_static("3600");
 
 /// Returns a response with a complete body.
 #[must_use]
-pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
-    let mut answer = Response::new(Payload::new(Kind::Full(body.into())));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    answer
+pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Full(body.into())));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
 }
 
 /// Returns a response with a JSON body.
 #[must_use]
-pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Answer {
+pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
     full(status, "application/json", body)
 }
 
 /// Returns the OpenAPI document. All responses share its bytes, so an unread response costs almost no memory.
 #[must_use]
-pub(crate) fn openapi(connection: &Connection, accept_encoding: Option<&str>) -> Answer {
-    let whole = openapi::document(Compression::None);
-    let compression = negotiate::unary_compression(accept_encoding, whole.len());
-    let mut answer = json(StatusCode::OK, openapi::document(compression));
-    answer.body_mut().keep(connection.party.take(Purpose::Answers, CHUNK_BYTES));
-    is_compressed(&mut answer, compression);
-    answer
+pub(crate) fn openapi(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
+    let uncompressed = openapi::document(Compression::None);
+    let compression = negotiate::unary_compression(accept_encoding, uncompressed.len());
+    let mut response = json(StatusCode::OK, openapi::document(compression));
+    response
+        .body_mut()
+        .set_charge(connection.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES));
+    set_content_encoding(&mut response, compression);
+    response
 }
 
 /// Returns a response without a body. It has `content-length: 0` if the status allows that header.
 #[must_use]
-pub(crate) fn empty(status: StatusCode) -> Answer {
-    let mut answer = Response::new(Payload::new(Kind::Empty));
-    *answer.status_mut() = status;
-    answer
+pub(crate) fn empty(status: StatusCode) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Empty));
+    *response.status_mut() = status;
+    response
 }
 
 /// Returns a 200 response with a streaming body.
 #[must_use]
-pub(crate) fn streaming(content_type: &'static str, kind: Kind) -> Answer {
-    let mut answer = Response::new(Payload::new(kind));
-    let headers = answer.headers_mut();
+pub(crate) fn streaming(content_type: &'static str, kind: ResponseContent) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(kind));
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-transform"));
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-    answer
+    response
 }
 
 /// Returns an error response, which is always JSON.
 #[must_use]
-pub(crate) fn error(error: &ApiError) -> Answer {
-    let mut answer = Response::new(Payload::new(Kind::Full(error.body_json().into())));
-    *answer.status_mut() = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    answer.headers_mut().insert(CONTENT_TYPE, JSON);
+pub(crate) fn error(error: &ApiError) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Full(error.body_json().into())));
+    *response.status_mut() = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
     if let Some(ms) = error.retry_after_ms {
-        answer.headers_mut().insert(RETRY_AFTER_MS, ms.into());
+        response.headers_mut().insert(RETRY_AFTER_MS, ms.into());
     }
-    answer
+    response
 }
 
 /// Returns the 404 response for an unknown path.
 #[must_use]
-pub(crate) fn no_such_route() -> Answer {
+pub(crate) fn no_such_route() -> HttpResponse {
     json(StatusCode::NOT_FOUND, r#"{"code":"not_found","message":"no such route"}"#)
 }
 
 /// Returns a 405 response that lists the allowed methods.
 #[must_use]
-pub(crate) fn method_not_allowed(allow: &'static str) -> Answer {
+pub(crate) fn method_not_allowed(allow: &'static str) -> HttpResponse {
     let body = format!(r#"{{"code":"method_not_allowed","message":"this route supports only {allow}"}}"#);
-    let mut answer = json(StatusCode::METHOD_NOT_ALLOWED, body);
+    let mut response = json(StatusCode::METHOD_NOT_ALLOWED, body);
     // Every route that supports GET also supports HEAD. GET is always listed first.
     let allow = match allow.strip_prefix("GET") {
         Some(rest) => HeaderValue::try_from(format!("GET, HEAD{rest}")).expect("method names are valid in a header"),
         None => HeaderValue::from_static(allow),
     };
-    answer.headers_mut().insert(ALLOW, allow);
-    answer
+    response.headers_mut().insert(ALLOW, allow);
+    response
 }
 
 /// Returns the 417 response for an HTTP/2 client that waits for `100 Continue`.
 #[must_use]
-pub(crate) fn expectation_failed() -> Answer {
-    let why = r#"{"code":"bad_header","message":"`Expect: 100-continue` is not supported over HTTP/2; omit the `expect` header"}"#;
-    json(StatusCode::EXPECTATION_FAILED, why)
+pub(crate) fn expectation_failed() -> HttpResponse {
+    let body = r#"{"code":"bad_header","message":"`Expect: 100-continue` is not supported over HTTP/2; omit the `expect` header"}"#;
+    json(StatusCode::EXPECTATION_FAILED, body)
 }
 
 /// Returns the 431 response for a head that was parsed. `MonitoredSocket` covers HTTP/1.1 heads that hyper itself
 /// rejects.
 #[must_use]
-pub(crate) fn head_too_large() -> Answer {
-    let why = r#"{"code":"bad_header","message":"the request's head is too large: send fewer headers, or shorter ones (64 KiB in all)"}"#;
-    json(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why)
+pub(crate) fn head_too_large() -> HttpResponse {
+    let body = r#"{"code":"bad_header","message":"the request's head is too large: send fewer headers, or shorter ones (64 KiB in all)"}"#;
+    json(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, body)
 }
 
 /// Removes the body of a response to a HEAD request, and keeps its length.
 #[must_use]
-pub(crate) fn without_body(mut answer: Answer) -> Answer {
-    if let Some(len) = answer.body().size_hint().exact() {
-        answer.headers_mut().insert(CONTENT_LENGTH, len.into());
+pub(crate) fn without_body(mut response: HttpResponse) -> HttpResponse {
+    if let Some(len) = response.body().size_hint().exact() {
+        response.headers_mut().insert(CONTENT_LENGTH, len.into());
     }
-    answer.map(|_| Payload::new(Kind::Empty))
+    response.map(|_| ResponseBody::new(ResponseContent::Empty))
 }
 
 /// Returns a header value as text. A non-ASCII value counts as absent.
@@ -137,49 +139,49 @@ pub(crate) fn header(headers: &HeaderMap, name: impl http::header::AsHeaderName)
 
 /// Compresses a large, complete body with an encoding that the client accepts.
 #[must_use]
-pub(crate) fn compressed(mut answer: Answer, accept_encoding: Option<&str>) -> Answer {
-    let Kind::Full(body) = answer.body().kind() else { return answer };
-    if answer.headers().contains_key(CONTENT_ENCODING) {
-        return answer;
+pub(crate) fn compress(mut response: HttpResponse, accept_encoding: Option<&str>) -> HttpResponse {
+    let ResponseContent::Full(body) = response.body().content() else { return response };
+    if response.headers().contains_key(CONTENT_ENCODING) {
+        return response;
     }
     let compression = negotiate::unary_compression(accept_encoding, body.len());
     if compression == Compression::None {
-        return answer;
+        return response;
     }
-    let Some(small) = Compressor::new(compression).compress(&[body]) else { return answer };
-    answer = answer.map(|payload| payload.recoded(small.into()));
-    is_compressed(&mut answer, compression);
-    answer
+    let Some(compressed_body) = Compressor::new(compression).compress(&[body]) else { return response };
+    response = response.map(|payload| payload.with_bytes(compressed_body.into()));
+    set_content_encoding(&mut response, compression);
+    response
 }
 
 /// Sets the headers that describe the body's compression, if any.
-fn is_compressed(answer: &mut Answer, compression: Compression) {
+fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
     if let Some(coding) = compression.as_str() {
-        answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
-        answer.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
+        response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
     }
 }
 
 /// Adds the CORS headers that let a page from `origin` read the response.
-pub(crate) fn allow_origin(answer: &mut Answer, origin: HeaderValue) {
-    let headers = answer.headers_mut();
+pub(crate) fn allow_origin(response: &mut HttpResponse, origin: HeaderValue) {
+    let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
-    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
     headers.append(VARY, HeaderValue::from_static("origin"));
 }
 
 /// Returns a CORS preflight response that allows the requested method and headers, or `None` if `request` is not a
 /// preflight.
 #[must_use]
-pub(crate) fn preflight(request: &HeaderMap) -> Option<Answer> {
+pub(crate) fn preflight(request: &HeaderMap) -> Option<HttpResponse> {
     let method = request.get(ACCESS_CONTROL_REQUEST_METHOD)?;
-    let mut answer = empty(StatusCode::OK);
-    let headers = answer.headers_mut();
+    let mut response = empty(StatusCode::OK);
+    let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
-    if let Some(wanted) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, wanted.clone());
+    if let Some(requested_headers) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested_headers.clone());
     }
     headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_SECS);
-    Some(answer)
+    Some(response)
 }

@@ -3,51 +3,51 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use api::negotiate::{self, AppendKind, Wire};
+use api::negotiate::{self, AppendKind, BodyEncoding};
 use api::{ApiError, AppendConditions, Code, json, proto};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use model::{BasinName, Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
 
-use super::Front;
-use super::answer::{self, Answer, header};
+use super::Worker;
+use super::answer::{self, HttpResponse, header};
 use super::append_session::AppendSession;
 use super::append_wire::{AppendWire, ack};
-use super::inflow::Inflow;
-use super::ledger::Party;
-use super::limits::{self, BodyLimit, Holds, JSON_BYTES_MAX, PROTO_BYTES_MAX, WholeBody, read_body};
-use super::payload::Kind;
-use super::watch::Connection;
+use super::inflow::RequestBody;
+use super::ledger::BudgetClient;
+use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
+use super::payload::ResponseContent;
+use super::watch::ClientConnection;
 use crate::access::Access;
-use crate::encryption::{self, Sealer};
+use crate::encryption::{self, RecordCipher};
 use crate::meters::Meter;
 use crate::resource::Caller;
-use crate::resource::basins::create_first_basin;
+use crate::resource::basins::auto_create_basin;
 use crate::route;
-use crate::router::{not_deleting, stream_spec};
-use crate::store::unexpected;
+use crate::router::{check_not_deleting, stream_spec};
+use crate::store::unexpected_reply;
 
 /// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
 /// # Errors
 /// The append errors of the S2 API. Once a session is open, its errors are sent in the response body.
 pub(crate) async fn append(
-    front: &Rc<Front>,
-    connection: &Rc<Connection>,
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
-    body: Inflow,
+    body: RequestBody,
     stream: Result<(Arc<BasinInfo>, StreamName), ApiError>,
     access: &Access,
-) -> Result<(usize, Answer), ApiError> {
+) -> Result<(usize, HttpResponse), ApiError> {
     let headers = &parts.headers;
     let kind =
         negotiate::append_kind(header(headers, http::header::CONTENT_TYPE), header(headers, http::header::ACCEPT));
     let (input, output) = match kind {
         Ok(AppendKind::Unary { input, output }) => (input, output),
         Ok(AppendKind::S2s) => {
-            return match open_session(front, connection, headers, body, stream, access).await {
-                Ok(answer) => Ok((route::APPEND_SESSION_ROW, answer)),
+            return match open_session(worker, connection, headers, body, stream, access).await {
+                Ok(response) => Ok((route::APPEND_SESSION_ROW, response)),
                 Err((body, error)) => {
                     tokio::task::spawn_local(limits::drain(body));
                     Err(error)
@@ -60,8 +60,12 @@ pub(crate) async fn append(
         }
     };
     let limit = match input {
-        Wire::Json => BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, holds: Holds::JsonRecords },
-        Wire::Proto => BodyLimit { bytes_max: PROTO_BYTES_MAX, code: Code::BadProto, holds: Holds::Document },
+        BodyEncoding::Json => {
+            BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords }
+        }
+        BodyEncoding::Proto => {
+            BodyLimit { bytes_max: PROTO_BYTES_MAX, code: Code::BadProto, content: BodyContent::Document }
+        }
     };
     let stream = match stream {
         Ok(stream) => stream,
@@ -70,22 +74,23 @@ pub(crate) async fn append(
             return Err(error);
         }
     };
-    let party = connection.party(access, Some(stream.0.id));
-    let WholeBody { bytes, charge: _charge } = whole_body(front, (connection, &party), headers, body, limit).await?;
-    let opening = Opening::of(headers, access)?;
+    let budget_client = connection.budget_client_for(access, Some(stream.0.id));
+    let BufferedBody { bytes, charge: _charge } =
+        read_whole_body(worker, (connection, &budget_client), headers, body, limit).await?;
+    let options = AppendRequestOptions::from_headers(headers, access)?;
     let input = match input {
-        Wire::Json => {
+        BodyEncoding::Json => {
             let input = json::append_input(&bytes, negotiate::format(header(headers, &S2_FORMAT))?)?;
             // The parser copied the records, so the body can be freed.
             drop(bytes);
             input
         }
-        Wire::Proto => proto::append_input(bytes)?,
+        BodyEncoding::Proto => proto::append_input(bytes)?,
     };
-    let ack = ack(&append_batch(front, connection, &stream, &opening, input).await?);
+    let ack = ack(&append_batch(worker, connection, &stream, &options, input).await?);
     let body = match output {
-        Wire::Json => json::append_ack(&ack).into_bytes(),
-        Wire::Proto => proto::append_ack(&ack),
+        BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
+        BodyEncoding::Proto => proto::append_ack(&ack),
     };
     Ok((6, answer::full(StatusCode::OK, output.content_type(), body)))
 }
@@ -95,60 +100,60 @@ pub(crate) async fn append(
 ///
 /// # Errors
 /// See [`append`].
-pub(crate) async fn first_form(
-    front: &Rc<Front>,
-    connection: &Rc<Connection>,
+pub(crate) async fn legacy_append(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
     parts: &Parts,
-    body: Inflow,
+    body: RequestBody,
     (missing, locate): (Option<BasinName>, impl FnOnce() -> Result<(Arc<BasinInfo>, StreamName), ApiError>),
     access: &Access,
-) -> Result<Answer, ApiError> {
+) -> Result<HttpResponse, ApiError> {
     let headers = &parts.headers;
-    let limit = BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, holds: Holds::JsonRecords };
-    let party = connection.party(access, None);
-    let body = whole_body(front, (connection, &party), headers, body, limit).await?;
-    let opening = Opening::of(headers, access)?;
-    let input = json::first_form_input(&body.bytes);
+    let limit = BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords };
+    let budget_client = connection.budget_client_for(access, None);
+    let body = read_whole_body(worker, (connection, &budget_client), headers, body, limit).await?;
+    let options = AppendRequestOptions::from_headers(headers, access)?;
+    let input = json::legacy_append_input(&body.bytes);
     if let Some(basin) = missing {
         input.as_ref().map_err(Clone::clone)?;
-        front.back.meters.account(Meter::operation(Operation::CreateBasin));
-        create_first_basin(front.back.store.by(access), &front.back.router, basin).await?;
+        worker.services.meters.record_account(Meter::operation(Operation::CreateBasin));
+        auto_create_basin(worker.services.shard_client.authorized(access), &worker.services.router, basin).await?;
         // Refresh the metadata, because another node may have created the basin.
-        front.back.know_basin(None).await?;
+        worker.services.refresh_metadata(None).await?;
     }
     let stream = locate()?;
     let input = input?;
-    let appended = append_batch(front, connection, &stream, &opening, input).await?;
-    Ok(answer::json(StatusCode::OK, json::first_form_ack(&ack(&appended))))
+    let appended = append_batch(worker, connection, &stream, &options, input).await?;
+    Ok(answer::json(StatusCode::OK, json::legacy_append_ack(&ack(&appended))))
 }
 
 /// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
-async fn whole_body(
-    front: &Front,
-    whose: (&Rc<Connection>, &Rc<Party>),
+async fn read_whole_body(
+    worker: &Worker,
+    owner: (&Rc<ClientConnection>, &Rc<BudgetClient>),
     headers: &HeaderMap,
-    body: Inflow,
+    body: RequestBody,
     limit: BodyLimit,
-) -> Result<WholeBody, ApiError> {
+) -> Result<BufferedBody, ApiError> {
     let encoding = negotiate::content_encoding(header(headers, http::header::CONTENT_ENCODING));
-    let body = read_body(front, whose, body, encoding.clone().unwrap_or_default(), limit).await?;
+    let body = read_body(worker, owner, body, encoding.clone().unwrap_or_default(), limit).await?;
     encoding?;
     Ok(body)
 }
 
 /// The parameters of an append other than its records.
-pub(crate) struct Opening<'a> {
+pub(crate) struct AppendRequestOptions<'a> {
     headers: &'a HeaderMap,
     access: &'a Access,
     config: StreamConfig,
 }
 
-impl<'a> Opening<'a> {
+impl<'a> AppendRequestOptions<'a> {
     /// Parses the options from HTTP headers or gRPC metadata.
     ///
     /// # Errors
     /// 400 `bad_header`.
-    pub(crate) fn of(headers: &'a HeaderMap, access: &'a Access) -> Result<Self, ApiError> {
+    pub(crate) fn from_headers(headers: &'a HeaderMap, access: &'a Access) -> Result<Self, ApiError> {
         encryption::check_header(headers)?;
         Ok(Self { headers, access, config: stream_config_header(headers)? })
     }
@@ -156,15 +161,15 @@ impl<'a> Opening<'a> {
     /// Copies the headers that [`AppendRequestOptions::from_headers`] reads, to be retained until the stream is known.
     /// The copy is deep, because a shared value would pin the buffer of the entire request head.
     #[must_use]
-    pub(crate) fn kept_of(headers: &HeaderMap) -> HeaderMap {
-        let mut kept = HeaderMap::new();
+    pub(crate) fn copy_relevant_headers(headers: &HeaderMap) -> HeaderMap {
+        let mut copied = HeaderMap::new();
         for name in [&encryption::HEADER, &STREAM_CONFIG] {
             if let Some(value) = headers.get(name) {
                 let copy = HeaderValue::from_bytes(value.as_bytes()).expect("copied from a valid header value");
-                kept.insert(name.clone(), copy);
+                copied.insert(name.clone(), copy);
             }
         }
-        kept
+        copied
     }
 }
 
@@ -173,35 +178,42 @@ impl<'a> Opening<'a> {
 /// # Errors
 /// The append errors of the S2 API.
 pub(crate) async fn append_batch(
-    front: &Rc<Front>,
-    connection: &Connection,
+    worker: &Rc<Worker>,
+    connection: &ClientConnection,
     (basin, stream): &(Arc<BasinInfo>, StreamName),
-    opening: &Opening<'_>,
+    options: &AppendRequestOptions<'_>,
     (batch, conditions): (Batch, AppendConditions),
 ) -> Result<Appended, ApiError> {
-    opening.access.permit_batch(&batch)?;
-    not_deleting(basin)?;
+    options.access.permit_batch(&batch)?;
+    check_not_deleting(basin)?;
     let metered_bytes = batch.metered_bytes().into();
-    front.limits.admit(&front.limits.subject(opening.access.token_id(), &basin.name, stream), metered_bytes)?;
-    let create = creates(basin, opening.access).then(|| stream_spec(basin, &opening.config));
-    let (shard, target) = front.back.router.target(basin, stream.clone());
-    let appended = append_sealed(
-        Caller { back: &front.back, access: opening.access },
-        opening.headers,
+    worker
+        .rate_limiter
+        .admit(&worker.rate_limiter.keys(options.access.token_id(), &basin.name, stream), metered_bytes)?;
+    let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
+    let (shard, target) = worker.services.router.target(basin, stream.clone());
+    let appended = append_with_cipher(
+        Caller { services: &worker.services, access: options.access },
+        options.headers,
         (shard, target),
         (batch, conditions),
         create,
     )
     .await?;
-    front.metrics.appended(&appended, front.back.store.now_us());
-    front.back.meters.appended((basin.id, &basin.name), &connection.counted, &appended, metered_bytes);
+    worker.metrics.record_append(&appended, worker.services.shard_client.now_us());
+    worker.services.meters.record_append(
+        (basin.id, &basin.name),
+        &connection.metered_minutes,
+        &appended,
+        metered_bytes,
+    );
     Ok(appended)
 }
 
 /// Returns true if an append creates a missing stream. This requires the basin's setting and the `append` permission,
 /// but not `create-stream`. A token that may only trim or fence creates nothing.
-fn creates(basin: &BasinInfo, access: &Access) -> bool {
-    basin.config.create_stream_on_append && access.may(Operation::Append)
+fn should_create_stream(basin: &BasinInfo, access: &Access) -> bool {
+    basin.config.create_stream_on_append && access.has_operation(Operation::Append)
 }
 
 /// Appends one batch, encrypted with the cipher of the stream that has the name when the batch arrives.
@@ -211,7 +223,7 @@ fn creates(basin: &BasinInfo, access: &Access) -> bool {
 ///
 /// # Errors
 /// The append errors of the S2 API.
-pub(crate) async fn append_sealed(
+pub(crate) async fn append_with_cipher(
     caller: Caller<'_>,
     headers: &HeaderMap,
     (shard, target): (ShardId, Target),
@@ -225,41 +237,44 @@ pub(crate) async fn append_sealed(
         // Without a key there is only one attempt, so the batch need not be cloned.
         let append =
             Append { target: target.clone(), batch, match_seq_num, fencing_token, create, session: None, origin: None };
-        let reply = caller.store().ask(shard, Op::Append(append)).await?;
-        if let Reply::OtherCipher(stream, cipher) = reply {
-            encryption::sealer(headers, cipher, &target, stream)?;
+        let reply = caller.shard_client().request(shard, Op::Append(append)).await?;
+        if let Reply::CipherMismatch(stream, cipher) = reply {
+            encryption::record_cipher(headers, cipher, &target, stream)?;
             unreachable!("only an encrypted stream rejects a plaintext batch, and the request has no key");
         }
-        let Reply::Appended(appended) = reply else { unexpected("an append", &reply) };
+        let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
         return Ok(appended);
     }
-    let mut found = None;
-    for _ in 0..CIPHER_TRIES_MAX {
-        let (stream, cipher, home) = match found {
-            Some(found) => found,
+    let mut resolved = None;
+    for _ in 0..CIPHER_ATTEMPTS_MAX {
+        let (stream, cipher, location) = match resolved {
+            Some(known) => known,
             None => {
                 let op = Op::OpenSession { target: target.clone(), create: create.clone() };
-                let (reply, home) = caller.store().find(shard, op).await?;
-                let Reply::Opened(stream, cipher) = reply else { unexpected("an open-session request", &reply) };
-                (stream, cipher, home)
+                let (reply, location) = caller.shard_client().request_and_locate(shard, op).await?;
+                let Reply::SessionOpened(stream, cipher) = reply else {
+                    unexpected_reply("an open-session request", &reply)
+                };
+                (stream, cipher, location)
             }
         };
-        let sealed = encryption::sealer(headers, cipher, &target, stream)?.map(|sealer| sealer.seal(&batch));
-        let batch = sealed.transpose()?.unwrap_or_else(|| batch.clone());
+        let encrypted = encryption::record_cipher(headers, cipher, &target, stream)?
+            .map(|record_cipher| record_cipher.encrypt_batch(&batch));
+        let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
         // An encrypted batch is bound to this incarnation. A plaintext batch may go to any incarnation.
         let incarnation = cipher.map(|_| stream);
-        let to = (shard, Target { incarnation, ..target.clone() });
-        let (shard, target) = if incarnation.is_some() { home.place(to) } else { to };
+        let destination = (shard, Target { incarnation, ..target.clone() });
+        let (shard, target) = if incarnation.is_some() { location.redirect(destination) } else { destination };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None };
-        match caller.store().find(shard, Op::Append(append)).await {
+        match caller.shard_client().request_and_locate(shard, Op::Append(append)).await {
             Ok((Reply::Appended(appended), _)) => return Ok(appended),
-            Ok((Reply::OtherCipher(stream, cipher), there)) => {
-                found = Some((stream, cipher, if incarnation.is_some() { home } else { there }));
+            Ok((Reply::CipherMismatch(stream, cipher), new_location)) => {
+                resolved = Some((stream, cipher, if incarnation.is_some() { location } else { new_location }));
             }
-            Ok((reply, _)) => unexpected("an append", &reply),
+            Ok((reply, _)) => unexpected_reply("an append", &reply),
             // The incarnation was deleted, and a new stream may have taken its name.
-            Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => found = None,
+            Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => resolved = None,
             Err(failure) => return Err(failure.into()),
         }
     }
@@ -269,27 +284,27 @@ pub(crate) async fn append_sealed(
 /// Opens an s2s append session. Once the stream is resolved the response is 200, before any frame arrives. On error,
 /// returns the unread request body too.
 async fn open_session(
-    front: &Rc<Front>,
-    connection: &Rc<Connection>,
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
     headers: &HeaderMap,
-    body: Inflow,
+    body: RequestBody,
     stream: Result<(Arc<BasinInfo>, StreamName), ApiError>,
     access: &Access,
-) -> Result<Answer, (Inflow, ApiError)> {
+) -> Result<HttpResponse, (RequestBody, ApiError)> {
     let opened = async {
         let stream = stream?;
-        let opening = Opening::of(headers, access)?;
-        not_deleting(&stream.0)?;
-        let place = front.sessions.enter(&front.watch, connection)?.guarded(access);
+        let options = AppendRequestOptions::from_headers(headers, access)?;
+        check_not_deleting(&stream.0)?;
+        let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
         let (basin, name) = &stream;
-        let place = place.seated(front.limits.seat_for(access.token_id(), &basin.name, name)?);
-        Ok((place, resolve(front, stream, &opening).await?))
+        let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, name)?);
+        Ok((slot, resolve_session_stream(worker, stream, &options).await?))
     };
     match opened.await {
-        Ok((place, (at, sealer))) => {
+        Ok((slot, (target, record_cipher))) => {
             let body = (body, AppendWire::s2s());
-            let session = AppendSession::new(front, connection, place, at, (access, sealer), body);
-            Ok(answer::streaming("s2s/proto", Kind::Append(Box::new(session))))
+            let session = AppendSession::new(worker, connection, slot, target, (access, record_cipher), body);
+            Ok(answer::streaming("s2s/proto", ResponseContent::Append(Box::new(session))))
         }
         Err(error) => Err((body, error)),
     }
@@ -299,19 +314,23 @@ async fn open_session(
 ///
 /// # Errors
 /// The append errors of the S2 API.
-pub(crate) async fn resolve(
-    front: &Front,
+pub(crate) async fn resolve_session_stream(
+    worker: &Worker,
     (basin, stream): (Arc<BasinInfo>, StreamName),
-    opening: &Opening<'_>,
-) -> Result<((ShardId, Target), Option<Sealer>), ApiError> {
-    not_deleting(&basin)?;
-    let create = creates(&basin, opening.access).then(|| stream_spec(&basin, &opening.config));
-    let (shard, target) = front.back.router.target(&basin, stream);
-    let (reply, found) =
-        front.back.store.by(opening.access).find(shard, Op::OpenSession { target: target.clone(), create }).await?;
-    let Reply::Opened(incarnation, cipher) = reply else { unexpected("an open-session request", &reply) };
-    let sealer = encryption::sealer(opening.headers, cipher, &target, incarnation)?;
-    Ok((found.place((shard, Target { incarnation: Some(incarnation), ..target })), sealer))
+    options: &AppendRequestOptions<'_>,
+) -> Result<((ShardId, Target), Option<RecordCipher>), ApiError> {
+    check_not_deleting(&basin)?;
+    let create = should_create_stream(&basin, options.access).then(|| stream_spec(&basin, &options.config));
+    let (shard, target) = worker.services.router.target(&basin, stream);
+    let (reply, location) = worker
+        .services
+        .shard_client
+        .authorized(options.access)
+        .request_and_locate(shard, Op::OpenSession { target: target.clone(), create })
+        .await?;
+    let Reply::SessionOpened(incarnation, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
+    let record_cipher = encryption::record_cipher(options.headers, cipher, &target, incarnation)?;
+    Ok((location.redirect((shard, Target { incarnation: Some(incarnation), ..target })), record_cipher))
 }
 
 /// Parses `s2-stream-config`, the configuration for a stream that this request creates.
@@ -333,7 +352,7 @@ pub(crate) fn stream_config_header(headers: &HeaderMap) -> Result<StreamConfig, 
 
 /// Maximum attempts to encrypt and append a batch. A retry is needed when the stream is recreated concurrently,
 /// possibly with another cipher.
-const CIPHER_TRIES_MAX: usize = 4;
+const CIPHER_ATTEMPTS_MAX: usize = 4;
 
 /// The header with the configuration of a stream that an append creates.
 static STREAM_CONFIG: HeaderName = HeaderName::from_static("s2-stream-config");

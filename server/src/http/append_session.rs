@@ -25,27 +25,27 @@ use http_body::Body;
 use model::{Failure, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
-use super::Front;
+use super::Worker;
 use super::append_wire::{self, AppendWire, ack};
-use super::in_line::InLine;
-use super::inflow::Inflow;
-use super::ledger::chunk::{CHUNK_BYTES, Chunk};
-use super::ledger::{Charge, Purpose};
+use super::in_line::AppendThrottle;
+use super::inflow::RequestBody;
+use super::ledger::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::ledger::{Charge, MemoryCategory};
 use super::limits;
-use super::session::Place;
-use super::watch::Connection;
+use super::session::SessionSlot;
+use super::watch::ClientConnection;
 use crate::access::Access;
-use crate::admission::Subject;
-use crate::encryption::Sealer;
-use crate::phase::Phase;
-use crate::store::{ELECTION_LOOK, ELECTION_TIME_MAX, Pending, Unsent, unexpected};
+use crate::admission::LimitKeys;
+use crate::encryption::RecordCipher;
+use crate::phase::ShutdownPhase;
+use crate::store::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 /// Maximum unacknowledged inputs per session. At the limit the session stops reading.
 const IN_FLIGHT_MAX: usize = 4096;
 /// Slots in the queue to a shard that are reserved for unary requests, regardless of the number of sessions.
-const PLACES_LEFT: usize = 512;
+const RESERVED_QUEUE_SLOTS: usize = 512;
 /// Memory of an in-flight input in addition to its bytes: the request and the slot for its reply.
 const INPUT_OVERHEAD_BYTES: usize = 512;
 /// Size at which coalesced acks are sent as one chunk, in bytes.
@@ -53,56 +53,56 @@ const ACKS_BYTES_MAX: usize = 32 << 10;
 
 /// An open append session.
 pub(crate) struct AppendSession {
-    front: Rc<Front>,
-    connection: Rc<Connection>,
-    place: Place,
+    worker: Rc<Worker>,
+    connection: Rc<ClientConnection>,
+    slot: SessionSlot,
     access: Access,
-    subject: Subject,
+    limit_keys: LimitKeys,
     id: SessionId,
     shard: ShardId,
     target: Target,
-    sealer: Option<Sealer>,
-    input: Input,
+    record_cipher: Option<RecordCipher>,
+    input: RequestBodyState,
     wire: AppendWire,
     /// An input that is delayed by a rate limit. No further input is read meanwhile, which slows the client down.
-    held: Option<(Op, Inputs, InLine)>,
+    throttled: Option<(Op, InputCost, AppendThrottle)>,
     /// Inputs to resend before any new one: an input that found the shard queue full, or the inputs that a former
     /// leader rejected.
-    again: VecDeque<(Op, Inputs)>,
-    election: Option<Election>,
-    in_flight: VecDeque<(Pending, Inputs)>,
+    resend_queue: VecDeque<(Op, InputCost)>,
+    leader_wait: Option<LeaderElectionWait>,
+    in_flight: VecDeque<(PendingReply, InputCost)>,
     in_flight_bytes: u64,
     /// Memory charge for inputs that are in flight, waiting to be sent, or unacknowledged because the client reads no
     /// acks.
-    appends: Charge,
+    appends_charge: Charge,
     /// The bytes that `appends_charge` must cover.
     appends_bytes: usize,
     /// Memory charge for partial inputs in the decoder.
-    unfinished: Charge,
+    buffer_charge: Charge,
     /// The error that ends the session once all earlier inputs are acknowledged.
-    ending: Option<ApiError>,
+    pending_error: Option<ApiError>,
     /// The error that ended the session.
-    ended: Option<ApiError>,
-    over: bool,
+    final_error: Option<ApiError>,
+    is_finished: bool,
 }
 
 /// The amounts that one input counts against the session's limits.
-struct Inputs {
+struct InputCost {
     metered_bytes: u64,
     held_bytes: usize,
     /// A copy of the request, kept in a cluster in case it must be resent to a new leader.
-    copy: Option<Box<Op>>,
+    retry_op: Option<Box<Op>>,
 }
 
 /// The wait for a new leader, while this node knows of none for the stream.
-struct Election {
-    until: Instant,
-    next_look: Pin<Box<Sleep>>,
+struct LeaderElectionWait {
+    deadline: Instant,
+    retry_timer: Pin<Box<Sleep>>,
 }
 
 /// The state of the request body.
-enum Input {
-    Open(Inflow),
+enum RequestBodyState {
+    Open(RequestBody),
     /// No more input will be read.
     Ended,
 }
@@ -111,116 +111,125 @@ impl AppendSession {
     /// Creates a session on a resolved stream.
     #[must_use]
     pub(crate) fn new(
-        front: &Rc<Front>,
-        connection: &Rc<Connection>,
-        place: Place,
+        worker: &Rc<Worker>,
+        connection: &Rc<ClientConnection>,
+        slot: SessionSlot,
         (shard, target): (ShardId, Target),
-        (access, sealer): (&Access, Option<Sealer>),
-        (body, wire): (Inflow, AppendWire),
+        (access, record_cipher): (&Access, Option<RecordCipher>),
+        (body, wire): (RequestBody, AppendWire),
     ) -> Self {
-        let party = connection.party(access, Some(target.basin_id));
+        let budget_client = connection.budget_client_for(access, Some(target.basin_id));
         Self {
-            appends: Charge::new(&party, Purpose::Appends),
+            appends_charge: Charge::new(&budget_client, MemoryCategory::Appends),
             appends_bytes: 0,
-            unfinished: Charge::new(&party, Purpose::Inputs),
-            front: Rc::clone(front),
+            buffer_charge: Charge::new(&budget_client, MemoryCategory::Inputs),
+            worker: Rc::clone(worker),
             connection: Rc::clone(connection),
-            subject: place.subject(),
-            place,
+            limit_keys: slot.limit_keys(),
+            slot,
             access: access.clone(),
-            id: front.back.store.new_session(),
+            id: worker.services.shard_client.new_session(),
             shard,
             target,
-            sealer,
-            input: Input::Open(body),
+            record_cipher,
+            input: RequestBodyState::Open(body),
             wire,
-            held: None,
-            again: VecDeque::new(),
-            election: None,
+            throttled: None,
+            resend_queue: VecDeque::new(),
+            leader_wait: None,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            ending: None,
-            ended: None,
-            over: false,
+            pending_error: None,
+            final_error: None,
+            is_finished: false,
         }
     }
 
     /// Takes the error that ended the session, if any.
-    pub(crate) fn take_ended(&mut self) -> Option<ApiError> {
-        self.ended.take()
+    pub(crate) fn take_error(&mut self) -> Option<ApiError> {
+        self.final_error.take()
     }
 
     /// Polls for the next chunk of the response body.
-    pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Chunk>> {
-        let piece = self.poll_acks(cx);
-        self.appends.settle(self.appends_bytes);
-        self.unfinished.settle(self.wire.held_bytes());
-        if piece.is_pending() {
+    pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<ResponseChunk>> {
+        let chunk = self.poll_acks(cx);
+        self.appends_charge.resize(self.appends_bytes);
+        self.buffer_charge.resize(self.wire.held_bytes());
+        if chunk.is_pending() {
             // The session waits either for the log, or for the client to send the rest of an input.
-            self.appends.is_ours();
+            self.appends_charge.mark_waiting_for_server();
             if self.in_flight.is_empty() {
-                self.unfinished.waits();
+                self.buffer_charge.mark_waiting_for_client();
             } else {
-                self.unfinished.is_ours();
+                self.buffer_charge.mark_waiting_for_server();
             }
             return Poll::Pending;
         }
         // Until the next poll, the session waits for the client.
-        self.appends.moved();
-        piece.map(|piece| {
-            piece.map(|acks| {
-                let charge = self.appends.party().take(Purpose::Acks, acks.capacity() + CHUNK_BYTES);
-                Chunk::new(acks.freeze(), charge)
+        self.appends_charge.record_progress();
+        chunk.map(|chunk| {
+            chunk.map(|acks| {
+                let charge = self
+                    .appends_charge
+                    .budget_client()
+                    .force_charge(MemoryCategory::Acks, acks.capacity() + CHUNK_OVERHEAD_BYTES);
+                ResponseChunk::new(acks.freeze(), charge)
             })
         })
     }
 
     fn poll_acks(&mut self, cx: &mut Context<'_>) -> Poll<Option<BytesMut>> {
-        self.place.polled(cx);
-        if self.over {
+        self.slot.on_poll(cx);
+        if self.is_finished {
             return Poll::Ready(None);
         }
-        self.take_input(cx);
-        let mut piece = self.take_acks(cx);
-        if self.in_flight.is_empty() && self.again.is_empty() {
-            if let Some(error) = self.ending.take() {
-                self.wire.put_end(&mut piece, &self.place.shown(&error));
-                self.ended = Some(error);
-                self.over = true;
-            } else if matches!(self.input, Input::Ended) {
-                self.over = true;
+        self.read_inputs(cx);
+        let mut chunk = self.encode_ready_acks(cx);
+        if self.in_flight.is_empty() && self.resend_queue.is_empty() {
+            if let Some(error) = self.pending_error.take() {
+                self.wire.put_error(&mut chunk, &self.slot.client_error(&error));
+                self.final_error = Some(error);
+                self.is_finished = true;
+            } else if matches!(self.input, RequestBodyState::Ended) {
+                self.is_finished = true;
             }
         }
-        if !piece.is_empty() {
-            self.place.gave();
-            return Poll::Ready(Some(piece));
+        if !chunk.is_empty() {
+            self.slot.on_yield();
+            return Poll::Ready(Some(chunk));
         }
-        if self.over { Poll::Ready(None) } else { Poll::Pending }
+        if self.is_finished { Poll::Ready(None) } else { Poll::Pending }
     }
 
     /// Reads and submits inputs until the body has no data, a limit is reached, or the session ends.
-    fn take_input(&mut self, cx: &mut Context<'_>) {
-        if self.front.back.ending.phase() >= Phase::Ending && matches!(self.input, Input::Open(_)) {
+    fn read_inputs(&mut self, cx: &mut Context<'_>) {
+        if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending
+            && matches!(self.input, RequestBodyState::Open(_))
+        {
             self.end_with(Failure::from(Unavailable::Draining).into());
         }
-        if matches!(self.input, Input::Open(_))
-            && let Err(error) = self.place.check()
+        if matches!(self.input, RequestBodyState::Open(_))
+            && let Err(error) = self.slot.check_token()
         {
             // Earlier appends are still acknowledged.
             self.end_with(error);
         }
-        if !self.submit_again(cx) {
+        if !self.resend_queued(cx) {
             return;
         }
-        if let Some((op, inputs, turn)) = self.held.take() {
-            self.admit(op, inputs, turn, cx);
+        if let Some((op, cost, throttle)) = self.throttled.take() {
+            self.admit(op, cost, throttle, cx);
         }
-        while self.ending.is_none() && self.again.is_empty() && self.held.is_none() && self.has_room() {
+        while self.pending_error.is_none()
+            && self.resend_queue.is_empty()
+            && self.throttled.is_none()
+            && self.can_submit()
+        {
             // Even a session with nothing in flight must not use the reserved slots.
-            if self.front.back.store.places(self.shard) <= PLACES_LEFT {
-                return self.front.back.store.wait_for_room(cx);
+            if self.worker.services.shard_client.free_queue_slots(self.shard) <= RESERVED_QUEUE_SLOTS {
+                return self.worker.services.shard_client.wait_for_queue_space(cx);
             }
-            let Input::Open(body) = &mut self.input else { return };
+            let RequestBodyState::Open(body) = &mut self.input else { return };
             match self.wire.next_input() {
                 Ok(Some(input)) => self.append(input, cx),
                 Err(error) => self.end_with(error),
@@ -229,19 +238,19 @@ impl AppendSession {
                     Poll::Ready(Some(Ok(frame))) => {
                         if let Ok(data) = frame.into_data() {
                             self.wire.push(data);
-                            self.unfinished.moved();
+                            self.buffer_charge.record_progress();
                         }
                     }
                     Poll::Ready(None) => {
                         let finished = self.wire.finish();
-                        self.input = Input::Ended;
+                        self.input = RequestBodyState::Ended;
                         if let Err(error) = finished {
                             self.end_with(error);
                         }
                     }
                     // The client disconnected or reset the stream. Send the remaining acks in case it can still read
                     // them.
-                    Poll::Ready(Some(Err(_))) => self.input = Input::Ended,
+                    Poll::Ready(Some(Err(_))) => self.input = RequestBodyState::Ended,
                 },
             }
         }
@@ -252,29 +261,29 @@ impl AppendSession {
     /// One input is always allowed, so that a worker at its memory limit still makes progress and partial inputs cannot
     /// block each other. More are allowed only while the shard queue has more free slots than this session uses, so n
     /// sessions leave 1/(n + 1) of the slots to unary requests.
-    fn has_room(&self) -> bool {
+    fn can_submit(&self) -> bool {
         self.in_flight.is_empty()
             || (self.in_flight.len() < IN_FLIGHT_MAX
                 && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
-                && self.in_flight.len() < self.front.back.store.places(self.shard)
-                && self.appends.party().has_room(Purpose::Appends, 1)
-                && self.appends.party().has_room(Purpose::Acks, 1))
+                && self.in_flight.len() < self.worker.services.shard_client.free_queue_slots(self.shard)
+                && self.appends_charge.budget_client().can_charge(MemoryCategory::Appends, 1)
+                && self.appends_charge.budget_client().can_charge(MemoryCategory::Acks, 1))
     }
 
-    fn append(&mut self, (mut bytes, mut batch, conditions): append_wire::Input, cx: &mut Context<'_>) {
+    fn append(&mut self, (mut bytes, mut batch, conditions): append_wire::DecodedInput, cx: &mut Context<'_>) {
         if let Err(error) = self.access.permit_batch(&batch) {
             return self.end_with(error);
         }
-        if let Some(sealer) = &self.sealer {
-            batch = match sealer.seal(&batch) {
-                Ok(sealed) => sealed,
+        if let Some(record_cipher) = &self.record_cipher {
+            batch = match record_cipher.encrypt_batch(&batch) {
+                Ok(encrypted) => encrypted,
                 Err(error) => return self.end_with(error),
             };
             bytes = batch.bytes().len();
         }
         let (metered_bytes, held_bytes) = (batch.metered_bytes().into(), bytes + INPUT_OVERHEAD_BYTES);
-        let inputs = Inputs { metered_bytes, held_bytes, copy: None };
-        self.appends_bytes += inputs.held_bytes;
+        let cost = InputCost { metered_bytes, held_bytes, retry_op: None };
+        self.appends_bytes += cost.held_bytes;
         let op = Op::Append(Append {
             target: self.target.clone(),
             batch,
@@ -284,64 +293,64 @@ impl AppendSession {
             session: Some(self.id),
             origin: None,
         });
-        self.admit(op, inputs, InLine::default(), cx);
+        self.admit(op, cost, AppendThrottle::default(), cx);
     }
 
     /// Submits an input as soon as the rate limits of token, basin and stream allow.
-    fn admit(&mut self, op: Op, inputs: Inputs, mut turn: InLine, cx: &mut Context<'_>) {
-        match turn.poll_admitted(&self.front.limits, &self.subject, inputs.metered_bytes, cx) {
-            Poll::Ready(Ok(())) => self.submit(op, inputs, cx),
-            Poll::Ready(Err(limited)) => self.end_with(limited.into()),
-            Poll::Pending => self.held = Some((op, inputs, turn)),
+    fn admit(&mut self, op: Op, cost: InputCost, mut throttle: AppendThrottle, cx: &mut Context<'_>) {
+        match throttle.poll_admitted(&self.worker.rate_limiter, &self.limit_keys, cost.metered_bytes, cx) {
+            Poll::Ready(Ok(())) => self.submit(op, cost, cx),
+            Poll::Ready(Err(exceeded)) => self.end_with(exceeded.into()),
+            Poll::Pending => self.throttled = Some((op, cost, throttle)),
         }
     }
 
     /// Submits the inputs in the resend queue. Returns false if some must still wait.
-    fn submit_again(&mut self, cx: &mut Context<'_>) -> bool {
-        if let Some(election) = self.election.as_mut().filter(|_| !self.again.is_empty())
-            && election.next_look.as_mut().poll(cx).is_pending()
+    fn resend_queued(&mut self, cx: &mut Context<'_>) -> bool {
+        if let Some(leader_wait) = self.leader_wait.as_mut().filter(|_| !self.resend_queue.is_empty())
+            && leader_wait.retry_timer.as_mut().poll(cx).is_pending()
         {
             return false;
         }
-        while let Some((op, inputs)) = self.again.pop_front() {
-            let waits = self.again.len();
-            self.submit(op, inputs, cx);
-            if self.again.len() > waits {
+        while let Some((op, cost)) = self.resend_queue.pop_front() {
+            let queued_count = self.resend_queue.len();
+            self.submit(op, cost, cx);
+            if self.resend_queue.len() > queued_count {
                 return false;
             }
         }
         true
     }
 
-    fn submit(&mut self, mut op: Op, mut inputs: Inputs, cx: &Context<'_>) {
-        if self.front.back.store.has_peers() {
+    fn submit(&mut self, mut op: Op, mut cost: InputCost, cx: &Context<'_>) {
+        if self.worker.services.shard_client.has_peers() {
             // The session ID changes after a leader change, so set the current one.
             if let Op::Append(append) = &mut op {
                 append.session = Some(self.id);
             }
-            inputs.copy = Some(Box::new(op.clone()));
+            cost.retry_op = Some(Box::new(op.clone()));
         }
-        match self.front.back.store.by(&self.access).submit(self.shard, op) {
+        match self.worker.services.shard_client.authorized(&self.access).submit(self.shard, op) {
             Ok(pending) => {
-                self.in_flight_bytes += inputs.metered_bytes;
-                self.in_flight.push_back((pending, inputs));
+                self.in_flight_bytes += cost.metered_bytes;
+                self.in_flight.push_back((pending, cost));
             }
-            Err(Unsent::Full(op)) => {
-                self.front.back.store.wait_for_room(cx);
-                self.again.push_front((*op, inputs));
+            Err(SubmitError::QueueFull(op)) => {
+                self.worker.services.shard_client.wait_for_queue_space(cx);
+                self.resend_queue.push_front((*op, cost));
             }
-            Err(Unsent::Refused(why)) => self.end_with(why.into()),
+            Err(SubmitError::Unauthorized(reason)) => self.end_with(reason.into()),
         }
     }
 
     /// Encodes all acks that are ready.
-    fn take_acks(&mut self, cx: &mut Context<'_>) -> BytesMut {
+    fn encode_ready_acks(&mut self, cx: &mut Context<'_>) -> BytesMut {
         let mut acks = BytesMut::new();
-        let reconnect_advised = self.front.back.ending.phase() > Phase::Serving;
-        while let Some((pending, inputs)) = self.in_flight.front_mut() {
+        let reconnect_advised = self.worker.services.shutdown.phase() > ShutdownPhase::Serving;
+        while let Some((pending, cost)) = self.in_flight.front_mut() {
             let Poll::Ready(reply) = Pin::new(pending).poll(cx) else { break };
-            let (metered_bytes, held_bytes) = (inputs.metered_bytes, inputs.held_bytes);
-            if self.is_for_another_leader(&reply) && self.begin_anew(cx) {
+            let (metered_bytes, held_bytes) = (cost.metered_bytes, cost.held_bytes);
+            if self.is_leader_change(&reply) && self.prepare_resend(cx) {
                 break;
             }
             self.appends_bytes -= held_bytes;
@@ -351,16 +360,21 @@ impl AppendSession {
                 self.fail(failure);
                 break;
             }
-            if matches!(reply, Reply::OtherCipher(..)) {
+            if matches!(reply, Reply::CipherMismatch(..)) {
                 // The stream was recreated after the session opened. The batch was not appended.
                 self.fail(Unavailable::Conflict.into());
                 break;
             }
-            let Reply::Appended(appended) = reply else { unexpected("an append", &reply) };
-            self.election = None;
-            self.front.metrics.appended(&appended, self.front.back.store.now_us());
+            let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
+            self.leader_wait = None;
+            self.worker.metrics.record_append(&appended, self.worker.services.shard_client.now_us());
             let basin = (self.target.basin_id, &self.target.basin);
-            self.front.back.meters.appended(basin, &self.connection.counted, &appended, metered_bytes);
+            self.worker.services.meters.record_append(
+                basin,
+                &self.connection.metered_minutes,
+                &appended,
+                metered_bytes,
+            );
             self.wire.put_ack(&mut acks, &ack(&appended), reconnect_advised);
             if acks.len() >= ACKS_BYTES_MAX {
                 break;
@@ -373,53 +387,54 @@ impl AppendSession {
     ///
     /// A leadership change also poisons the session, so a node that regains leadership rejects its inputs with
     /// `SessionPoisoned`. A poisoning by an earlier input is ruled out, because that failure would have arrived first.
-    fn is_for_another_leader(&self, reply: &Reply) -> bool {
-        let Reply::Failed(Failure::Unavailable(why)) = reply else { return false };
-        self.front.back.store.has_peers() && matches!(why, Unavailable::NotLeading | Unavailable::SessionPoisoned)
+    fn is_leader_change(&self, reply: &Reply) -> bool {
+        let Reply::Failed(Failure::Unavailable(reason)) = reply else { return false };
+        self.worker.services.shard_client.has_peers()
+            && matches!(reason, Unavailable::NotLeader | Unavailable::SessionPoisoned)
     }
 
     /// Queues all in-flight inputs for resending under a new session ID, after a non-leader rejected the first and
     /// therefore all of them. Returns false if there has been no leader for too long.
-    fn begin_anew(&mut self, cx: &mut Context<'_>) -> bool {
+    fn prepare_resend(&mut self, cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
-        let until = self.election.as_ref().map_or(now + ELECTION_TIME_MAX, |election| election.until);
-        if now >= until {
+        let deadline = self.leader_wait.as_ref().map_or(now + ELECTION_TIME_MAX, |leader_wait| leader_wait.deadline);
+        if now >= deadline {
             return false;
         }
-        let mut next_look = Box::pin(tokio::time::sleep(ELECTION_LOOK));
+        let mut retry_timer = Box::pin(tokio::time::sleep(ELECTION_RETRY_INTERVAL));
         // Poll once to register the waker, in case the session is not polled again before the timer fires.
-        let _ = next_look.as_mut().poll(cx);
-        self.election = Some(Election { until, next_look });
-        self.front.back.store.end_session(self.shard, self.id);
-        self.id = self.front.back.store.new_session();
-        let refused = self.in_flight.drain(..).map(|(_, mut inputs)| {
-            let op = inputs.copy.take().expect("inputs are copied in a cluster");
-            (*op, inputs)
+        let _ = retry_timer.as_mut().poll(cx);
+        self.leader_wait = Some(LeaderElectionWait { deadline, retry_timer });
+        self.worker.services.shard_client.end_session(self.shard, self.id);
+        self.id = self.worker.services.shard_client.new_session();
+        let rejected = self.in_flight.drain(..).map(|(_, mut cost)| {
+            let op = cost.retry_op.take().expect("inputs are copied in a cluster");
+            (*op, cost)
         });
-        self.again = refused.chain(std::mem::take(&mut self.again)).collect();
+        self.resend_queue = rejected.chain(std::mem::take(&mut self.resend_queue)).collect();
         self.in_flight_bytes = 0;
         true
     }
 
     /// Ends the session after a failed input. Later inputs are poisoned and get no ack.
     fn fail(&mut self, failure: Failure) {
-        self.held = None;
+        self.throttled = None;
         self.in_flight.clear();
         self.in_flight_bytes = 0;
         self.appends_bytes = 0;
-        self.again.clear();
-        self.ending = None;
+        self.resend_queue.clear();
+        self.pending_error = None;
         self.end_with(failure.into());
     }
 
     /// Stops reading input and records `error`, unless an earlier error is recorded. An input that waits for a rate
     /// limit is dropped.
     fn end_with(&mut self, error: ApiError) {
-        if let Some((_, inputs, _)) = self.held.take() {
-            self.appends_bytes -= inputs.held_bytes;
+        if let Some((_, cost, _)) = self.throttled.take() {
+            self.appends_bytes -= cost.held_bytes;
         }
-        self.ending.get_or_insert(error);
-        if let Input::Open(body) = std::mem::replace(&mut self.input, Input::Ended) {
+        self.pending_error.get_or_insert(error);
+        if let RequestBodyState::Open(body) = std::mem::replace(&mut self.input, RequestBodyState::Ended) {
             tokio::task::spawn_local(limits::drain(body));
         }
     }
@@ -427,6 +442,6 @@ impl AppendSession {
 
 impl Drop for AppendSession {
     fn drop(&mut self) {
-        self.front.back.store.end_session(self.shard, self.id);
+        self.worker.services.shard_client.end_session(self.shard, self.id);
     }
 }

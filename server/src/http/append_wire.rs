@@ -33,7 +33,7 @@ pub(crate) struct GrpcInputs {
 }
 
 /// A decoded input: its encoded size in bytes, its records and its conditions.
-pub(crate) type Input = (usize, Batch, AppendConditions);
+pub(crate) type DecodedInput = (usize, Batch, AppendConditions);
 
 impl AppendWire {
     /// Creates an s2s codec at the start of the body.
@@ -61,7 +61,7 @@ impl AppendWire {
     ///
     /// # Errors
     /// 400 or 422. Decoding cannot continue afterwards.
-    pub(crate) fn next_input(&mut self) -> Result<Option<Input>, ApiError> {
+    pub(crate) fn next_input(&mut self) -> Result<Option<DecodedInput>, ApiError> {
         match self {
             Self::S2s(decoder) => match decoder.next_frame()? {
                 None => Ok(None),
@@ -106,14 +106,14 @@ impl AppendWire {
             }
             // gRPC signals a shutdown with GOAWAY instead of a flag. Acks are too small to compress.
             Self::Grpc(_) => {
-                let ack = append::append_response(ack).framed(&mut Compressor::new(Compression::None));
+                let ack = append::append_response(ack).into_frame(&mut Compressor::new(Compression::None));
                 out.extend_from_slice(&ack);
             }
         }
     }
 
     /// Encodes the error that ends the session into `out`. Does nothing for gRPC, which sends the error in trailers.
-    pub(crate) fn put_end(&self, out: &mut BytesMut, error: &ApiError) {
+    pub(crate) fn put_error(&self, out: &mut BytesMut, error: &ApiError) {
         match self {
             Self::S2s(_) => out.extend_from_slice(&s2s::terminal(error)),
             Self::Grpc(_) => {}
@@ -122,7 +122,7 @@ impl AppendWire {
 }
 
 impl GrpcInputs {
-    fn next(&mut self) -> Result<Option<Input>, ApiError> {
+    fn next(&mut self) -> Result<Option<DecodedInput>, ApiError> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }

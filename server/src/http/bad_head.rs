@@ -6,7 +6,7 @@
 /// Returns the replacement for `written` if hyper generated that response. Millrace's own responses with these statuses
 /// always have a body.
 #[must_use]
-pub(super) fn explained(written: &[u8]) -> Option<&'static [u8]> {
+pub(super) fn replacement_response(written: &[u8]) -> Option<&'static [u8]> {
     // This runs on every write, and one byte rules out nearly all of them.
     if written.get(STATUS_AT) != Some(&b'4') || !written.starts_with(b"HTTP/1.1 4") {
         return None;
@@ -37,10 +37,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_of_hypers_own_are_found_and_no_others() {
-        let own = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\ndate: x\r\n\r\n";
-        assert_eq!(explained(own), Some(HEAD_TOO_LARGE));
-        for ours in [
+    fn only_responses_generated_by_hyper_are_replaced() {
+        let from_hyper = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\ndate: x\r\n\r\n";
+        assert_eq!(replacement_response(from_hyper), Some(HEAD_TOO_LARGE));
+        for from_millrace in [
             b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\ncontent-length: 40\r\n\r\n".as_slice(),
             b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n",
             b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n",
@@ -48,14 +48,14 @@ mod tests {
             b"",
             &[b'4'; 100],
         ] {
-            assert_eq!(explained(ours), None);
+            assert_eq!(replacement_response(from_millrace), None);
         }
     }
 
     #[test]
-    fn answers_by_hand_are_well_formed() {
-        for answer in [NOT_HTTP, TARGET_TOO_LONG, HEAD_TOO_LARGE] {
-            let text = std::str::from_utf8(answer).expect("text");
+    fn canned_responses_are_well_formed() {
+        for response in [NOT_HTTP, TARGET_TOO_LONG, HEAD_TOO_LARGE] {
+            let text = std::str::from_utf8(response).expect("text");
             let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");
             assert!(head.ends_with(&format!("content-length: {}", body.len())), "{}", body.len());
             let body: serde_json::Value = serde_json::from_str(body).expect("JSON");

@@ -13,18 +13,18 @@ use tokio::time::Instant;
 pub(crate) struct CatchUpRate {
     bytes_per_second: NonZeroU64,
     /// The time at which the bytes delivered so far are within the rate.
-    paid_at: Cell<Instant>,
+    next_free_at: Cell<Instant>,
 }
 
 /// The limiter state of a session that has not reached the tail yet.
 pub(super) struct CatchUp {
     rate: Rc<CatchUpRate>,
-    begun: Progress,
+    start: CatchUpProgress,
 }
 
 /// The position of a session and the tail of its stream.
 #[derive(Clone, Copy)]
-pub(super) struct Progress {
+pub(super) struct CatchUpProgress {
     pub(super) next_seq_num: u64,
     pub(super) tail_seq_num: u64,
 }
@@ -34,29 +34,29 @@ impl CatchUpRate {
     #[must_use]
     pub(crate) fn new(bytes_per_second: u64) -> Option<Rc<Self>> {
         let bytes_per_second = NonZeroU64::new(bytes_per_second)?;
-        Some(Rc::new(Self { bytes_per_second, paid_at: Cell::new(Instant::now()) }))
+        Some(Rc::new(Self { bytes_per_second, next_free_at: Cell::new(Instant::now()) }))
     }
 }
 
 impl CatchUp {
-    pub(super) const fn new(rate: Rc<CatchUpRate>, begun: Progress) -> Self {
-        Self { rate, begun }
+    pub(super) const fn new(rate: Rc<CatchUpRate>, start: CatchUpProgress) -> Self {
+        Self { rate, start }
     }
 
     /// Records a read of `bytes` and returns the time at which the session may read again.
     ///
     /// A session is not delayed while it has read fewer than twice as many records as were appended since it started.
-    pub(super) fn got(&self, now: Instant, bytes: usize, at: Progress) -> Instant {
-        let read = at.next_seq_num.saturating_sub(self.begun.next_seq_num);
-        if read / 2 < at.tail_seq_num.saturating_sub(self.begun.tail_seq_num) {
+    pub(super) fn record_read(&self, now: Instant, bytes: usize, progress: CatchUpProgress) -> Instant {
+        let read = progress.next_seq_num.saturating_sub(self.start.next_seq_num);
+        if read / 2 < progress.tail_seq_num.saturating_sub(self.start.tail_seq_num) {
             // Do not charge the shared limiter either, or this session could starve the others.
             return now;
         }
-        let CatchUpRate { bytes_per_second, paid_at } = &*self.rate;
-        let takes = Duration::from_micros(bytes as u64 * 1_000_000 / *bytes_per_second);
-        let turn = paid_at.get().max(now);
-        paid_at.set((turn + takes).min(now + PAUSE_MAX));
-        turn
+        let CatchUpRate { bytes_per_second, next_free_at } = &*self.rate;
+        let duration = Duration::from_micros(bytes as u64 * 1_000_000 / *bytes_per_second);
+        let resume_at = next_free_at.get().max(now);
+        next_free_at.set((resume_at + duration).min(now + PAUSE_MAX));
+        resume_at
     }
 }
 
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_share_the_rate_unless_they_would_never_arrive_or_be_given_up() {
+    fn sessions_share_the_rate_unless_they_would_fall_behind_or_time_out() {
         let rate = CatchUpRate::new(1000).expect("a limit");
         let now = Instant::now();
         let pause_ms = |bytes, next_seq_num, tail_seq_num| {
-            let session = CatchUp::new(Rc::clone(&rate), Progress { next_seq_num: 0, tail_seq_num: 100 });
-            (session.got(now, bytes, Progress { next_seq_num, tail_seq_num }) - now).as_millis()
+            let session = CatchUp::new(Rc::clone(&rate), CatchUpProgress { next_seq_num: 0, tail_seq_num: 100 });
+            (session.record_read(now, bytes, CatchUpProgress { next_seq_num, tail_seq_num }) - now).as_millis()
         };
         assert_eq!([pause_ms(500, 10, 100), pause_ms(200, 10, 100), pause_ms(100, 10, 105)], [0, 500, 700]);
         assert_eq!(pause_ms(1 << 20, 10, 106), 0, "the tail advances too fast for throttling");

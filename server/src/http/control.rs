@@ -11,17 +11,17 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use model::{BasinName, ResolvedStreamConfig, StreamName};
 
-use super::Front;
-use super::answer::{self, Answer, header};
+use super::Worker;
+use super::answer::{self, HttpResponse, header};
 use super::usage;
 use crate::access::Access;
 use crate::resource::{Caller, request_token};
 use crate::route::decode_segment;
 
 /// A control-plane request with its complete body.
-pub(crate) struct Request<'a> {
+pub(crate) struct ControlRequest<'a> {
     /// The worker that received the request.
-    pub(crate) front: &'a Rc<Front>,
+    pub(crate) worker: &'a Rc<Worker>,
     /// The request head.
     pub(crate) parts: &'a Parts,
     /// The request body.
@@ -30,9 +30,9 @@ pub(crate) struct Request<'a> {
     pub(crate) access: Access,
 }
 
-impl Request<'_> {
+impl ControlRequest<'_> {
     pub(super) fn caller(&self) -> Caller<'_> {
-        Caller { back: &self.front.back, access: &self.access }
+        Caller { services: &self.worker.services, access: &self.access }
     }
 
     fn headers(&self) -> &HeaderMap {
@@ -55,20 +55,20 @@ impl Request<'_> {
     ///
     /// # Errors
     /// This and the following handlers return the errors that the S2 API defines.
-    pub(crate) async fn basins(&self) -> Result<Answer, ApiError> {
+    pub(crate) async fn basins(&self) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
             let (basins, has_more) = self.caller().list_basins(ListQuery::parse_basins(self.query())?);
-            let basins: Vec<_> = basins.iter().map(|b| self.shown_basin(b)).collect();
+            let basins: Vec<_> = basins.iter().map(|b| self.basin_to_json(b)).collect();
             return Ok(answer::json(StatusCode::OK, json::basin_list(&basins, has_more)));
         }
         let token = request_token(self.headers())?;
-        let wanted = json::parse_create_basin(self.required_json()?)?;
-        let (basin, provision) = self.caller().create_basin(wanted, token).await?;
-        Ok(provisioned(StatusCode::CREATED, provision, json::basin_info(&self.shown_basin(&basin))))
+        let spec = json::parse_create_basin(self.required_json()?)?;
+        let (basin, provision) = self.caller().create_basin(spec, token).await?;
+        Ok(provision_response(StatusCode::CREATED, provision, json::basin_info(&self.basin_to_json(&basin))))
     }
 
     /// Handles `/basins/{basin}`.
-    pub(crate) async fn basin(&self, segment: &str) -> Result<Answer, ApiError> {
+    pub(crate) async fn basin(&self, segment: &str) -> Result<HttpResponse, ApiError> {
         let name = basin_name(segment)?;
         match self.parts.method {
             Method::GET => {
@@ -76,9 +76,13 @@ impl Request<'_> {
                 Ok(answer::json(StatusCode::OK, json::basin_config(&config)))
             }
             Method::PUT => {
-                let wanted = json::parse_ensure_basin(self.optional_json()?)?;
-                let (basin, provision) = self.caller().ensure_basin(name, wanted).await?;
-                Ok(provisioned(ensured(provision), provision, json::basin_info(&self.shown_basin(&basin))))
+                let spec = json::parse_ensure_basin(self.optional_json()?)?;
+                let (basin, provision) = self.caller().ensure_basin(name, spec).await?;
+                Ok(provision_response(
+                    ensure_status(provision),
+                    provision,
+                    json::basin_info(&self.basin_to_json(&basin)),
+                ))
             }
             Method::PATCH => {
                 let change = json::parse_basin_reconfiguration(self.required_json()?)?;
@@ -93,31 +97,31 @@ impl Request<'_> {
     }
 
     /// Handles `/streams`.
-    pub(crate) async fn streams(&self, basin: &BasinInfo) -> Result<Answer, ApiError> {
+    pub(crate) async fn streams(&self, basin: &BasinInfo) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
             let page = ListQuery::parse_streams(self.query())?;
             let (streams, has_more) = self.caller().list_streams(basin, page).await?;
             return Ok(answer::json(StatusCode::OK, json::stream_list(&streams, has_more)));
         }
         let token = request_token(self.headers())?;
-        let wanted = json::parse_create_stream(self.required_json()?)?;
-        let name = self.access.stream_in(wanted.stream).map_err(|e| ApiError::new(Code::BadJson, e.0))?;
-        let (stream, provision) = self.caller().create_stream(basin, (name, wanted.config), token).await?;
-        Ok(provisioned(StatusCode::CREATED, provision, json::stream_info(&stream)))
+        let spec = json::parse_create_stream(self.required_json()?)?;
+        let name = self.access.add_stream_prefix(spec.stream).map_err(|e| ApiError::new(Code::BadJson, e.0))?;
+        let (stream, provision) = self.caller().create_stream(basin, (name, spec.config), token).await?;
+        Ok(provision_response(StatusCode::CREATED, provision, json::stream_info(&stream)))
     }
 
     /// Handles `/streams/{stream}`.
-    pub(crate) async fn stream(&self, basin: &BasinInfo, name: StreamName) -> Result<Answer, ApiError> {
+    pub(crate) async fn stream(&self, basin: &BasinInfo, name: StreamName) -> Result<HttpResponse, ApiError> {
         match self.parts.method {
-            Method::GET => Ok(stream_config(&*self.caller().stream_config(basin, name).await?)),
+            Method::GET => Ok(stream_config_response(&*self.caller().stream_config(basin, name).await?)),
             Method::PUT => {
                 let config = json::parse_ensure_stream(self.optional_json()?)?;
                 let (stream, provision) = self.caller().ensure_stream(basin, (name, config)).await?;
-                Ok(provisioned(ensured(provision), provision, json::stream_info(&stream)))
+                Ok(provision_response(ensure_status(provision), provision, json::stream_info(&stream)))
             }
             Method::PATCH => {
                 let change = json::parse_stream_reconfiguration(self.required_json()?)?;
-                Ok(stream_config(&*self.caller().reconfigure_stream(basin, name, change).await?))
+                Ok(stream_config_response(&*self.caller().reconfigure_stream(basin, name, change).await?))
             }
             _ => {
                 self.caller().delete_stream(basin, name).await?;
@@ -127,7 +131,11 @@ impl Request<'_> {
     }
 
     /// Handles `/metrics` of the account, a basin or a stream.
-    pub(crate) async fn usage(&self, basin: Option<BasinName>, stream: Option<StreamName>) -> Result<Answer, ApiError> {
+    pub(crate) async fn usage(
+        &self,
+        basin: Option<BasinName>,
+        stream: Option<StreamName>,
+    ) -> Result<HttpResponse, ApiError> {
         let metrics = match (basin, stream) {
             (None, _) => usage::account(self.caller(), self.query()).await?,
             (Some(basin), None) => usage::basin(self.caller(), basin, self.query()).await?,
@@ -137,27 +145,30 @@ impl Request<'_> {
     }
 
     /// Handles `/locations`.
-    pub(crate) fn locations(&self) -> Answer {
-        answer::json(StatusCode::OK, json::location_list(&[self.shown_location()]))
+    pub(crate) fn locations(&self) -> HttpResponse {
+        answer::json(StatusCode::OK, json::location_list(&[self.location_to_json()]))
     }
 
     /// Handles `/locations/default`. The server has one location, and PUT accepts only that one.
-    pub(crate) fn default_location(&self) -> Result<Answer, ApiError> {
+    pub(crate) fn default_location(&self) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::PUT {
             self.caller().check_location(Some(&json::parse_location(self.required_json()?)?))?;
         }
-        Ok(answer::json(StatusCode::OK, json::location_info(&self.shown_location())))
+        Ok(answer::json(StatusCode::OK, json::location_info(&self.location_to_json())))
     }
 
-    fn shown_location(&self) -> json::LocationInfo {
-        let back = &self.front.back;
-        json::LocationInfo { name: Arc::clone(&back.location), storage_classes: Arc::clone(&back.storage_classes) }
+    fn location_to_json(&self) -> json::LocationInfo {
+        let services = &self.worker.services;
+        json::LocationInfo {
+            name: Arc::clone(&services.location),
+            storage_classes: Arc::clone(&services.storage_classes),
+        }
     }
 
-    fn shown_basin(&self, basin: &BasinInfo) -> json::BasinInfo {
+    fn basin_to_json(&self, basin: &BasinInfo) -> json::BasinInfo {
         json::BasinInfo {
             name: basin.name.clone(),
-            location: Some(Arc::clone(&self.front.back.location)),
+            location: Some(Arc::clone(&self.worker.services.location)),
             created_at_ms: basin.created_at_ms,
             deleted_at_ms: basin.deleted_at_ms,
         }
@@ -180,24 +191,24 @@ pub(crate) fn stream_name(segment: &str) -> Result<StreamName, ApiError> {
     StreamName::try_from(&*decode_segment(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0))
 }
 
-const fn ensured(provision: Provision) -> StatusCode {
+const fn ensure_status(provision: Provision) -> StatusCode {
     match provision {
         Provision::Created => StatusCode::CREATED,
         Provision::Updated | Provision::Noop => StatusCode::OK,
     }
 }
 
-fn provisioned(status: StatusCode, provision: Provision, body: String) -> Answer {
+fn provision_response(status: StatusCode, provision: Provision, body: String) -> HttpResponse {
     let result = match provision {
         Provision::Created => "created",
         Provision::Updated => "updated",
         Provision::Noop => "noop",
     };
-    let mut answer = answer::json(status, body);
-    answer.headers_mut().insert("s2-provision-result", HeaderValue::from_static(result));
-    answer
+    let mut response = answer::json(status, body);
+    response.headers_mut().insert("s2-provision-result", HeaderValue::from_static(result));
+    response
 }
 
-fn stream_config(config: &ResolvedStreamConfig) -> Answer {
+fn stream_config_response(config: &ResolvedStreamConfig) -> HttpResponse {
     answer::json(StatusCode::OK, json::resolved_stream_config(config))
 }

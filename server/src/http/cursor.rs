@@ -15,11 +15,11 @@ use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, Reply, T
 use model::{Failure, Position, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
-use super::catch_up::{CatchUp, CatchUpRate, Progress};
-use super::ledger::{Charge, Party, Purpose, Turn};
+use super::catch_up::{CatchUp, CatchUpProgress, CatchUpRate};
+use super::ledger::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 use crate::access::Access;
 use crate::store::leader_wait::LeaderWait;
-use crate::store::{ELECTION_LOOK, Pending, Store, Unsent, unexpected};
+use crate::store::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
 
 /// Maximum batches in one read reply from a shard.
 pub(crate) const READ_BATCHES: usize = 4;
@@ -38,7 +38,7 @@ const HEARTBEAT_SLOTS: u64 = 54;
 
 /// The time that a read may wait at the tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wait {
+pub(crate) enum TailWait {
     /// The read ends at the tail.
     Never,
     /// The read waits this long after it reached the tail or delivered its last batch.
@@ -48,7 +48,7 @@ pub(crate) enum Wait {
 }
 
 /// The next output of a cursor.
-pub(crate) enum Step {
+pub(crate) enum ReadStep {
     /// Records and their memory charge. Includes the tail if the records came from following or reach the tail.
     Batch(ReadBatch, Option<Position>, Charge),
     /// No new records. The session is alive and at this tail.
@@ -60,24 +60,24 @@ pub(crate) enum Step {
 }
 
 /// The state of a streaming read.
-pub(crate) struct Cursor {
-    store: Store,
+pub(crate) struct ReadCursor {
+    shard_client: ShardClient,
     /// The client's permissions.
     access: Access,
-    party: Rc<Party>,
+    budget_client: Rc<BudgetClient>,
     shard: ShardId,
     target: Target,
     limits: ReadLimits,
-    wait: Wait,
-    state: State,
+    wait: TailWait,
+    state: ReadCursorState,
     /// The next sequence number to fetch, after all records in `ready`.
     next_seq_num: u64,
     tail: Position,
     ready: VecDeque<(ReadBatch, Option<Position>)>,
     /// Memory charge for the batches in `ready`.
-    held: Charge,
+    ready_charge: Charge,
     /// The cursor's entry in the memory wait queue.
-    turn: Turn,
+    memory_waiter: MemoryWaiter,
     heartbeat_due: bool,
     /// Fires at or before the next heartbeat or the end of the wait.
     timer: Pin<Box<Sleep>>,
@@ -90,33 +90,33 @@ pub(crate) struct Cursor {
     catch_up: Option<CatchUp>,
 }
 
-enum State {
+enum ReadCursorState {
     /// Waiting for memory before the next fetch.
-    Catching,
+    AwaitingMemory,
     /// A fetch is in flight, with its memory reserved.
-    Fetching(Pending, Charge),
+    Fetching(PendingReply, Charge),
     /// The queue to the shard was full.
-    Refused,
+    QueueFull,
     /// Waiting until this timer fires, because of a leader change or the catch-up rate limit.
     Paused(Pin<Box<Sleep>>),
     /// At the tail. Following starts only after the client has consumed all pending data. Otherwise a reply could sit
     /// here without being charged to the memory budget.
     AtTail,
     /// A follow request is waiting for new records.
-    Following(Pending),
+    Following(PendingReply),
     /// The access token was revoked or has expired, or may have been revoked.
-    Unwelcome(Failure),
-    Over,
+    Unauthorized(Failure),
+    Finished,
 }
 
-impl Cursor {
+impl ReadCursor {
     /// Creates a cursor that continues after the first reply. `target` includes the stream's incarnation.
     #[must_use]
     pub(crate) fn new(
-        (store, access): (&Store, &Access),
-        party: &Rc<Party>,
+        (shard_client, access): (&ShardClient, &Access),
+        budget_client: &Rc<BudgetClient>,
         (shard, target): (ShardId, Target),
-        (limits, wait): (ReadLimits, Wait),
+        (limits, wait): (ReadLimits, TailWait),
         first: (Charge, ReadReply),
         rate: Option<Rc<CatchUpRate>>,
         connection_id: u64,
@@ -124,19 +124,19 @@ impl Cursor {
         let now = Instant::now();
         let (charge, first) = first;
         let mut cursor = Self {
-            store: store.clone(),
+            shard_client: shard_client.clone(),
             access: access.clone(),
-            party: Rc::clone(party),
+            budget_client: Rc::clone(budget_client),
             shard,
             target,
             limits,
             wait,
-            state: State::Catching,
+            state: ReadCursorState::AwaitingMemory,
             next_seq_num: 0,
             tail: Position::ZERO,
             ready: VecDeque::new(),
-            held: Charge::new(party, Purpose::Sessions),
-            turn: Turn::patient(),
+            ready_charge: Charge::new(budget_client, MemoryCategory::Sessions),
+            memory_waiter: MemoryWaiter::with_delayed_eviction(),
             heartbeat_due: false,
             timer: Box::pin(tokio::time::sleep_until(now + Duration::from_micros(HEARTBEAT_PERIOD_US))),
             heartbeat_at: now,
@@ -145,23 +145,23 @@ impl Cursor {
             leader_wait: LeaderWait::new(LEADERLESS_TIME_MAX),
             catch_up: rate.map(|rate| CatchUp::new(rate, progress(&first))),
         };
-        cursor.absorb(first, Some(charge));
+        cursor.buffer_reply(first, Some(charge));
         cursor
     }
 
     /// Schedules an immediate heartbeat if the session is at the tail.
     pub(crate) fn heartbeat_now(&mut self) {
-        self.heartbeat_due |= matches!(self.state, State::AtTail | State::Following(_));
+        self.heartbeat_due |= matches!(self.state, ReadCursorState::AtTail | ReadCursorState::Following(_));
     }
 
     /// Returns the budget client that the cursor's memory is charged to.
-    pub(crate) const fn party(&self) -> &Rc<Party> {
-        &self.party
+    pub(crate) const fn budget_client(&self) -> &Rc<BudgetClient> {
+        &self.budget_client
     }
 
     /// Returns the memory charge for the buffered batches.
-    pub(crate) const fn held(&mut self) -> &mut Charge {
-        &mut self.held
+    pub(crate) const fn ready_charge(&mut self) -> &mut Charge {
+        &mut self.ready_charge
     }
 
     /// Returns the tail if all records before it have been read.
@@ -171,78 +171,79 @@ impl Cursor {
 
     /// Polls for the next step. The cursor does not follow the tail until `has_taken_all` is true, so the caller must
     /// poll again once the client has consumed its data.
-    pub(crate) fn poll_step(&mut self, has_taken_all: bool, cx: &mut Context<'_>) -> Poll<Step> {
+    pub(crate) fn poll_step(&mut self, has_taken_all: bool, cx: &mut Context<'_>) -> Poll<ReadStep> {
         loop {
             if let Some((batch, tail)) = self.ready.pop_front() {
                 // The last batch takes the remainder of the charge.
-                let bytes = if self.ready.is_empty() { self.held.bytes() } else { batch_bytes(&batch) };
-                return Poll::Ready(Step::Batch(batch, tail, self.held.split(bytes)));
+                let bytes = if self.ready.is_empty() { self.ready_charge.bytes() } else { batch_bytes(&batch) };
+                return Poll::Ready(ReadStep::Batch(batch, tail, self.ready_charge.split(bytes)));
             }
             if std::mem::take(&mut self.heartbeat_due) {
                 self.set_heartbeat(Instant::now());
-                return Poll::Ready(Step::Heartbeat(self.tail));
+                return Poll::Ready(ReadStep::Heartbeat(self.tail));
             }
             let is_at_tail = self.at_tail();
             match &mut self.state {
-                State::Over => return Poll::Ready(Step::End),
-                State::Unwelcome(why) => {
-                    let why = why.clone();
-                    self.state = State::Over;
-                    return Poll::Ready(Step::Failed(why));
+                ReadCursorState::Finished => return Poll::Ready(ReadStep::End),
+                ReadCursorState::Unauthorized(denial) => {
+                    let denial = denial.clone();
+                    self.state = ReadCursorState::Finished;
+                    return Poll::Ready(ReadStep::Failed(denial));
                 }
-                State::Catching => {
+                ReadCursorState::AwaitingMemory => {
                     // Under memory pressure, one batch is enough to make progress.
-                    let Poll::Ready(charge) = self.turn.poll(&self.party, Purpose::Sessions, BATCH_BYTES_MAX, cx)
+                    let Poll::Ready(charge) =
+                        self.memory_waiter.poll(&self.budget_client, MemoryCategory::Sessions, BATCH_BYTES_MAX, cx)
                     else {
                         return Poll::Pending;
                     };
                     self.fetch(charge, 1);
-                    if matches!(self.state, State::Refused) {
-                        self.store.wait_for_room(cx);
+                    if matches!(self.state, ReadCursorState::QueueFull) {
+                        self.shard_client.wait_for_queue_space(cx);
                         return Poll::Pending;
                     }
                 }
-                State::AtTail if has_taken_all => {
+                ReadCursorState::AtTail if has_taken_all => {
                     self.follow();
-                    if matches!(self.state, State::Refused) {
-                        self.store.wait_for_room(cx);
+                    if matches!(self.state, ReadCursorState::QueueFull) {
+                        self.shard_client.wait_for_queue_space(cx);
                         return Poll::Pending;
                     }
                 }
-                State::AtTail => return Poll::Pending,
-                State::Refused if is_at_tail && !has_taken_all => return Poll::Pending,
-                State::Refused => {
-                    self.go_on();
-                    if matches!(self.state, State::AtTail) {
+                ReadCursorState::AtTail => return Poll::Pending,
+                ReadCursorState::QueueFull if is_at_tail && !has_taken_all => return Poll::Pending,
+                ReadCursorState::QueueFull => {
+                    self.advance();
+                    if matches!(self.state, ReadCursorState::AtTail) {
                         continue;
                     }
-                    if matches!(self.state, State::Refused) {
-                        self.store.wait_for_room(cx);
+                    if matches!(self.state, ReadCursorState::QueueFull) {
+                        self.shard_client.wait_for_queue_space(cx);
                         return Poll::Pending;
                     }
                 }
-                State::Paused(until) => {
+                ReadCursorState::Paused(until) => {
                     if until.as_mut().poll(cx).is_pending() {
                         return Poll::Pending;
                     }
-                    self.go_on();
+                    self.advance();
                 }
-                State::Fetching(pending, charge) => {
+                ReadCursorState::Fetching(pending, charge) => {
                     let Poll::Ready(reply) = Pin::new(pending).poll(cx) else { return Poll::Pending };
                     let charge = charge.move_out();
-                    if let Some(failure) = self.take(reply, Some(charge)) {
-                        return Poll::Ready(Step::Failed(failure));
+                    if let Some(failure) = self.handle_reply(reply, Some(charge)) {
+                        return Poll::Ready(ReadStep::Failed(failure));
                     }
                 }
-                State::Following(pending) => match Pin::new(pending).poll(cx) {
+                ReadCursorState::Following(pending) => match Pin::new(pending).poll(cx) {
                     Poll::Pending => {
                         if self.poll_timer(cx).is_pending() {
                             return Poll::Pending;
                         }
                     }
                     Poll::Ready(reply) => {
-                        if let Some(failure) = self.take(reply, None) {
-                            return Poll::Ready(Step::Failed(failure));
+                        if let Some(failure) = self.handle_reply(reply, None) {
+                            return Poll::Ready(ReadStep::Failed(failure));
                         }
                     }
                 },
@@ -263,7 +264,7 @@ impl Cursor {
             }
             let now = Instant::now();
             if self.wait_until.is_some_and(|until| until <= now) {
-                self.state = State::Over;
+                self.state = ReadCursorState::Finished;
                 return Poll::Ready(());
             }
             if self.heartbeat_at <= now {
@@ -274,22 +275,22 @@ impl Cursor {
         }
     }
 
-    fn take(&mut self, reply: Reply, charge: Option<Charge>) -> Option<Failure> {
-        let is_follow = matches!(self.state, State::Following(_));
-        if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))
+    fn handle_reply(&mut self, reply: Reply, charge: Option<Charge>) -> Option<Failure> {
+        let is_follow = matches!(self.state, ReadCursorState::Following(_));
+        if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))
             && self.leader_wait.should_retry(Instant::now(), is_follow)
         {
             // Retry at the same position: the next leader has all records that were read.
-            self.state = State::Paused(Box::pin(tokio::time::sleep(ELECTION_LOOK)));
+            self.state = ReadCursorState::Paused(Box::pin(tokio::time::sleep(ELECTION_RETRY_INTERVAL)));
             return None;
         }
         self.leader_wait.reset();
         if let Reply::Failed(failure) = reply {
-            self.state = State::Over;
+            self.state = ReadCursorState::Finished;
             return Some(failure);
         }
-        let Reply::Read(read) = reply else { unexpected("a read", &reply) };
-        self.absorb(read, charge);
+        let Reply::Read(read) = reply else { unexpected_reply("a read", &reply) };
+        self.buffer_reply(read, charge);
         None
     }
 
@@ -297,76 +298,77 @@ impl Cursor {
     ///
     /// A follow reply has no reserved memory. If none is available, the reply is dropped and its records are read again
     /// from the log later. Slow readers thus hold a position, not data.
-    fn absorb(&mut self, mut reply: ReadReply, charge: Option<Charge>) {
+    fn buffer_reply(&mut self, mut reply: ReadReply, charge: Option<Charge>) {
         let is_live = charge.is_none();
         self.target.incarnation = Some(reply.stream);
         let mut bytes = reply_bytes(&reply);
         let charge = charge.map(|mut charge| {
             // The reply may pin more than was reserved. If the budget cannot cover that, copy the records out of the
             // larger buffers.
-            if bytes > charge.bytes() && !charge.grow_spare(bytes - charge.bytes()) {
+            if bytes > charge.bytes() && !charge.try_grow_optional(bytes - charge.bytes()) {
                 unpin(&mut reply);
                 bytes = reply_bytes(&reply);
             }
-            charge.settle(bytes);
+            charge.resize(bytes);
             charge
         });
-        let Some(charge) = charge.or_else(|| self.party.charge_spare(Purpose::Sessions, bytes)) else {
+        let Some(charge) = charge.or_else(|| self.budget_client.try_charge_optional(MemoryCategory::Sessions, bytes))
+        else {
             self.tail = reply.tail;
-            self.state = State::Catching;
+            self.state = ReadCursorState::AwaitingMemory;
             return;
         };
-        self.held.join(charge);
+        self.ready_charge.merge(charge);
         self.next_seq_num = reply.next_seq_num;
         self.tail = reply.tail;
-        reply.batches.iter().for_each(|batch| self.limits.spend(batch));
-        let turn = self.take_turn(&reply);
-        let delivers = !reply.batches.is_empty();
+        reply.batches.iter().for_each(|batch| self.limits.consume(batch));
+        let resume_at = self.apply_rate_limit(&reply);
+        let has_batches = !reply.batches.is_empty();
         // The batch that reaches the tail carries the tail, because a client that is catching up waits for it.
         let (live_tail, last_tail) = (is_live.then_some(reply.tail), self.at_tail().then_some(reply.tail));
         self.ready.extend(reply.batches.into_iter().map(|batch| (batch, live_tail)));
-        if let Some((_, tail)) = self.ready.back_mut().filter(|_| delivers) {
+        if let Some((_, tail)) = self.ready.back_mut().filter(|_| has_batches) {
             *tail = live_tail.or(last_tail);
         }
-        if reply.done || self.limits.are_spent() {
-            self.state = State::Over;
+        if reply.done || self.limits.is_exhausted() {
+            self.state = ReadCursorState::Finished;
             return;
         }
         if self.at_tail() {
-            if self.wait == Wait::Never {
-                self.state = State::Over;
+            if self.wait == TailWait::Never {
+                self.state = ReadCursorState::Finished;
                 return;
             }
             let now = Instant::now();
             // The batch already carries the tail, so an immediate heartbeat would be redundant.
-            self.heartbeat_due = !is_live && !delivers;
+            self.heartbeat_due = !is_live && !has_batches;
             self.set_heartbeat(now);
-            if !is_live && delivers {
+            if !is_live && has_batches {
                 self.heartbeat_at = now + Duration::from_micros(HEARTBEAT_GAP_US_MIN);
             }
-            if let (Wait::For(time), true) = (self.wait, delivers || self.wait_until.is_none()) {
+            if let (TailWait::For(time), true) = (self.wait, has_batches || self.wait_until.is_none()) {
                 self.wait_until = Some(now + time);
             }
         }
-        match turn {
-            Some(turn) => self.state = State::Paused(Box::pin(tokio::time::sleep_until(turn))),
-            None => self.go_on(),
+        match resume_at {
+            Some(resume_at) => self.state = ReadCursorState::Paused(Box::pin(tokio::time::sleep_until(resume_at))),
+            None => self.advance(),
         }
     }
 
     /// Charges a reply to the catch-up rate limit. Returns the time of the next fetch, or `None` if it may start now.
-    fn take_turn(&mut self, reply: &ReadReply) -> Option<Instant> {
+    fn apply_rate_limit(&mut self, reply: &ReadReply) -> Option<Instant> {
         if self.at_tail() {
             self.catch_up = None;
         }
-        let (catch_up, now) = (self.paced().filter(|_| !reply.batches.is_empty())?, Instant::now());
-        let turn = catch_up.got(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
-        (turn > now).then_some(turn)
+        let (catch_up, now) = (self.active_rate_limit().filter(|_| !reply.batches.is_empty())?, Instant::now());
+        let resume_at = catch_up.record_read(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
+        (resume_at > now).then_some(resume_at)
     }
 
     /// Returns the rate limit, if it applies now.
-    fn paced(&self) -> Option<&CatchUp> {
-        self.catch_up.as_ref().filter(|_| self.store.is_throttled())
+    fn active_rate_limit(&self) -> Option<&CatchUp> {
+        self.catch_up.as_ref().filter(|_| self.shard_client.is_throttled())
     }
 
     const fn at_tail(&self) -> bool {
@@ -375,40 +377,40 @@ impl Cursor {
 
     fn set_heartbeat(&mut self, now: Instant) {
         self.heartbeat_at =
-            now + Duration::from_micros(heartbeat_after_us(self.store.now_us(), self.heartbeat_phase_us));
+            now + Duration::from_micros(heartbeat_after_us(self.shard_client.now_us(), self.heartbeat_phase_us));
     }
 
     /// Selects the next state, and starts a prefetch if memory and the shard queue allow.
-    fn go_on(&mut self) {
-        if self.paced().is_some() {
+    fn advance(&mut self) {
+        if self.active_rate_limit().is_some() {
             // While throttled, fetch one batch at a time.
-            self.state = State::Catching;
+            self.state = ReadCursorState::AwaitingMemory;
         } else if !self.at_tail() {
-            match self.party.charge_spare(Purpose::Sessions, READ_BYTES_MAX) {
+            match self.budget_client.try_charge_optional(MemoryCategory::Sessions, READ_BYTES_MAX) {
                 Some(charge) => self.fetch(charge, READ_BATCHES),
-                None => self.state = State::Catching,
+                None => self.state = ReadCursorState::AwaitingMemory,
             }
         } else {
-            self.state = State::AtTail;
+            self.state = ReadCursorState::AtTail;
         }
     }
 
     fn follow(&mut self) {
         let follow = Follow { target: self.target.clone(), from_seq_num: self.next_seq_num, limits: self.limits };
-        self.state = match self.store.by(&self.access).submit(self.shard, Op::Follow(follow)) {
-            Ok(pending) => State::Following(pending),
-            Err(Unsent::Full(_)) => State::Refused,
-            Err(Unsent::Refused(why)) => State::Unwelcome(why),
+        self.state = match self.shard_client.authorized(&self.access).submit(self.shard, Op::Follow(follow)) {
+            Ok(pending) => ReadCursorState::Following(pending),
+            Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
+            Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
         };
     }
 
     fn fetch(&mut self, charge: Charge, batches: usize) {
         let limits = ReadLimits { batches, ..self.limits };
-        let read = Read::further(self.target.clone(), self.next_seq_num, limits);
-        self.state = match self.store.by(&self.access).submit(self.shard, Op::Read(read)) {
-            Ok(pending) => State::Fetching(pending, charge),
-            Err(Unsent::Full(_)) => State::Refused,
-            Err(Unsent::Refused(why)) => State::Unwelcome(why),
+        let read = Read::continuation(self.target.clone(), self.next_seq_num, limits);
+        self.state = match self.shard_client.authorized(&self.access).submit(self.shard, Op::Read(read)) {
+            Ok(pending) => ReadCursorState::Fetching(pending, charge),
+            Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
+            Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
         };
     }
 }
@@ -416,8 +418,8 @@ impl Cursor {
 /// Maximum time that a reader waits for a leader.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
 
-const fn progress(reply: &ReadReply) -> Progress {
-    Progress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }
+const fn progress(reply: &ReadReply) -> CatchUpProgress {
+    CatchUpProgress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }
 }
 
 /// Returns the size of a batch's records, in bytes.
@@ -448,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeats_of_one_phase_fall_together_and_never_come_late() {
+    fn heartbeats_of_one_phase_coincide_and_are_never_late() {
         for phase_us in [0, 250_000, 13_250_000] {
             for now_us in (0..60_000_000).step_by(123_457) {
                 let after_us = heartbeat_after_us(now_us, phase_us);

@@ -12,18 +12,18 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
     [&len[1..], &[kind, flags], &1_u32.to_be_bytes(), payload].concat()
 }
 
-fn begun() -> FrameMeter {
+fn new_meter() -> FrameMeter {
     FrameMeter::new(0)
 }
 
 /// Returns how many times the meter accepts `bytes` in a row, with `open` open requests.
-fn taken(meter: &mut FrameMeter, bytes: &[u8], now: u32, open: u32) -> u32 {
-    (0..1 << 20).find(|_| meter.came(bytes, now, open).is_err()).expect("a flood")
+fn accepted_count(meter: &mut FrameMeter, bytes: &[u8], now: u32, open: u32) -> u32 {
+    (0..1 << 20).find(|_| meter.on_received(bytes, now, open).is_err()).expect("a flood")
 }
 
 #[test]
-fn what_came_is_told_by_what_it_is() {
-    let mut meter = begun();
+fn received_frames_are_counted_by_type() {
+    let mut meter = new_meter();
     let bytes = [
         frame(SETTINGS, 0, &[0; 6]),
         frame(HEADERS, 0, &[0; 40]),
@@ -32,103 +32,111 @@ fn what_came_is_told_by_what_it_is() {
         frame(DATA, END_STREAM, &[]),
     ]
     .concat();
-    let came = meter.came(&bytes, 0, 0);
-    assert_eq!(came, Ok(Came { frames: 5, data_frames: 1, data_bytes: 100, head_bytes: 42 }));
+    let received = meter.on_received(&bytes, 0, 0);
+    assert_eq!(received, Ok(ReceivedFrames { frames: 5, data_frames: 1, data_bytes: 100, head_bytes: 42 }));
 }
 
 #[test]
-fn a_head_is_open_until_its_last_part() {
-    let mut meter = begun();
+fn header_block_is_open_until_end_headers() {
+    let mut meter = new_meter();
     for (kind, flags, open) in
         [(HEADERS, 0, true), (CONTINUATION, 0, true), (CONTINUATION, END_HEADERS, false), (HEADERS, END_HEADERS, false)]
     {
-        meter.came(&frame(kind, flags, b"x"), 0, 0).expect("no flood");
-        assert_eq!(meter.in_block(), open);
+        meter.on_received(&frame(kind, flags, b"x"), 0, 0).expect("no flood");
+        assert_eq!(meter.in_header_block(), open);
     }
 }
 
 #[test]
-fn each_flood_ends_and_keep_alive_does_not() {
-    assert_eq!(taken(&mut begun(), &frame(PING, 0, &[0; 8]), 0, 0), CREDIT_MAX);
-    assert_eq!(taken(&mut begun(), &frame(RST_STREAM, 0, &[0; 4]), 0, 0), CREDIT_MAX / RESET_COSTS);
-    assert_eq!(taken(&mut begun(), &frame(DATA, 0, &[]), 0, 0), CREDIT_MAX / EMPTY_COSTS);
-    assert_eq!(taken(&mut begun(), &frame(SETTINGS, 0, &[0; 6]), 0, 0), CREDIT_MAX / 2);
-    assert_eq!(taken(&mut begun(), &frame(SETTINGS, 0, &[0; 6]), 0, 512), 63);
-    assert_eq!(taken(&mut begun(), &frame(200, 0, &[]), 0, 0), CREDIT_MAX, "unknown frame types cost credit too");
-    let mut patient = begun();
+fn floods_are_rejected_but_keep_alive_is_not() {
+    assert_eq!(accepted_count(&mut new_meter(), &frame(PING, 0, &[0; 8]), 0, 0), CREDIT_MAX);
+    assert_eq!(accepted_count(&mut new_meter(), &frame(RST_STREAM, 0, &[0; 4]), 0, 0), CREDIT_MAX / RESET_COST);
+    assert_eq!(accepted_count(&mut new_meter(), &frame(DATA, 0, &[]), 0, 0), CREDIT_MAX / EMPTY_FRAME_COST);
+    assert_eq!(accepted_count(&mut new_meter(), &frame(SETTINGS, 0, &[0; 6]), 0, 0), CREDIT_MAX / 2);
+    assert_eq!(accepted_count(&mut new_meter(), &frame(SETTINGS, 0, &[0; 6]), 0, 512), 63);
+    assert_eq!(
+        accepted_count(&mut new_meter(), &frame(200, 0, &[]), 0, 0),
+        CREDIT_MAX,
+        "unknown frame types cost credit too"
+    );
+    let mut steady = new_meter();
     for second in 0..1000 {
         for _ in 0..CREDIT_PER_SEC {
-            patient.came(&frame(PING, 0, &[0; 8]), second, 100).expect("within the per-second credit");
+            steady.on_received(&frame(PING, 0, &[0; 8]), second, 100).expect("within the per-second credit");
         }
     }
 }
 
 #[test]
-fn what_a_client_is_sent_explains_what_it_tells() {
-    let mut meter = begun();
+fn sent_data_earns_credit_for_control_frames() {
+    let mut meter = new_meter();
     let updates =
         [frame(WINDOW_UPDATE, 0, &[0; 4]), frame(WINDOW_UPDATE, 0, &[0; 4]), frame(PING, 0, &[0; 8])].concat();
     for _ in 0..100_000 {
-        meter.went(&frame(DATA, 0, b"a small one"));
-        meter.came(&updates, 0, 10).expect("three control frames per DATA frame");
+        meter.on_sent(&frame(DATA, 0, b"a small one"));
+        meter.on_received(&updates, 0, 10).expect("three control frames per DATA frame");
     }
     let update = frame(WINDOW_UPDATE, 0, &[0; 4]);
     for _ in 0..1000 {
-        meter.went(&frame(DATA, 0, &[0; 64 << 10]));
+        meter.on_sent(&frame(DATA, 0, &[0; 64 << 10]));
         for _ in 0..64 {
-            meter.came(&update, 0, 10).expect("one for each KiB");
+            meter.on_received(&update, 0, 10).expect("one for each KiB");
         }
     }
 }
 
 #[test]
-fn requests_that_are_answered_may_be_cancelled() {
-    let mut meter = begun();
+fn requests_with_a_response_may_be_cancelled() {
+    let mut meter = new_meter();
     for _ in 0..100_000 {
-        meter.came(&frame(HEADERS, END_HEADERS, b"head"), 0, 1).expect("a request");
-        meter.went(&frame(HEADERS, END_HEADERS, b"response"));
-        meter.came(&frame(RST_STREAM, 0, &[0; 4]), 0, 1).expect("the response earned the credit");
+        meter.on_received(&frame(HEADERS, END_HEADERS, b"head"), 0, 1).expect("a request");
+        meter.on_sent(&frame(HEADERS, END_HEADERS, b"response"));
+        meter.on_received(&frame(RST_STREAM, 0, &[0; 4]), 0, 1).expect("the response earned the credit");
     }
     assert!(
-        taken(&mut meter, &[frame(HEADERS, END_HEADERS, b"head"), frame(RST_STREAM, 0, &[0; 4])].concat(), 0, 1)
-            <= 4096
+        accepted_count(
+            &mut meter,
+            &[frame(HEADERS, END_HEADERS, b"head"), frame(RST_STREAM, 0, &[0; 4])].concat(),
+            0,
+            1
+        ) <= 4096
     );
 }
 
 #[test]
 fn streams_that_the_server_has_to_reset_cost_as_well() {
-    let mut meter = begun();
-    for _ in 0..CREDIT_MAX / RESET_COSTS {
-        meter.went(&frame(RST_STREAM, 0, &[0; 4]));
+    let mut meter = new_meter();
+    for _ in 0..CREDIT_MAX / RESET_COST {
+        meter.on_sent(&frame(RST_STREAM, 0, &[0; 4]));
     }
-    assert_eq!(meter.came(&frame(PING, 0, &[0; 8]), 0, 0), Err(Flood));
+    assert_eq!(meter.on_received(&frame(PING, 0, &[0; 8]), 0, 0), Err(FrameFlood));
 }
 
 proptest! {
     #[test]
-    fn the_cut_into_pieces_makes_no_difference(
+    fn chunk_boundaries_do_not_affect_the_result(
         frames in prop::collection::vec((0_u8..12, any::<u8>(), 0_usize..300), 0..40),
         cuts in prop::collection::vec(1_usize..40, 1..20),
     ) {
         let bytes: Vec<_> =
             frames.iter().flat_map(|(kind, flags, len)| frame(*kind, *flags, &vec![*kind; *len])).collect();
-        let (mut whole, mut cut) = (begun(), begun());
-        let expected = whole.came(&bytes, 0, 3).expect("no flood");
-        let mut sum = Came::default();
+        let (mut whole, mut split) = (new_meter(), new_meter());
+        let expected = whole.on_received(&bytes, 0, 3).expect("no flood");
+        let mut sum = ReceivedFrames::default();
         let (mut rest, mut sizes) = (&bytes[..], cuts.iter().cycle());
         while !rest.is_empty() {
-            let (piece, behind) = rest.split_at(rest.len().min(*sizes.next().expect("a cycle")));
-            let came = cut.came(piece, 0, 3).expect("no flood");
-            sum = Came {
-                frames: sum.frames + came.frames,
-                data_frames: sum.data_frames + came.data_frames,
-                data_bytes: sum.data_bytes + came.data_bytes,
-                head_bytes: sum.head_bytes + came.head_bytes,
+            let (piece, remainder) = rest.split_at(rest.len().min(*sizes.next().expect("a cycle")));
+            let received = split.on_received(piece, 0, 3).expect("no flood");
+            sum = ReceivedFrames {
+                frames: sum.frames + received.frames,
+                data_frames: sum.data_frames + received.data_frames,
+                data_bytes: sum.data_bytes + received.data_bytes,
+                head_bytes: sum.head_bytes + received.head_bytes,
             };
-            rest = behind;
+            rest = remainder;
         }
         prop_assert_eq!(sum, expected);
-        prop_assert_eq!((cut.credit, cut.in_block), (whole.credit, whole.in_block));
+        prop_assert_eq!((split.credit, split.in_header_block), (whole.credit, whole.in_header_block));
         prop_assert_eq!(usize::try_from(expected.frames).expect("few"), frames.len());
     }
 }

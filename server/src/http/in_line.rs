@@ -10,39 +10,39 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
-use crate::admission::{Limited, Limits, Subject};
+use crate::admission::{LimitExceeded, LimitKeys, RateLimiter};
 
 /// The wait of one batch for admission. The default value has made no attempt yet.
 #[derive(Default)]
-pub(crate) struct InLine {
-    refusals_count: u32,
-    since: Option<Instant>,
+pub(crate) struct AppendThrottle {
+    rejections_count: u32,
+    first_rejected_at: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
-impl InLine {
+impl AppendThrottle {
     /// Returns ready when the batch is admitted, or with an error after [`WAIT_MAX`].
     pub(crate) fn poll_admitted(
         &mut self,
-        limits: &Limits,
-        subject: &Subject,
+        rate_limiter: &RateLimiter,
+        limit_keys: &LimitKeys,
         metered_bytes: u64,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Limited>> {
+    ) -> Poll<Result<(), LimitExceeded>> {
         loop {
             if let Some(sleep) = &mut self.sleep {
                 ready!(sleep.as_mut().poll(cx));
             }
-            let Err(limited) = limits.admit_in_line(subject, metered_bytes, self.refusals_count) else {
+            let Err(exceeded) = rate_limiter.admit_queued(limit_keys, metered_bytes, self.rejections_count) else {
                 return Poll::Ready(Ok(()));
             };
-            self.refusals_count += 1;
+            self.rejections_count += 1;
             let now = Instant::now();
-            let last = *self.since.get_or_insert(now) + WAIT_MAX;
-            if now >= last {
-                return Poll::Ready(Err(limited));
+            let deadline = *self.first_rejected_at.get_or_insert(now) + WAIT_MAX;
+            if now >= deadline {
+                return Poll::Ready(Err(exceeded));
             }
-            let until = last.min(now + Duration::from_nanos(limited.retry_after_ns));
+            let until = deadline.min(now + Duration::from_nanos(exceeded.retry_after_ns));
             match &mut self.sleep {
                 Some(sleep) => sleep.as_mut().reset(until),
                 none => *none = Some(Box::pin(tokio::time::sleep_until(until))),
@@ -61,29 +61,32 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::admission::Shared;
+    use crate::admission::SharedLimits;
     use crate::admission::setting::NameLimits;
-    use crate::metrics::FrontMetrics;
+    use crate::metrics::WorkerMetrics;
 
-    fn limits(stream: &str) -> (Limits, Subject, Arc<FrontMetrics>) {
+    fn rate_limiter(stream: &str) -> (RateLimiter, LimitKeys, Arc<WorkerMetrics>) {
         let stream = stream.parse().expect("limits");
-        let metrics: Arc<FrontMetrics> = Arc::default();
-        let limits = Limits::new(Shared::new([&NameLimits::off(), &NameLimits::off(), &stream]), Arc::clone(&metrics));
+        let metrics: Arc<WorkerMetrics> = Arc::default();
+        let rate_limiter = RateLimiter::new(
+            SharedLimits::new([&NameLimits::off(), &NameLimits::off(), &stream]),
+            Arc::clone(&metrics),
+        );
         let basin = model::BasinName::try_from("a-basin-of-ours").expect("a name");
-        let subject = limits.subject(None, &basin, &model::StreamName::try_from("s").expect("a name"));
-        (limits, subject, metrics)
+        let limit_keys = rate_limiter.keys(None, &basin, &model::StreamName::try_from("s").expect("a name"));
+        (rate_limiter, limit_keys, metrics)
     }
 
     #[tokio::test]
     async fn a_batch_waits_for_its_turn_and_is_counted_once() {
-        let (limits, subject, metrics) = limits("appends-per-second=20, burst-ms=1");
-        let begun = std::time::Instant::now();
+        let (rate_limiter, limit_keys, metrics) = rate_limiter("appends-per-second=20, burst-ms=1");
+        let started = std::time::Instant::now();
         for _ in 0..4 {
-            let mut turn = InLine::default();
-            let admitted = poll_fn(|cx| turn.poll_admitted(&limits, &subject, 10, cx)).await;
+            let mut throttle = AppendThrottle::default();
+            let admitted = poll_fn(|cx| throttle.poll_admitted(&rate_limiter, &limit_keys, 10, cx)).await;
             assert_eq!(admitted, Ok(()));
         }
-        assert!(begun.elapsed() >= Duration::from_millis(150), "one at once and three at 50 ms");
+        assert!(started.elapsed() >= Duration::from_millis(150), "one at once and three at 50 ms");
         assert!(
             crate::metrics::render(&[&metrics], (&[], &[]), Duration::ZERO)
                 .contains("millrace_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n")
@@ -91,13 +94,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_ever() {
-        let (limits, subject, _) = limits("bytes-per-second=1");
-        limits.admit(&subject, 1 << 20).expect("larger than the burst, but the bucket is full");
-        let mut turn = InLine::default();
-        let begun = Instant::now();
-        let refused = poll_fn(|cx| turn.poll_admitted(&limits, &subject, 10, cx)).await;
-        assert!(refused.is_err());
-        assert_eq!(begun.elapsed().as_secs(), WAIT_MAX.as_secs());
+    async fn wait_is_bounded() {
+        let (rate_limiter, limit_keys, _) = rate_limiter("bytes-per-second=1");
+        rate_limiter.admit(&limit_keys, 1 << 20).expect("larger than the burst, but the bucket is full");
+        let mut throttle = AppendThrottle::default();
+        let started = Instant::now();
+        let result = poll_fn(|cx| throttle.poll_admitted(&rate_limiter, &limit_keys, 10, cx)).await;
+        assert!(result.is_err());
+        assert_eq!(started.elapsed().as_secs(), WAIT_MAX.as_secs());
     }
 }

@@ -9,32 +9,32 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
-use super::watch::Connection;
+use super::watch::ClientConnection;
 
 /// A request body. Reading from it releases the connection's charge for received data.
-pub(crate) struct Inflow {
+pub(crate) struct RequestBody {
     body: Incoming,
-    connection: Rc<Connection>,
-    is_over: bool,
-    has_come: Rc<Cell<bool>>,
+    connection: Rc<ClientConnection>,
+    is_finished: bool,
+    has_data: Rc<Cell<bool>>,
 }
 
-impl Inflow {
+impl RequestBody {
     /// Wraps an unread body.
     #[must_use]
-    pub(crate) fn new(body: Incoming, connection: &Rc<Connection>) -> Self {
-        let bodies = &connection.intake.bodies;
+    pub(crate) fn new(body: Incoming, connection: &Rc<ClientConnection>) -> Self {
+        let bodies = &connection.recv_buffer.bodies;
         bodies.set(bodies.get() + 1);
-        Self { body, connection: Rc::clone(connection), is_over: false, has_come: Rc::default() }
+        Self { body, connection: Rc::clone(connection), is_finished: false, has_data: Rc::default() }
     }
 
     /// Returns a flag that is set once any frame of the body has been read.
-    pub(crate) fn has_come(&self) -> Rc<Cell<bool>> {
-        Rc::clone(&self.has_come)
+    pub(crate) fn arrival_flag(&self) -> Rc<Cell<bool>> {
+        Rc::clone(&self.has_data)
     }
 }
 
-impl Body for Inflow {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -42,16 +42,16 @@ impl Body for Inflow {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
-                self.has_come.set(true);
-                let intake = &self.connection.intake;
-                intake.taken(frame.data_ref().map_or(0, Bytes::len));
-                if intake.is_paused.replace(false) {
+                self.has_data.set(true);
+                let recv_buffer = &self.connection.recv_buffer;
+                recv_buffer.on_consumed(frame.data_ref().map_or(0, Bytes::len));
+                if recv_buffer.is_paused.replace(false) {
                     self.connection.wake();
                 }
             }
-            Poll::Ready(Some(Err(_)) | None) => self.is_over = true,
+            Poll::Ready(Some(Err(_)) | None) => self.is_finished = true,
             // In HTTP/1.1 all buffered data belongs to this body, so the buffer must be empty.
-            Poll::Pending if !self.connection.is_h2() => self.connection.intake.is_empty_now(),
+            Poll::Pending if !self.connection.is_h2() => self.connection.recv_buffer.mark_empty(),
             Poll::Pending => {}
         }
         polled
@@ -66,19 +66,19 @@ impl Body for Inflow {
     }
 }
 
-impl Drop for Inflow {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         // Discard the data that has already arrived, which releases its charge.
         let mut cx = Context::from_waker(Waker::noop());
-        while !self.is_over && !self.body.is_end_stream() {
+        while !self.is_finished && !self.body.is_end_stream() {
             if Pin::new(&mut *self).poll_frame(&mut cx).is_pending() {
                 break;
             }
         }
-        let bodies = &self.connection.intake.bodies;
+        let bodies = &self.connection.recv_buffer.bodies;
         bodies.set(bodies.get() - 1);
         if bodies.get() == 0 {
-            self.connection.intake.is_empty_now();
+            self.connection.recv_buffer.mark_empty();
         }
     }
 }

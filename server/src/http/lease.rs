@@ -13,9 +13,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::answer::{self, Answer, header};
+use super::answer::{self, HttpResponse, header};
 use crate::resource::Caller;
-use crate::resource::leases::{Outcome, Wanted, ask, held_message, lost_message};
+use crate::resource::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
 /// Handles a request to `/v1/streams/{stream}/lease`.
 ///
@@ -25,30 +25,32 @@ pub(crate) async fn serve(
     caller: Caller<'_>,
     basin: &BasinInfo,
     stream: StreamName,
-    wanted: Wanted,
-) -> Result<Answer, ApiError> {
+    request: LeaseCommand,
+) -> Result<HttpResponse, ApiError> {
     let name = stream.clone();
-    let shown_to = |mut message: String| {
-        caller.access.message_out(&mut message);
+    let strip_prefix = |mut message: String| {
+        caller.access.strip_prefix_from_message(&mut message);
         message
     };
-    Ok(match ask(caller, basin, stream, wanted).await? {
-        Outcome::Acquired(lease, token) => {
-            let mut shown = shown(&lease);
-            shown["token"] = token.as_str().into();
-            answer::json(StatusCode::OK, shown.to_string())
+    Ok(match execute_lease_command(caller, basin, stream, request).await? {
+        LeaseOutcome::Acquired(lease, token) => {
+            let mut lease_json = lease_to_json(&lease);
+            lease_json["token"] = token.as_str().into();
+            answer::json(StatusCode::OK, lease_json.to_string())
         }
-        Outcome::Renewed(lease) => answer::json(StatusCode::OK, shown(&lease).to_string()),
-        Outcome::Released => answer::empty(StatusCode::NO_CONTENT),
-        Outcome::Seen(lease) => answer::json(StatusCode::OK, json!({ "lease": lease.as_ref().map(shown) }).to_string()),
-        Outcome::Held(lease) => {
-            let mut body = shown(&lease);
+        LeaseOutcome::Renewed(lease) => answer::json(StatusCode::OK, lease_to_json(&lease).to_string()),
+        LeaseOutcome::Released => answer::empty(StatusCode::NO_CONTENT),
+        LeaseOutcome::Inspected(lease) => {
+            answer::json(StatusCode::OK, json!({ "lease": lease.as_ref().map(lease_to_json) }).to_string())
+        }
+        LeaseOutcome::Held(lease) => {
+            let mut body = lease_to_json(&lease);
             body["code"] = "lease_held".into();
-            body["message"] = shown_to(held_message(&name, &lease)).into();
+            body["message"] = strip_prefix(held_message(&name, &lease)).into();
             answer::json(StatusCode::CONFLICT, body.to_string())
         }
-        Outcome::Lost => {
-            let body = json!({ "code": "lease_lost", "message": shown_to(lost_message(&name)) });
+        LeaseOutcome::Lost => {
+            let body = json!({ "code": "lease_lost", "message": strip_prefix(lost_message(&name)) });
             answer::json(StatusCode::CONFLICT, body.to_string())
         }
     })
@@ -58,23 +60,23 @@ pub(crate) async fn serve(
 ///
 /// # Errors
 /// 400 or 422 if the request is malformed.
-pub(crate) fn wanted(parts: &Parts, body: &Bytes) -> Result<Wanted, ApiError> {
+pub(crate) fn parse_lease_request(parts: &Parts, body: &Bytes) -> Result<LeaseCommand, ApiError> {
     Ok(match parts.method {
         Method::POST => {
             let AcquireJson { holder, duration_ms, wait_ms } = parse(parts, body)?;
-            Wanted::acquire(&holder, duration_ms, wait_ms.unwrap_or(0))?
+            LeaseCommand::acquire(&holder, duration_ms, wait_ms.unwrap_or(0))?
         }
         Method::PUT => {
             let RenewJson { token, duration_ms } = parse(parts, body)?;
-            Wanted::renew(&token, duration_ms)?
+            LeaseCommand::renew(&token, duration_ms)?
         }
         Method::DELETE => {
             let query = parts.uri.query().unwrap_or_default();
             let token = query.split('&').find_map(|pair| pair.strip_prefix("token="));
             let token = token.ok_or_else(|| ApiError::new(Code::BadQuery, "missing query parameter `token`"))?;
-            Wanted::release(token)?
+            LeaseCommand::release(token)?
         }
-        _ => Wanted::Inspect,
+        _ => LeaseCommand::Inspect,
     })
 }
 
@@ -84,7 +86,7 @@ fn parse<T: DeserializeOwned>(parts: &Parts, body: &Bytes) -> Result<T, ApiError
     parsed.map(|Object(body)| body).map_err(|error| ApiError::new(Code::BadJson, format!("invalid JSON: {error}")))
 }
 
-fn shown(lease: &LeaseInfo) -> Value {
+fn lease_to_json(lease: &LeaseInfo) -> Value {
     json!({
         "holder": lease.holder.as_str(),
         "generation": lease.generation,
@@ -95,9 +97,9 @@ fn shown(lease: &LeaseInfo) -> Value {
 
 /// Returns the OpenAPI schemas of lease requests and responses.
 pub(crate) fn schemas() -> [(&'static str, Value); 7] {
-    let of = |about, token: &[(&str, Value)]| {
+    let lease_schema = |description, token: &[(&str, Value)]| {
         let mut lease = object(
-            about,
+            description,
             [
                 ("holder", text("Name of the lease holder.")),
                 ("generation", schema::u64("Number of times that the lease on this stream has been granted.")),
@@ -117,9 +119,9 @@ pub(crate) fn schemas() -> [(&'static str, Value); 7] {
     [
         ("AcquireLeaseRequest", schema::of::<AcquireJson>()),
         ("RenewLeaseRequest", schema::of::<RenewJson>()),
-        ("Lease", of("An active lease.", &[])),
-        ("AcquiredLease", of("A lease that the client has just acquired.", &[("token", token)])),
-        ("LeaseHeld", of("An active lease of another holder.", &[code("lease_held"), message()])),
+        ("Lease", lease_schema("An active lease.", &[])),
+        ("AcquiredLease", lease_schema("A lease that the client has just acquired.", &[("token", token)])),
+        ("LeaseHeld", lease_schema("An active lease of another holder.", &[code("lease_held"), message()])),
         ("LeaseLost", object("The token does not belong to an active lease.", [code("lease_lost"), message()])),
         ("LeaseStatus", object("The active lease, if any.", [("lease", nullable(reference("Lease")))])),
     ]

@@ -33,54 +33,54 @@ use model::{BasinId, Failure, Unavailable};
 use tokio::sync::Notify;
 
 use crate::access::Access;
-use crate::metrics::FrontMetrics;
-pub(crate) use crate::purpose::Purpose;
-use ages::Ages;
+use crate::metrics::WorkerMetrics;
+pub(crate) use crate::purpose::MemoryCategory;
+use ages::StallAges;
 pub(crate) use charge::Charge;
-use line::Line;
-pub(crate) use line::Turn;
+pub(crate) use line::MemoryWaiter;
+use line::WaitQueue;
 
-impl Purpose {
+impl MemoryCategory {
     /// Returns the pool that this category is charged to.
-    const fn pool(self) -> Pool {
+    const fn pool(self) -> MemoryPool {
         match self {
-            Self::Received => Pool::Received,
-            Self::Bodies | Self::Inputs | Self::Appends => Pool::In,
-            Self::Acks | Self::Answers | Self::Reads => Pool::Answers,
-            Self::Sessions => Pool::Sessions,
-            Self::Requests => Pool::Requests,
+            Self::Received => MemoryPool::Received,
+            Self::Bodies | Self::Inputs | Self::Appends => MemoryPool::Inbound,
+            Self::Acks | Self::Responses | Self::Reads => MemoryPool::Responses,
+            Self::Sessions => MemoryPool::Sessions,
+            Self::Requests => MemoryPool::Requests,
         }
     }
 }
 
 /// A partition of a worker's memory budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pool {
+pub(crate) enum MemoryPool {
     /// Received data that no handler has read yet. One quarter of the budget, in addition to it. A connection over its
     /// share is briefly not read from.
     Received,
     /// Request bodies and appends. Half of the budget. When full, a unary request waits briefly and then gets a 429,
     /// and an append session resumes reading once its in-flight appends are durable.
-    In,
+    Inbound,
     /// Unary responses and acks. One eighth of the budget. When full, a read waits briefly and then gets a 429.
-    Answers,
+    Responses,
     /// Data for read sessions. The remaining three eighths. When full, sessions queue and hold only their position.
     Sessions,
     /// The fixed overhead of open requests. Half of the budget, in addition to it. When full, a new request gets a 429.
     Requests,
 }
 
-impl Pool {
+impl MemoryPool {
     /// All pools, in index order.
-    pub(crate) const ALL: [Self; 5] = [Self::Received, Self::In, Self::Answers, Self::Sessions, Self::Requests];
+    pub(crate) const ALL: [Self; 5] = [Self::Received, Self::Inbound, Self::Responses, Self::Sessions, Self::Requests];
 
     /// Returns the name of the pool in logs and metrics.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Received => "received",
-            Self::In => "in",
-            Self::Answers => "answers",
+            Self::Inbound => "in",
+            Self::Responses => "answers",
             Self::Sessions => "sessions",
             Self::Requests => "requests",
         }
@@ -88,50 +88,50 @@ impl Pool {
 }
 
 /// The memory budget of one worker.
-pub(crate) struct Ledger {
-    levels: [Level; Pool::ALL.len()],
+pub(crate) struct WorkerMemoryBudget {
+    pools: [PoolState; MemoryPool::ALL.len()],
     /// The worker's coarse clock, in seconds.
     seconds: Cell<u32>,
     /// The tokens and basins that hold memory or are about to.
-    shares: RefCell<BTreeMap<Named, Weak<Share>>>,
-    metrics: Arc<FrontMetrics>,
+    shares: RefCell<BTreeMap<ShareKey, Weak<FairShare>>>,
+    metrics: Arc<WorkerMetrics>,
     /// Notified when a pool needs eviction.
-    pressed: Notify,
+    eviction_requested: Notify,
 }
 
 /// The usage and the wait queue of one pool.
-struct Level {
+struct PoolState {
     bytes_max: usize,
     used: Cell<usize>,
     /// True if a charge was rejected or exceeded the limit since the last eviction pass.
-    is_pressed: Cell<bool>,
-    line: RefCell<Line>,
+    needs_eviction: Cell<bool>,
+    wait_queue: RefCell<WaitQueue>,
 }
 
 /// Bytes held in each pool.
 #[derive(Default)]
-struct Held([Cell<usize>; Pool::ALL.len()]);
+struct PoolUsage([Cell<usize>; MemoryPool::ALL.len()]);
 
 /// The memory that one connection holds.
 #[derive(Default)]
-pub(crate) struct Account {
-    held: Held,
+pub(crate) struct ConnectionAccount {
+    held: PoolUsage,
     /// Bytes that wait for the client to send more.
-    coming: Ages,
+    inbound_stalls: StallAges,
     /// Bytes that wait for the client to read them.
-    leaving: Ages,
+    outbound_stalls: StallAges,
 }
 
 /// The memory that one token or basin holds across all connections of the worker.
-struct Share {
-    held: Held,
-    ledger: Weak<Ledger>,
-    named: Named,
+struct FairShare {
+    held: PoolUsage,
+    budget: Weak<WorkerMemoryBudget>,
+    key: ShareKey,
 }
 
 /// Identifies a token or basin for fair sharing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Named {
+enum ShareKey {
     /// A token, by the hash of its secret.
     Token([u8; 32]),
     /// A basin, by its ID.
@@ -139,11 +139,11 @@ enum Named {
 }
 
 /// The entity that memory is charged to: a connection, plus the token and basin of a request if they are known.
-pub(crate) struct Party {
-    ledger: Rc<Ledger>,
-    account: Rc<Account>,
-    token: Option<Rc<Share>>,
-    basin: Option<Rc<Share>>,
+pub(crate) struct BudgetClient {
+    budget: Rc<WorkerMemoryBudget>,
+    account: Rc<ConnectionAccount>,
+    token: Option<Rc<FairShare>>,
+    basin: Option<Rc<FairShare>>,
 }
 
 /// The result of checking a charge against a pool.
@@ -151,7 +151,7 @@ pub(crate) struct Party {
 enum Fit {
     Yes,
     /// The pool lacks free memory.
-    NoRoom,
+    PoolFull,
     /// The connection, token or basin would exceed its fair share.
     OverShare {
         /// True if other connections are the cause, not this connection's own usage.
@@ -159,40 +159,40 @@ enum Fit {
     },
 }
 
-impl Ledger {
+impl WorkerMemoryBudget {
     /// Splits `bytes_max` into pools. In addition, received data gets a quarter of `bytes_max` and open requests get
     /// half.
     #[must_use]
-    pub(crate) fn new(bytes_max: usize, metrics: Arc<FrontMetrics>) -> Rc<Self> {
-        let level = |eighths: usize| Level {
+    pub(crate) fn new(bytes_max: usize, metrics: Arc<WorkerMetrics>) -> Rc<Self> {
+        let state = |eighths: usize| PoolState {
             bytes_max: bytes_max / 8 * eighths,
             used: Cell::new(0),
-            is_pressed: Cell::new(false),
-            line: RefCell::default(),
+            needs_eviction: Cell::new(false),
+            wait_queue: RefCell::default(),
         };
         Rc::new(Self {
-            levels: [level(2), level(4), level(1), level(3), level(4)],
+            pools: [state(2), state(4), state(1), state(3), state(4)],
             seconds: Cell::new(0),
             shares: RefCell::default(),
             metrics,
-            pressed: Notify::new(),
+            eviction_requested: Notify::new(),
         })
     }
 
     /// Creates the budget client of a new connection, without a token or basin.
     #[must_use]
-    pub(crate) fn connect(self: &Rc<Self>) -> Rc<Party> {
-        Rc::new(Party { ledger: Rc::clone(self), account: Rc::default(), token: None, basin: None })
+    pub(crate) fn connect(self: &Rc<Self>) -> Rc<BudgetClient> {
+        Rc::new(BudgetClient { budget: Rc::clone(self), account: Rc::default(), token: None, basin: None })
     }
 
     /// Advances the clock. Waiters that are still blocked by other connections request eviction again, because those
     /// connections may not have been stalled long enough the last time.
     pub(crate) fn tick(&self, seconds: u32) {
         self.seconds.set(seconds);
-        for pool in Pool::ALL {
-            self.at(pool).line.borrow_mut().pass_over();
-            if self.call(pool) {
-                self.press(pool);
+        for pool in MemoryPool::ALL {
+            self.pool_state(pool).wait_queue.borrow_mut().expire_reservations();
+            if self.wake_waiters(pool) {
+                self.request_eviction(pool);
             }
         }
     }
@@ -204,147 +204,147 @@ impl Ledger {
 
     /// Returns the used bytes and the capacity of a pool.
     #[must_use]
-    pub(crate) fn level(&self, pool: Pool) -> (usize, usize) {
-        let level = self.at(pool);
-        (level.used.get(), level.bytes_max)
+    pub(crate) fn usage(&self, pool: MemoryPool) -> (usize, usize) {
+        let state = self.pool_state(pool);
+        (state.used.get(), state.bytes_max)
     }
 
-    const fn at(&self, pool: Pool) -> &Level {
-        &self.levels[pool as usize]
+    const fn pool_state(&self, pool: MemoryPool) -> &PoolState {
+        &self.pools[pool as usize]
     }
 
     /// Requests an eviction pass for a full pool.
-    fn press(&self, pool: Pool) {
-        if !self.at(pool).is_pressed.replace(true) {
-            self.pressed.notify_one();
+    fn request_eviction(&self, pool: MemoryPool) {
+        if !self.pool_state(pool).needs_eviction.replace(true) {
+            self.eviction_requested.notify_one();
         }
     }
 
     /// Wakes the waiters of a pool in order, as many as fit. Returns true if a waiter is blocked by other connections
     /// and needs eviction.
-    fn call(&self, pool: Pool) -> bool {
-        let level = self.at(pool);
-        if level.line.borrow().is_empty() {
+    fn wake_waiters(&self, pool: MemoryPool) -> bool {
+        let state = self.pool_state(pool);
+        if state.wait_queue.borrow().is_empty() {
             return false;
         }
-        let mut wants_relief = false;
+        let mut needs_eviction = false;
         let now = self.seconds();
-        let called = level.line.borrow_mut().call(level.free(), |waiter, free| {
-            let fit = waiter.party.fit_in(pool, waiter.bytes, free);
-            wants_relief |= fit.wants_relief() && waiter.relief_from <= now;
+        let wakers = state.wait_queue.borrow_mut().wake_next(state.free(), |waiter, free| {
+            let fit = waiter.budget_client.fit_in(pool, waiter.bytes, free);
+            needs_eviction |= fit.needs_eviction() && waiter.evict_from <= now;
             fit
         });
-        called.into_iter().for_each(std::task::Waker::wake);
-        wants_relief
+        wakers.into_iter().for_each(std::task::Waker::wake);
+        needs_eviction
     }
 
-    fn share(self: &Rc<Self>, named: Named) -> Rc<Share> {
+    fn share(self: &Rc<Self>, key: ShareKey) -> Rc<FairShare> {
         let mut shares = self.shares.borrow_mut();
-        if let Some(share) = shares.get(&named).and_then(Weak::upgrade) {
+        if let Some(share) = shares.get(&key).and_then(Weak::upgrade) {
             return share;
         }
-        let share = Rc::new(Share { held: Held::default(), ledger: Rc::downgrade(self), named });
-        shares.insert(named, Rc::downgrade(&share));
+        let share = Rc::new(FairShare { held: PoolUsage::default(), budget: Rc::downgrade(self), key });
+        shares.insert(key, Rc::downgrade(&share));
         share
     }
 }
 
 impl Fit {
     /// Returns true if other connections block the charge, so that eviction may help.
-    const fn wants_relief(self) -> bool {
+    const fn needs_eviction(self) -> bool {
         match self {
-            Self::NoRoom | Self::OverShare { by_others: true } => true,
+            Self::PoolFull | Self::OverShare { by_others: true } => true,
             Self::Yes | Self::OverShare { by_others: false } => false,
         }
     }
 }
 
-impl Level {
+impl PoolState {
     const fn free(&self) -> usize {
         self.bytes_max.saturating_sub(self.used.get())
     }
 }
 
-impl Drop for Share {
+impl Drop for FairShare {
     fn drop(&mut self) {
         assert!(self.held.0.iter().all(|held| held.get() == 0), "a share outlives its charges");
-        if let Some(ledger) = self.ledger.upgrade() {
-            ledger.shares.borrow_mut().remove(&self.named);
+        if let Some(budget) = self.budget.upgrade() {
+            budget.shares.borrow_mut().remove(&self.key);
         }
     }
 }
 
-impl Held {
-    fn of(&self, pool: Pool) -> usize {
+impl PoolUsage {
+    fn get(&self, pool: MemoryPool) -> usize {
         self.0[pool as usize].get()
     }
 
-    fn add(&self, pool: Pool, bytes: usize) {
+    fn add(&self, pool: MemoryPool, bytes: usize) {
         let held = &self.0[pool as usize];
         held.set(held.get() + bytes);
     }
 
-    fn sub(&self, pool: Pool, bytes: usize) {
+    fn sub(&self, pool: MemoryPool, bytes: usize) {
         let held = &self.0[pool as usize];
         held.set(held.get() - bytes);
     }
 }
 
-impl Account {
+impl ConnectionAccount {
     /// Returns true if any data has waited more than `secs` for the client to read it.
     #[must_use]
-    pub(crate) fn leaves_stuck(&self, now: u32, secs: u32) -> bool {
-        self.leaving.older_bytes(now, secs) > 0
+    pub(crate) fn has_stalled_output(&self, now: u32, secs: u32) -> bool {
+        self.outbound_stalls.older_bytes(now, secs) > 0
     }
 
-    const fn ages(&self, pool: Pool) -> &Ages {
+    const fn stall_ages(&self, pool: MemoryPool) -> &StallAges {
         match pool {
-            Pool::Received | Pool::In | Pool::Requests => &self.coming,
-            Pool::Answers | Pool::Sessions => &self.leaving,
+            MemoryPool::Received | MemoryPool::Inbound | MemoryPool::Requests => &self.inbound_stalls,
+            MemoryPool::Responses | MemoryPool::Sessions => &self.outbound_stalls,
         }
     }
 }
 
-impl Party {
+impl BudgetClient {
     /// Returns the account of the connection.
     #[must_use]
-    pub(crate) const fn account(&self) -> &Rc<Account> {
+    pub(crate) const fn account(&self) -> &Rc<ConnectionAccount> {
         &self.account
     }
 
     /// Returns a budget client for the same connection with the token of `access` and `basin`.
     #[must_use]
-    pub(crate) fn with(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
+    pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
         let token = match access {
             Access::Open => None,
-            Access::Token(token) => Some(Named::Token(token.secret.0)),
+            Access::Token(token) => Some(ShareKey::Token(token.secret.0)),
         };
-        let basin = basin.map(Named::Basin);
-        let name = |share: &Option<Rc<Share>>| share.as_ref().map(|share| share.named);
-        if name(&self.token) == token && name(&self.basin) == basin {
+        let basin = basin.map(ShareKey::Basin);
+        let key_of = |share: &Option<Rc<FairShare>>| share.as_ref().map(|share| share.key);
+        if key_of(&self.token) == token && key_of(&self.basin) == basin {
             return Rc::clone(self);
         }
-        let share = |named: Option<Named>| named.map(|named| self.ledger.share(named));
-        let (ledger, account) = (Rc::clone(&self.ledger), Rc::clone(&self.account));
-        Rc::new(Self { ledger, account, token: share(token), basin: share(basin) })
+        let share = |key: Option<ShareKey>| key.map(|key| self.budget.share(key));
+        let (budget, account) = (Rc::clone(&self.budget), Rc::clone(&self.account));
+        Rc::new(Self { budget, account, token: share(token), basin: share(basin) })
     }
 
     /// Charges `bytes` if the pool has room and the fair share allows it.
-    pub(crate) fn try_charge(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Option<Charge> {
-        let mut charge = Charge::new(self, purpose);
-        charge.grow(bytes).then_some(charge)
+    pub(crate) fn try_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+        let mut charge = Charge::new(self, category);
+        charge.try_grow(bytes).then_some(charge)
     }
 
     /// Tries to charge `bytes` for optional work. A failure does not trigger eviction.
-    pub(crate) fn charge_spare(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Option<Charge> {
-        let mut charge = Charge::new(self, purpose);
-        charge.grow_spare(bytes).then_some(charge)
+    pub(crate) fn try_charge_optional(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+        let mut charge = Charge::new(self, category);
+        charge.try_grow_optional(bytes).then_some(charge)
     }
 
     /// Charges `bytes` even beyond the limit. Use it for memory that is already allocated or is required for progress.
-    pub(crate) fn take(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Charge {
-        let mut charge = Charge::new(self, purpose);
-        charge.settle(bytes);
+    pub(crate) fn force_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
+        let mut charge = Charge::new(self, category);
+        charge.resize(bytes);
         charge
     }
 
@@ -352,75 +352,79 @@ impl Party {
     ///
     /// # Errors
     /// 429 if the memory does not become available in time.
-    pub(crate) async fn charge_soon(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, ApiError> {
-        if let Some(charge) = self.try_charge(purpose, bytes) {
+    pub(crate) async fn charge_or_wait(
+        self: &Rc<Self>,
+        category: MemoryCategory,
+        bytes: usize,
+    ) -> Result<Charge, ApiError> {
+        if let Some(charge) = self.try_charge(category, bytes) {
             return Ok(charge);
         }
-        let mut turn = Turn::default();
-        let room = std::future::poll_fn(|cx| turn.poll(self, purpose, bytes, cx));
-        tokio::time::timeout(ROOM_WAIT_MAX, room).await.map_err(|_| busy())
+        let mut waiter = MemoryWaiter::default();
+        let charge_future = std::future::poll_fn(|cx| waiter.poll(self, category, bytes, cx));
+        tokio::time::timeout(MEMORY_WAIT_MAX, charge_future).await.map_err(|_| memory_busy_error())
     }
 
     /// Returns true if a charge of `bytes` would fit.
-    pub(crate) fn has_room(&self, purpose: Purpose, bytes: usize) -> bool {
-        self.fit(purpose.pool(), bytes) == Fit::Yes
+    pub(crate) fn can_charge(&self, category: MemoryCategory, bytes: usize) -> bool {
+        self.fit(category.pool(), bytes) == Fit::Yes
     }
 
     /// Returns true if the connection would hold at most `SMALL_BYTES` of the pool after a charge of `bytes`.
-    pub(crate) fn holds_little(&self, purpose: Purpose, bytes: usize) -> bool {
-        self.account.held.of(purpose.pool()) + bytes <= SMALL_BYTES
+    pub(crate) fn holds_little(&self, category: MemoryCategory, bytes: usize) -> bool {
+        self.account.held.get(category.pool()) + bytes <= SMALL_BYTES
     }
 
-    fn fit(&self, pool: Pool, bytes: usize) -> Fit {
-        self.fit_in(pool, bytes, self.ledger.at(pool).free())
+    fn fit(&self, pool: MemoryPool, bytes: usize) -> Fit {
+        self.fit_in(pool, bytes, self.budget.pool_state(pool).free())
     }
 
-    fn fit_in(&self, pool: Pool, bytes: usize, free: usize) -> Fit {
+    fn fit_in(&self, pool: MemoryPool, bytes: usize, free: usize) -> Fit {
         if bytes > free {
             // A connection that holds very little may exceed the pool limit slightly.
-            let (used, bytes_max) = self.ledger.level(pool);
-            let is_small = self.account.held.of(pool) + bytes <= SMALL_BYTES;
-            return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::NoRoom };
+            let (used, bytes_max) = self.budget.usage(pool);
+            let is_small = self.account.held.get(pool) + bytes <= SMALL_BYTES;
+            return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::PoolFull };
         }
-        let is_within = |held: &Held, times: usize| held.of(pool) + bytes <= SMALL_BYTES.max(free * times);
+        let is_within = |held: &PoolUsage, times: usize| held.get(pool) + bytes <= SMALL_BYTES.max(free * times);
         let is_fair =
-            |share: &Option<Rc<Share>>| share.as_ref().is_none_or(|share| is_within(&share.held, SHARE_TIMES_FREE));
+            |share: &Option<Rc<FairShare>>| share.as_ref().is_none_or(|share| is_within(&share.held, SHARE_TIMES_FREE));
         match (is_within(&self.account.held, 1), is_fair(&self.token) && is_fair(&self.basin)) {
             (true, true) => Fit::Yes,
             (true, false) => Fit::OverShare { by_others: true },
             (false, _) => {
                 // Other connections are the cause if the charge would fit in an otherwise empty pool.
-                let (held, (_, bytes_max)) = (self.account.held.of(pool), self.ledger.level(pool));
+                let (held, (_, bytes_max)) = (self.account.held.get(pool), self.budget.usage(pool));
                 Fit::OverShare { by_others: 2 * held + bytes <= bytes_max }
             }
         }
     }
 
-    fn add(&self, purpose: Purpose, bytes: usize) {
-        let pool = purpose.pool();
-        let level = self.ledger.at(pool);
-        level.used.set(level.used.get() + bytes);
+    fn add(&self, category: MemoryCategory, bytes: usize) {
+        let pool = category.pool();
+        let state = self.budget.pool_state(pool);
+        state.used.set(state.used.get() + bytes);
         self.account.held.add(pool, bytes);
         [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.add(pool, bytes));
-        self.ledger.metrics.held_bytes(purpose).add(bytes as u64);
-        if level.used.get() > level.bytes_max {
-            self.ledger.press(pool);
+        self.budget.metrics.buffered_bytes(category).add(bytes as u64);
+        if state.used.get() > state.bytes_max {
+            self.budget.request_eviction(pool);
         }
     }
 
-    fn sub(&self, purpose: Purpose, bytes: usize) {
-        let pool = purpose.pool();
-        let level = self.ledger.at(pool);
-        level.used.set(level.used.get() - bytes);
+    fn sub(&self, category: MemoryCategory, bytes: usize) {
+        let pool = category.pool();
+        let state = self.budget.pool_state(pool);
+        state.used.set(state.used.get() - bytes);
         self.account.held.sub(pool, bytes);
         [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.sub(pool, bytes));
-        self.ledger.metrics.held_bytes(purpose).sub(bytes as u64);
-        self.ledger.call(pool);
+        self.budget.metrics.buffered_bytes(category).sub(bytes as u64);
+        self.budget.wake_waiters(pool);
     }
 }
 
 /// Returns the 429 error for a request whose memory is not available.
-pub(crate) fn busy() -> ApiError {
+pub(crate) fn memory_busy_error() -> ApiError {
     Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into()
 }
 
@@ -434,6 +438,6 @@ const SMALL_BYTES: usize = 64 << 10;
 /// A token or basin may hold this multiple of a pool's free memory.
 const SHARE_TIMES_FREE: usize = 4;
 /// Time that a request waits for memory before it gets a 429.
-const ROOM_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+const MEMORY_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 /// Retry delay that is sent to a client when memory is exhausted.
 const RETRY_AFTER_MS: u32 = 100;

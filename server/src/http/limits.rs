@@ -12,11 +12,11 @@ use bytes::{Bytes, BytesMut};
 use http_body::Body;
 use model::{Failure, Unavailable};
 
-use super::Front;
-use super::inflow::Inflow;
-use super::ledger::{Charge, Party, Purpose, busy};
-use super::watch::Connection;
-use crate::phase::Phase;
+use super::Worker;
+use super::inflow::RequestBody;
+use super::ledger::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
+use super::watch::ClientConnection;
+use crate::phase::ShutdownPhase;
 
 /// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
 pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;
@@ -31,10 +31,10 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for a whole body to arrive, even if it makes steady progress.
 const BODY_TIME_MAX: Duration = Duration::from_secs(120);
 /// Memory charge for a body of which nothing has arrived yet.
-const READING_BYTES: usize = 256;
+const EMPTY_BODY_CHARGE_BYTES: usize = 256;
 
 /// A complete request body and its memory charge.
-pub(crate) struct WholeBody {
+pub(crate) struct BufferedBody {
     /// The decompressed body.
     pub(crate) bytes: Bytes,
     /// The charge for `bytes`. Keep it as long as the bytes are in use.
@@ -49,12 +49,12 @@ pub(crate) struct BodyLimit {
     /// The error code of the 400 response.
     pub(crate) code: Code,
     /// The kind of content.
-    pub(crate) holds: Holds,
+    pub(crate) content: BodyContent,
 }
 
 /// The kind of content in a body. Some kinds allow decompression to stop early.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Holds {
+pub(crate) enum BodyContent {
     /// Any content.
     Document,
     /// An `AppendInput` in JSON.
@@ -73,25 +73,25 @@ impl BodyLimit {
 /// 400 if the body is too large or malformed, 408 if it arrives too slowly, 429 if memory is exhausted, and 503 if the
 /// server shuts down first.
 pub(crate) async fn read_body(
-    front: &Front,
-    (connection, party): (&Rc<Connection>, &Rc<Party>),
-    mut body: Inflow,
+    worker: &Worker,
+    (connection, budget_client): (&Rc<ClientConnection>, &Rc<BudgetClient>),
+    mut body: RequestBody,
     encoding: Compression,
     limit: BodyLimit,
-) -> Result<WholeBody, ApiError> {
+) -> Result<BufferedBody, ApiError> {
     let declared = body.size_hint().lower();
     if declared > limit.bytes_max as u64 {
         tokio::task::spawn_local(drain(body));
         return Err(limit.too_large());
     }
     let declared = usize::try_from(declared).unwrap_or(limit.bytes_max);
-    let mut charge = Charge::new(party, Purpose::Bodies);
+    let mut charge = Charge::new(budget_client, MemoryCategory::Bodies);
     let _reading = connection.reading_body();
     let read = {
         // Pin the future here, so that it is not copied into each enclosing future.
-        let plain = std::pin::pin!(read_plain(&mut body, declared, &mut charge, limit));
-        let timed = std::pin::pin!(tokio::time::timeout(BODY_TIME_MAX, plain));
-        front.back.ending.before(Phase::Ending, timed).await
+        let raw = std::pin::pin!(read_raw(&mut body, declared, &mut charge, limit));
+        let timed = std::pin::pin!(tokio::time::timeout(BODY_TIME_MAX, raw));
+        worker.services.shutdown.run_until(ShutdownPhase::Ending, timed).await
     };
     let Some(read) = read else {
         tokio::task::spawn_local(drain(body));
@@ -108,40 +108,40 @@ pub(crate) async fn read_body(
     let bytes = match encoding {
         Compression::None => bytes,
         Compression::Gzip | Compression::Zstd => {
-            let plain = match limit.holds {
-                Holds::Document => Decompressor::default().decompress(encoding, &bytes, limit.bytes_max),
-                Holds::JsonRecords => api::json::decompress_input(encoding, &bytes, limit.bytes_max),
+            let decompressed = match limit.content {
+                BodyContent::Document => Decompressor::default().decompress(encoding, &bytes, limit.bytes_max),
+                BodyContent::JsonRecords => api::json::decompress_input(encoding, &bytes, limit.bytes_max),
             };
-            let plain =
-                plain.map_err(|why| ApiError::new(limit.code, format!("cannot decompress the request body: {why}")))?;
-            if !charge.grow(plain.len().saturating_sub(charge.bytes())) {
-                return Err(busy());
+            let decompressed = decompressed
+                .map_err(|reason| ApiError::new(limit.code, format!("cannot decompress the request body: {reason}")))?;
+            if !charge.try_grow(decompressed.len().saturating_sub(charge.bytes())) {
+                return Err(memory_busy_error());
             }
-            Bytes::from(plain)
+            Bytes::from(decompressed)
         }
     };
-    charge.is_ours();
-    charge.settle(bytes.len());
-    Ok(WholeBody { bytes, charge })
+    charge.mark_waiting_for_server();
+    charge.resize(bytes.len());
+    Ok(BufferedBody { bytes, charge })
 }
 
 /// Reads the body without decompressing it. A body of one frame, the common case, is not copied.
-async fn read_plain(
-    body: &mut Inflow,
+async fn read_raw(
+    body: &mut RequestBody,
     declared: usize,
     charge: &mut Charge,
     limit: BodyLimit,
 ) -> Result<Bytes, ApiError> {
     let mut first = Bytes::new();
-    let mut whole: Option<BytesMut> = None;
+    let mut buffer: Option<BytesMut> = None;
     let mut len = 0;
     while !body.is_end_stream() {
         let frame = poll_fn(|cx| {
             let polled = Pin::new(&mut *body).poll_frame(cx);
             if polled.is_pending() && charge.bytes() == 0 {
                 // Charge a minimum, so that a client that sends nothing is detected as stalled too.
-                charge.settle(READING_BYTES);
-                charge.moved();
+                charge.resize(EMPTY_BODY_CHARGE_BYTES);
+                charge.record_progress();
             }
             polled
         });
@@ -157,29 +157,29 @@ async fn read_plain(
             return Err(limit.too_large());
         }
         // The buffered data waits for the client, except while the server itself waits for memory.
-        if !charge.grow(data.len()) {
-            charge.is_ours();
-            let party = Rc::clone(charge.party());
-            charge.join(party.charge_soon(Purpose::Bodies, data.len()).await?);
+        if !charge.try_grow(data.len()) {
+            charge.mark_waiting_for_server();
+            let budget_client = Rc::clone(charge.budget_client());
+            charge.merge(budget_client.charge_or_wait(MemoryCategory::Bodies, data.len()).await?);
         }
-        charge.moved();
-        match &mut whole {
-            Some(whole) => whole.extend_from_slice(&data),
+        charge.record_progress();
+        match &mut buffer {
+            Some(buffer) => buffer.extend_from_slice(&data),
             None if first.is_empty() => first = data,
             None => {
-                let mut both = BytesMut::with_capacity(declared.max(first.len() + data.len()));
-                both.extend_from_slice(&first);
-                both.extend_from_slice(&data);
-                whole = Some(both);
+                let mut combined = BytesMut::with_capacity(declared.max(first.len() + data.len()));
+                combined.extend_from_slice(&first);
+                combined.extend_from_slice(&data);
+                buffer = Some(combined);
             }
         }
     }
-    Ok(whole.map_or(first, BytesMut::freeze))
+    Ok(buffer.map_or(first, BytesMut::freeze))
 }
 
 /// Reads and discards the rest of an unwanted body. Closing while the client is still sending would reset the
 /// connection before the client has read its response.
-pub(crate) async fn drain(mut body: Inflow) {
+pub(crate) async fn drain(mut body: RequestBody) {
     let rest = async {
         let mut len = 0;
         while len < DRAIN_BYTES_MAX {

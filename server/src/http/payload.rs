@@ -9,22 +9,22 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
 use super::append_session::AppendSession;
-use super::ledger::chunk::{CHUNK_BYTES, Chunk};
-use super::ledger::{Charge, Party, Purpose};
+use super::ledger::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::ledger::{BudgetClient, Charge, MemoryCategory};
 use super::read_session::ReadSession;
 use super::watch::OpenRequest;
 
 /// A response body. Dropped when the response is complete or the client has disconnected.
-pub(crate) struct Payload {
-    kind: Kind,
+pub(crate) struct ResponseBody {
+    content: ResponseContent,
     /// Keeps the request counted as open until the body is dropped.
-    open: Option<OpenRequest>,
+    open_request: Option<OpenRequest>,
     /// The memory charge for a complete body.
     charge: Option<Charge>,
 }
 
 /// The content of a response body.
-pub(crate) enum Kind {
+pub(crate) enum ResponseContent {
     /// No bytes, or none remaining.
     Empty,
     /// A complete body.
@@ -34,92 +34,95 @@ pub(crate) enum Kind {
     /// A read session, which yields records.
     Read(Box<ReadSession>),
     /// A gRPC body with messages and trailers.
-    Framed(Pin<Box<dyn Body<Data = Chunk, Error = Infallible>>>),
+    Framed(Pin<Box<dyn Body<Data = ResponseChunk, Error = Infallible>>>),
 }
 
-impl Payload {
+impl ResponseBody {
     /// Creates a body with this content.
     #[must_use]
-    pub(crate) const fn new(kind: Kind) -> Self {
-        Self { kind, open: None, charge: None }
+    pub(crate) const fn new(content: ResponseContent) -> Self {
+        Self { content, open_request: None, charge: None }
     }
 
     /// Holds `charge` until the bytes are sent. The bytes count as waiting for the client from now on.
-    pub(crate) fn keep(&mut self, mut charge: Charge) {
-        charge.moved();
+    pub(crate) fn set_charge(&mut self, mut charge: Charge) {
+        charge.record_progress();
         self.charge = Some(charge);
     }
 
     /// Charges a complete body to `budget_client` until it is sent, unless it is already charged. Returns false if the
     /// memory is not available. Small bodies always succeed.
     #[must_use]
-    pub(crate) fn charge(&mut self, party: &Rc<Party>) -> bool {
-        let Kind::Full(bytes) = &self.kind else { return true };
+    pub(crate) fn try_charge(&mut self, budget_client: &Rc<BudgetClient>) -> bool {
+        let ResponseContent::Full(bytes) = &self.content else { return true };
         if self.charge.is_none() {
             let charge = if bytes.len() <= SMALL_BYTES_MAX {
-                Some(party.take(Purpose::Answers, bytes.len() + CHUNK_BYTES))
+                Some(budget_client.force_charge(MemoryCategory::Responses, bytes.len() + CHUNK_OVERHEAD_BYTES))
             } else {
-                party.try_charge(Purpose::Answers, bytes.len())
+                budget_client.try_charge(MemoryCategory::Responses, bytes.len())
             };
             let Some(charge) = charge else { return false };
-            self.keep(charge);
+            self.set_charge(charge);
         }
         true
     }
 
     /// Returns the content.
     #[must_use]
-    pub(crate) const fn kind(&self) -> &Kind {
-        &self.kind
+    pub(crate) const fn content(&self) -> &ResponseContent {
+        &self.content
     }
 
     /// Replaces the body with another encoding of it, and adjusts the charge.
     #[must_use]
-    pub(crate) fn recoded(mut self, bytes: Bytes) -> Self {
+    pub(crate) fn with_bytes(mut self, bytes: Bytes) -> Self {
         if let Some(charge) = &mut self.charge {
-            charge.settle(bytes.len());
+            charge.resize(bytes.len());
         }
-        Self { kind: Kind::Full(bytes), ..self }
+        Self { content: ResponseContent::Full(bytes), ..self }
     }
 
     /// Attaches the request guard, so that the request stays open until the body is dropped.
     #[must_use]
-    pub(crate) fn of_request(mut self, open: OpenRequest) -> Self {
-        self.open = Some(open);
+    pub(crate) fn with_request(mut self, open_request: OpenRequest) -> Self {
+        self.open_request = Some(open_request);
         self
     }
 }
 
-impl Body for Payload {
-    type Data = Chunk;
+impl Body for ResponseBody {
+    type Data = ResponseChunk;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Infallible>>> {
-        let Self { kind, charge, .. } = &mut *self;
-        let piece = match kind {
-            Kind::Empty => Poll::Ready(None),
-            Kind::Full(bytes) => {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<ResponseChunk>, Infallible>>> {
+        let Self { content, charge, .. } = &mut *self;
+        let polled = match content {
+            ResponseContent::Empty => Poll::Ready(None),
+            ResponseContent::Full(bytes) => {
                 let charge = charge.take().expect("a complete body is charged before it is sent");
-                let chunk = Chunk::new(std::mem::take(bytes), charge);
-                *kind = Kind::Empty;
+                let chunk = ResponseChunk::new(std::mem::take(bytes), charge);
+                *content = ResponseContent::Empty;
                 Poll::Ready(Some(chunk))
             }
-            Kind::Append(session) => session.poll_piece(cx),
-            Kind::Read(session) => session.poll_piece(cx),
-            Kind::Framed(body) => return body.as_mut().poll_frame(cx),
+            ResponseContent::Append(session) => session.poll_chunk(cx),
+            ResponseContent::Read(session) => session.poll_chunk(cx),
+            ResponseContent::Framed(body) => return body.as_mut().poll_frame(cx),
         };
-        piece.map(|piece| piece.map(|chunk| Ok(Frame::data(chunk))))
+        polled.map(|polled| polled.map(|chunk| Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.kind, Kind::Empty)
+        matches!(self.content, ResponseContent::Empty)
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.kind {
-            Kind::Empty => SizeHint::with_exact(0),
-            Kind::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Kind::Append(_) | Kind::Read(_) | Kind::Framed(_) => SizeHint::default(),
+        match &self.content {
+            ResponseContent::Empty => SizeHint::with_exact(0),
+            ResponseContent::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            ResponseContent::Append(_) | ResponseContent::Read(_) | ResponseContent::Framed(_) => SizeHint::default(),
         }
     }
 }

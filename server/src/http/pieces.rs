@@ -7,38 +7,38 @@ use bytes::{Bytes, BytesMut};
 /// Writes below this size are copied into a shared buffer, which is cheaper than a separate chunk.
 const SMALL_BYTES_MAX: usize = 4096;
 /// Size at which output is split into chunks, so that a slow client's progress is visible.
-const PIECE_BYTES_MAX: usize = 256 << 10;
+const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// A queue of output chunks.
 #[derive(Debug, Default)]
-pub(crate) struct Pieces {
-    closed: VecDeque<Bytes>,
-    open: BytesMut,
+pub(crate) struct WriteBuffer {
+    chunks: VecDeque<Bytes>,
+    pending: BytesMut,
     len: usize,
 }
 
-impl Pieces {
+impl WriteBuffer {
     /// Appends a copy of `bytes`.
-    pub(crate) fn copy(&mut self, bytes: &[u8]) {
-        self.open.extend_from_slice(bytes);
+    pub(crate) fn put_slice(&mut self, bytes: &[u8]) {
+        self.pending.extend_from_slice(bytes);
         self.len += bytes.len();
-        if self.open.len() >= PIECE_BYTES_MAX {
-            self.close();
+        if self.pending.len() >= CHUNK_BYTES_MAX {
+            self.flush_pending();
         }
     }
 
     /// Appends `bytes`, without a copy if they are large.
     pub(crate) fn put(&mut self, mut bytes: Bytes) {
         if bytes.len() < SMALL_BYTES_MAX {
-            self.copy(&bytes);
+            self.put_slice(&bytes);
             return;
         }
-        self.close();
+        self.flush_pending();
         self.len += bytes.len();
-        while bytes.len() > PIECE_BYTES_MAX {
-            self.closed.push_back(bytes.split_to(PIECE_BYTES_MAX));
+        while bytes.len() > CHUNK_BYTES_MAX {
+            self.chunks.push_back(bytes.split_to(CHUNK_BYTES_MAX));
         }
-        self.closed.push_back(bytes);
+        self.chunks.push_back(bytes);
     }
 
     /// Returns the number of queued bytes.
@@ -49,17 +49,17 @@ impl Pieces {
 
     /// Removes and returns the next chunk.
     pub(crate) fn pop(&mut self) -> Option<Bytes> {
-        if self.closed.is_empty() {
-            self.close();
+        if self.chunks.is_empty() {
+            self.flush_pending();
         }
-        let piece = self.closed.pop_front()?;
-        self.len -= piece.len();
-        Some(piece)
+        let chunk = self.chunks.pop_front()?;
+        self.len -= chunk.len();
+        Some(chunk)
     }
 
-    fn close(&mut self) {
-        if !self.open.is_empty() {
-            self.closed.push_back(self.open.split().freeze());
+    fn flush_pending(&mut self) {
+        if !self.pending.is_empty() {
+            self.chunks.push_back(self.pending.split().freeze());
         }
     }
 }
@@ -69,15 +69,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_parts_travel_together_and_large_ones_alone() {
-        let mut pieces = Pieces::default();
-        pieces.copy(b"head");
-        pieces.put(Bytes::from_static(b"small"));
-        pieces.put(Bytes::from(vec![1; PIECE_BYTES_MAX + 10]));
-        pieces.copy(b"tail");
-        assert_eq!(pieces.len(), 9 + PIECE_BYTES_MAX + 10 + 4);
-        let lens: Vec<_> = std::iter::from_fn(|| pieces.pop()).map(|p| p.len()).collect();
-        assert_eq!(lens, [9, PIECE_BYTES_MAX, 10, 4]);
-        assert_eq!(pieces.len(), 0);
+    fn small_writes_are_coalesced_and_large_ones_are_not() {
+        let mut buffer = WriteBuffer::default();
+        buffer.put_slice(b"head");
+        buffer.put(Bytes::from_static(b"small"));
+        buffer.put(Bytes::from(vec![1; CHUNK_BYTES_MAX + 10]));
+        buffer.put_slice(b"tail");
+        assert_eq!(buffer.len(), 9 + CHUNK_BYTES_MAX + 10 + 4);
+        let lens: Vec<_> = std::iter::from_fn(|| buffer.pop()).map(|p| p.len()).collect();
+        assert_eq!(lens, [9, CHUNK_BYTES_MAX, 10, 4]);
+        assert_eq!(buffer.len(), 0);
     }
 }

@@ -16,51 +16,51 @@ use engine::event::ReadBatch;
 use model::stored::tail_field;
 use model::{BasinId, BasinName, Failure, Position, Unavailable};
 
-use super::Front;
-use super::cursor::{Cursor, Step};
-use super::ledger::chunk::{CHUNK_BYTES, Chunk};
-use super::ledger::{Charge, Purpose};
-use super::pieces::Pieces;
-use super::session::Place;
+use super::Worker;
+use super::cursor::{ReadCursor, ReadStep};
+use super::ledger::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::ledger::{Charge, MemoryCategory};
+use super::pieces::WriteBuffer;
+use super::session::SessionSlot;
 use crate::clock::now_ms;
-use crate::encryption::Sealer;
+use crate::encryption::RecordCipher;
 use crate::meters::Meter;
-use crate::phase::Phase;
+use crate::phase::ShutdownPhase;
 
 /// Encoding pauses once this many bytes are ready to send.
 const READY_BYTES_MAX: usize = 128 << 10;
 
 /// An open read session.
 pub(crate) struct ReadSession {
-    front: Rc<Front>,
+    worker: Rc<Worker>,
     basin: (BasinId, BasinName),
     /// The last minute that was metered as a read operation.
     counted_minute: u32,
-    place: Place,
-    cursor: Cursor,
-    sealer: Option<Sealer>,
-    wire: Wire,
-    pieces: Pieces,
+    slot: SessionSlot,
+    cursor: ReadCursor,
+    record_cipher: Option<RecordCipher>,
+    wire: ReadWire,
+    buffer: WriteBuffer,
     /// Memory charge for `buffer`.
-    held: Charge,
-    over: bool,
+    buffer_charge: Charge,
+    is_finished: bool,
     /// The error that ended the session.
-    ended: Option<ApiError>,
-    told_to_reconnect: bool,
+    final_error: Option<ApiError>,
+    is_reconnect_advised: bool,
 }
 
 /// The wire format of a read session.
-pub(crate) enum Wire {
+pub(crate) enum ReadWire {
     /// s2s frames.
     S2s(Compression, Compressor),
     /// Server-sent events, with the delivery progress so far.
     Sse(Format, EventId),
     /// Messages of `ReadSession`.
-    Grpc(Responses),
+    Grpc(GrpcReadEncoder),
 }
 
 /// Encoder state of a gRPC `ReadSession`.
-pub(crate) struct Responses {
+pub(crate) struct GrpcReadEncoder {
     /// Compressor for the messages.
     pub(crate) compressor: Compressor,
     /// True if the client requested heartbeats.
@@ -73,212 +73,217 @@ impl ReadSession {
     /// Creates a session that starts at the position of `cursor`.
     #[must_use]
     pub(crate) fn new(
-        front: &Rc<Front>,
+        worker: &Rc<Worker>,
         basin: (BasinId, BasinName),
-        place: Place,
-        cursor: Cursor,
-        sealer: Option<Sealer>,
-        wire: Wire,
+        slot: SessionSlot,
+        cursor: ReadCursor,
+        record_cipher: Option<RecordCipher>,
+        wire: ReadWire,
     ) -> Self {
         Self {
-            held: Charge::new(cursor.party(), Purpose::Sessions),
-            front: Rc::clone(front),
+            buffer_charge: Charge::new(cursor.budget_client(), MemoryCategory::Sessions),
+            worker: Rc::clone(worker),
             basin,
             counted_minute: 0,
-            place,
+            slot,
             cursor,
-            sealer,
+            record_cipher,
             wire,
-            pieces: Pieces::default(),
-            over: false,
-            ended: None,
-            told_to_reconnect: false,
+            buffer: WriteBuffer::default(),
+            is_finished: false,
+            final_error: None,
+            is_reconnect_advised: false,
         }
     }
 
     /// Polls for the next chunk of the response body.
-    pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Chunk>> {
-        self.place.polled(cx);
-        self.held.is_ours();
-        self.cursor.held().is_ours();
-        self.notice_phase();
-        self.count_minute();
-        if !self.over
-            && let Err(error) = self.place.check()
+    pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<ResponseChunk>> {
+        self.slot.on_poll(cx);
+        self.buffer_charge.mark_waiting_for_server();
+        self.cursor.ready_charge().mark_waiting_for_server();
+        self.handle_shutdown();
+        self.meter_minute();
+        if !self.is_finished
+            && let Err(error) = self.slot.check_token()
         {
             self.fail(&error);
         }
-        while !self.over && self.pieces.len() < READY_BYTES_MAX {
-            match self.cursor.poll_step(self.pieces.len() == 0, cx) {
+        while !self.is_finished && self.buffer.len() < READY_BYTES_MAX {
+            match self.cursor.poll_step(self.buffer.len() == 0, cx) {
                 Poll::Ready(step) => self.encode(step),
                 Poll::Pending => break,
             }
         }
-        let ready_bytes = self.pieces.len();
+        let ready_bytes = self.buffer.len();
         // Re-encoded data does not pin the shard's buffers.
-        self.held.settle(if self.passes_on() { ready_bytes.max(self.held.bytes()) } else { ready_bytes });
-        match self.pieces.pop() {
-            Some(piece) => {
-                self.place.gave();
+        self.buffer_charge.resize(if self.is_zero_copy() {
+            ready_bytes.max(self.buffer_charge.bytes())
+        } else {
+            ready_bytes
+        });
+        match self.buffer.pop() {
+            Some(chunk) => {
+                self.slot.on_yield();
                 // Each chunk takes a proportional part of the charge for the pinned memory.
-                let bytes = self.held.bytes() * piece.len() / ready_bytes;
-                let mut charge = self.held.split(bytes);
-                if piece.len() < CHUNK_BYTES {
-                    charge.settle(bytes + CHUNK_BYTES);
+                let bytes = self.buffer_charge.bytes() * chunk.len() / ready_bytes;
+                let mut charge = self.buffer_charge.split(bytes);
+                if chunk.len() < CHUNK_OVERHEAD_BYTES {
+                    charge.resize(bytes + CHUNK_OVERHEAD_BYTES);
                 }
                 // Until the next poll, the session waits for the client.
-                self.held.moved();
-                self.cursor.held().moved();
-                Poll::Ready(Some(Chunk::new(piece, charge)))
+                self.buffer_charge.record_progress();
+                self.cursor.ready_charge().record_progress();
+                Poll::Ready(Some(ResponseChunk::new(chunk, charge)))
             }
-            None if self.over => Poll::Ready(None),
+            None if self.is_finished => Poll::Ready(None),
             None => Poll::Pending,
         }
     }
 
     /// Returns true if records are sent directly from the shard's buffers.
-    const fn passes_on(&self) -> bool {
-        matches!(self.wire, Wire::S2s(Compression::None, _)) && self.sealer.is_none()
+    const fn is_zero_copy(&self) -> bool {
+        matches!(self.wire, ReadWire::S2s(Compression::None, _)) && self.record_cipher.is_none()
     }
 
     /// Meters one streaming read operation per minute. Heartbeats ensure that this runs every minute.
-    fn count_minute(&mut self) {
-        let minute = self.front.back.meters.minute();
+    fn meter_minute(&mut self) {
+        let minute = self.worker.services.meters.minute();
         if std::mem::replace(&mut self.counted_minute, minute) != minute {
             self.meter(Meter::READ_STREAMING, 1);
         }
     }
 
     fn meter(&self, meter: Meter, n: u64) {
-        self.front.back.meters.basin((self.basin.0, &self.basin.1), meter, n);
+        self.worker.services.meters.record_basin((self.basin.0, &self.basin.1), meter, n);
     }
 
-    fn notice_phase(&mut self) {
-        match self.front.back.ending.phase() {
-            Phase::Serving => {}
-            Phase::Draining => {
-                if !std::mem::replace(&mut self.told_to_reconnect, true) {
+    fn handle_shutdown(&mut self) {
+        match self.worker.services.shutdown.phase() {
+            ShutdownPhase::Serving => {}
+            ShutdownPhase::Draining => {
+                if !std::mem::replace(&mut self.is_reconnect_advised, true) {
                     self.cursor.heartbeat_now();
                 }
             }
-            Phase::Ending | Phase::Closing => {
-                if !self.over {
+            ShutdownPhase::Ending | ShutdownPhase::Closing => {
+                if !self.is_finished {
                     self.fail(&Failure::from(Unavailable::Draining).into());
                 }
             }
         }
     }
 
-    fn encode(&mut self, step: Step) {
+    fn encode(&mut self, step: ReadStep) {
         match step {
-            Step::Batch(batch, tail, charge) => {
-                match self.sealer.as_ref().map(|sealer| sealer.open(&batch)) {
-                    None => self.batch(&batch, tail),
-                    Some(Ok(opened)) => self.batch(&opened, tail),
+            ReadStep::Batch(batch, tail, charge) => {
+                match self.record_cipher.as_ref().map(|record_cipher| record_cipher.decrypt_batch(&batch)) {
+                    None => self.encode_batch(&batch, tail),
+                    Some(Ok(decrypted)) => self.encode_batch(&decrypted, tail),
                     Some(Err(error)) => self.fail(&error),
                 }
-                self.held.join(charge);
+                self.buffer_charge.merge(charge);
             }
-            Step::Heartbeat(tail) => self.heartbeat(tail),
-            Step::End => {
-                self.over = true;
+            ReadStep::Heartbeat(tail) => self.encode_heartbeat(tail),
+            ReadStep::End => {
+                self.is_finished = true;
                 match &mut self.wire {
-                    Wire::S2s(..) => {}
-                    Wire::Sse(..) => self.pieces.copy(sse::DONE.as_bytes()),
-                    Wire::Grpc(responses) => {
+                    ReadWire::S2s(..) => {}
+                    ReadWire::Sse(..) => self.buffer.put_slice(sse::DONE.as_bytes()),
+                    ReadWire::Grpc(encoder) => {
                         // A client that received no records gets the tail instead.
-                        if let (false, Some(tail)) = (responses.has_records, self.cursor.reached_tail()) {
-                            self.pieces.put(grpc::tail_response(tail).framed(&mut responses.compressor).into());
+                        if let (false, Some(tail)) = (encoder.has_records, self.cursor.reached_tail()) {
+                            self.buffer.put(grpc::tail_response(tail).into_frame(&mut encoder.compressor).into());
                         }
                     }
                 }
             }
-            Step::Failed(failure) => self.fail(&failure.into()),
+            ReadStep::Failed(failure) => self.fail(&failure.into()),
         }
     }
 
-    fn batch(&mut self, batch: &ReadBatch, tail: Option<Position>) {
-        self.meter(Meter::READ_BYTES, batch.metered_bytes);
+    fn encode_batch(&mut self, encode_batch: &ReadBatch, tail: Option<Position>) {
+        self.meter(Meter::READ_BYTES, encode_batch.metered_bytes);
         match &mut self.wire {
-            Wire::S2s(compression, compressor) => {
+            ReadWire::S2s(compression, compressor) => {
                 let tail = tail.map(tail_field).unwrap_or_default();
-                let reconnect_advised = self.told_to_reconnect;
+                let reconnect_advised = self.is_reconnect_advised;
                 if *compression != Compression::None {
-                    let mut parts: Vec<&[u8]> = batch.runs.iter().map(|run| &**run).collect();
+                    let mut parts: Vec<&[u8]> = encode_batch.runs.iter().map(|run| &**run).collect();
                     parts.push(&tail);
                     if let Some(payload) = compressor.compress(&parts) {
                         let flags = Flags { compression: *compression, reconnect_advised };
-                        self.pieces.copy(&s2s::frame_header(payload.len(), flags));
-                        self.pieces.put(payload.into());
+                        self.buffer.put_slice(&s2s::frame_header(payload.len(), flags));
+                        self.buffer.put(payload.into());
                         return;
                     }
                 }
-                let len = batch.runs.iter().map(Bytes::len).sum::<usize>() + tail.len();
-                self.pieces.copy(&s2s::frame_header(len, Flags { compression: Compression::None, reconnect_advised }));
-                for run in &batch.runs {
-                    self.pieces.put(run.clone());
+                let len = encode_batch.runs.iter().map(Bytes::len).sum::<usize>() + tail.len();
+                self.buffer
+                    .put_slice(&s2s::frame_header(len, Flags { compression: Compression::None, reconnect_advised }));
+                for run in &encode_batch.runs {
+                    self.buffer.put(run.clone());
                 }
-                self.pieces.copy(&tail);
+                self.buffer.put_slice(&tail);
             }
-            Wire::Sse(format, delivered) => {
-                let runs: Vec<&[u8]> = batch.runs.iter().map(|run| &**run).collect();
+            ReadWire::Sse(format, delivered) => {
+                let runs: Vec<&[u8]> = encode_batch.runs.iter().map(|run| &**run).collect();
                 match sse::batch(&runs, tail, *format, delivered) {
-                    Ok(event) => self.pieces.put(event.into()),
+                    Ok(event) => self.buffer.put(event.into()),
                     Err(failure) => {
                         tracing::error!(error = ?failure, "cannot decode a stored batch");
                         self.fail(&failure.into());
                     }
                 }
             }
-            Wire::Grpc(responses) => match grpc::batch_response(&batch.runs) {
+            ReadWire::Grpc(encoder) => match grpc::batch_response(&encode_batch.runs) {
                 Ok(response) => {
-                    responses.has_records = true;
-                    self.pieces.put(response.framed(&mut responses.compressor).into());
+                    encoder.has_records = true;
+                    self.buffer.put(response.into_frame(&mut encoder.compressor).into());
                 }
-                Err(_) => self.fail(&grpc_damage()),
+                Err(_) => self.fail(&corrupt_batch_error()),
             },
         }
     }
 
-    fn heartbeat(&mut self, tail: Position) {
+    fn encode_heartbeat(&mut self, tail: Position) {
         match &mut self.wire {
-            Wire::S2s(..) => {
+            ReadWire::S2s(..) => {
                 let payload = tail_field(tail);
-                let flags = Flags { compression: Compression::None, reconnect_advised: self.told_to_reconnect };
-                self.pieces.copy(&s2s::frame_header(payload.len(), flags));
-                self.pieces.copy(&payload);
+                let flags = Flags { compression: Compression::None, reconnect_advised: self.is_reconnect_advised };
+                self.buffer.put_slice(&s2s::frame_header(payload.len(), flags));
+                self.buffer.put_slice(&payload);
             }
-            Wire::Sse(..) => {
-                self.pieces.copy(sse::ping(now_ms(), tail).as_bytes());
+            ReadWire::Sse(..) => {
+                self.buffer.put_slice(sse::ping(now_ms(), tail).as_bytes());
             }
-            Wire::Grpc(responses) if responses.heartbeats => {
-                self.pieces.copy(&grpc::heartbeat_response().framed(&mut responses.compressor));
+            ReadWire::Grpc(encoder) if encoder.heartbeats => {
+                self.buffer.put_slice(&grpc::heartbeat_response().into_frame(&mut encoder.compressor));
             }
-            Wire::Grpc(_) => {}
+            ReadWire::Grpc(_) => {}
         }
     }
 
     fn fail(&mut self, error: &ApiError) {
-        self.over = true;
-        let shown = self.place.shown(error);
+        self.is_finished = true;
+        let client_error = self.slot.client_error(error);
         match self.wire {
-            Wire::S2s(..) => self.pieces.put(s2s::terminal(&shown)),
-            Wire::Sse(..) => self.pieces.copy(sse::error(&shown).as_bytes()),
+            ReadWire::S2s(..) => self.buffer.put(s2s::terminal(&client_error)),
+            ReadWire::Sse(..) => self.buffer.put_slice(sse::error(&client_error).as_bytes()),
             // gRPC sends the error in trailers.
-            Wire::Grpc(_) => {}
+            ReadWire::Grpc(_) => {}
         }
-        self.ended = Some(error.clone());
+        self.final_error = Some(error.clone());
     }
 
     /// Takes the error that ended the session, if any.
-    pub(crate) fn take_ended(&mut self) -> Option<ApiError> {
-        self.ended.take()
+    pub(crate) fn take_error(&mut self) -> Option<ApiError> {
+        self.final_error.take()
     }
 }
 
 /// Logs and returns the error for a stored batch that cannot be decoded.
-pub(crate) fn grpc_damage() -> ApiError {
-    let what = "cannot decode a stored batch";
-    tracing::error!("{what}");
-    Failure::Corrupt(what.into()).into()
+pub(crate) fn corrupt_batch_error() -> ApiError {
+    let message = "cannot decode a stored batch";
+    tracing::error!("{message}");
+    Failure::Corrupt(message.into()).into()
 }

@@ -19,92 +19,92 @@ const SMALL_BYTES_MAX: usize = 8 << 10;
 const TURN_BYTES_MAX: usize = 256 << 10;
 
 /// Grants turns for large writes on one worker.
-pub(crate) struct SendTurns {
+pub(crate) struct SendScheduler {
     /// A single permit, which is returned after the worker has polled its sockets.
-    free: Arc<Semaphore>,
+    permit_pool: Arc<Semaphore>,
     /// Number of the current turn.
-    number: Cell<u64>,
-    taken: Notify,
+    turn_number: Cell<u64>,
+    turn_taken: Notify,
 }
 
 /// A connection's allowance for large writes.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct SendQuota {
     /// The pending acquisition of the next turn.
-    waiting: Option<Pin<Box<Waiting>>>,
+    waiting: Option<Pin<Box<AcquireFuture>>>,
     /// The number of the connection's last turn, and the bytes that remain of it.
     last: (u64, usize),
 }
 
-type Waiting = dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>>;
+type AcquireFuture = dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>>;
 
-impl SendTurns {
+impl SendScheduler {
     /// Creates a scheduler with the first turn available.
     #[must_use]
     pub(crate) fn new() -> Self {
-        Self { free: Arc::new(Semaphore::new(1)), number: Cell::new(1), taken: Notify::new() }
+        Self { permit_pool: Arc::new(Semaphore::new(1)), turn_number: Cell::new(1), turn_taken: Notify::new() }
     }
 
     /// Grants the next turn each time the worker has polled its sockets. Never returns.
-    pub(crate) async fn keep(&self) {
+    pub(crate) async fn run(&self) {
         loop {
-            self.taken.notified().await;
+            self.turn_taken.notified().await;
             // Tokio wakes a yielding task after its next I/O poll.
             tokio::task::yield_now().await;
-            self.number.set(self.number.get() + 1);
-            self.free.add_permits(1);
+            self.turn_number.set(self.turn_number.get() + 1);
+            self.permit_pool.add_permits(1);
         }
     }
 }
 
-impl Turn {
+impl SendQuota {
     /// Polls for permission to write `bytes`. Returns the number of bytes that may be written.
-    pub(super) fn poll(&mut self, turns: &SendTurns, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
+    pub(super) fn poll(&mut self, scheduler: &SendScheduler, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
         if bytes <= SMALL_BYTES_MAX {
-            self.leave();
+            self.cancel_wait();
             return Poll::Ready(bytes);
         }
-        if self.last.0 != turns.number.get() || self.last.1 == 0 {
-            let next = || Box::pin(Arc::clone(&turns.free).acquire_owned()) as Pin<Box<Waiting>>;
+        if self.last.0 != scheduler.turn_number.get() || self.last.1 == 0 {
+            let next = || Box::pin(Arc::clone(&scheduler.permit_pool).acquire_owned()) as Pin<Box<AcquireFuture>>;
             let permit = ready!(self.waiting.get_or_insert_with(next).as_mut().poll(cx));
             self.waiting = None;
             permit.into_iter().for_each(OwnedSemaphorePermit::forget);
-            turns.taken.notify_one();
-            self.last = (turns.number.get(), TURN_BYTES_MAX);
+            scheduler.turn_taken.notify_one();
+            self.last = (scheduler.turn_number.get(), TURN_BYTES_MAX);
         }
         Poll::Ready(bytes.min(self.last.1))
     }
 
     /// Stops waiting for a turn. A turn granted to a connection that never uses it would block all others.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn cancel_wait(&mut self) {
         self.waiting = None;
     }
 
     /// Records that `bytes` were written.
-    pub(super) const fn used(&mut self, bytes: usize) {
+    pub(super) const fn consume(&mut self, bytes: usize) {
         self.last.1 = self.last.1.saturating_sub(bytes);
     }
 }
 
 /// Limits a vectored write to `bytes`: returns the leading buffers that fit, or a prefix of the first one.
-pub(super) fn cut<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> Cut<'a> {
-    let mut left = bytes;
+pub(super) fn limit_write<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> LimitedWrite<'a> {
+    let mut remaining = bytes;
     let fits = |buf: &&IoSlice<'_>| {
-        let fits = buf.len() <= left;
-        left = left.saturating_sub(buf.len());
+        let fits = buf.len() <= remaining;
+        remaining = remaining.saturating_sub(buf.len());
         fits
     };
     match (bufs.iter().take_while(fits).count(), bufs) {
-        (0, [first, ..]) => Cut::Part(&first[..bytes]),
-        (count, _) => Cut::Whole(&bufs[..count]),
+        (0, [first, ..]) => LimitedWrite::Prefix(&first[..bytes]),
+        (count, _) => LimitedWrite::Buffers(&bufs[..count]),
     }
 }
 
 /// The data for one write call.
 #[derive(Debug)]
-pub(super) enum Cut<'a> {
-    Whole(&'a [IoSlice<'a>]),
-    Part(&'a [u8]),
+pub(super) enum LimitedWrite<'a> {
+    Buffers(&'a [IoSlice<'a>]),
+    Prefix(&'a [u8]),
 }
 
 #[cfg(test)]
@@ -117,39 +117,40 @@ mod tests {
     const LARGE: usize = 1 << 20;
 
     #[test]
-    fn a_large_send_waits_for_the_next_turn_and_a_small_one_for_none() {
+    fn large_writes_wait_for_a_turn_and_small_writes_do_not() {
         let cx = &mut Context::from_waker(Waker::noop());
-        let turns = SendTurns::new();
-        let (mut first, mut second) = (Turn::default(), Turn::default());
-        assert_eq!(first.poll(&turns, LARGE, cx), Poll::Ready(TURN_BYTES_MAX));
-        first.used(TURN_BYTES_MAX - 100);
-        assert_eq!(first.poll(&turns, LARGE, cx), Poll::Ready(100), "the same turn continues");
-        first.used(100);
-        assert!(first.poll(&turns, LARGE, cx).is_pending() && second.poll(&turns, LARGE, cx).is_pending());
-        assert_eq!(second.poll(&turns, 100, cx), Poll::Ready(100));
+        let scheduler = SendScheduler::new();
+        let (mut first, mut second) = (SendQuota::default(), SendQuota::default());
+        assert_eq!(first.poll(&scheduler, LARGE, cx), Poll::Ready(TURN_BYTES_MAX));
+        first.consume(TURN_BYTES_MAX - 100);
+        assert_eq!(first.poll(&scheduler, LARGE, cx), Poll::Ready(100), "the same turn continues");
+        first.consume(100);
+        assert!(first.poll(&scheduler, LARGE, cx).is_pending() && second.poll(&scheduler, LARGE, cx).is_pending());
+        assert_eq!(second.poll(&scheduler, 100, cx), Poll::Ready(100));
         assert!(second.waiting.is_none(), "a small write cancels the wait");
 
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime.block_on(async {
             let both = async {
                 for turn in [&mut first, &mut second] {
-                    assert_eq!(poll_fn(|cx| turn.poll(&turns, LARGE, cx)).await, TURN_BYTES_MAX);
+                    assert_eq!(poll_fn(|cx| turn.poll(&scheduler, LARGE, cx)).await, TURN_BYTES_MAX);
                 }
             };
             tokio::select! {
-                () = turns.keep() => panic!("the scheduler never returns"),
+                () = scheduler.run() => panic!("the scheduler never returns"),
                 () = both => {}
             }
         });
     }
 
     #[test]
-    fn what_is_sent_at_once_is_whole_buffers_or_a_part_of_the_first() {
+    fn limited_write_is_whole_buffers_or_a_prefix_of_the_first() {
         let (small, large) = (vec![0; 100], vec![0; 1000]);
-        let sent = |bufs: &[&[u8]]| match cut(&bufs.iter().map(|buf| IoSlice::new(buf)).collect::<Vec<_>>(), 250) {
-            Cut::Whole(bufs) => (bufs.len(), bufs.iter().map(|buf| buf.len()).sum()),
-            Cut::Part(part) => (0, part.len()),
-        };
+        let sent =
+            |bufs: &[&[u8]]| match limit_write(&bufs.iter().map(|buf| IoSlice::new(buf)).collect::<Vec<_>>(), 250) {
+                LimitedWrite::Buffers(bufs) => (bufs.len(), bufs.iter().map(|buf| buf.len()).sum()),
+                LimitedWrite::Prefix(part) => (0, part.len()),
+            };
         assert_eq!(sent(&[]), (0, 0));
         assert_eq!(sent(&[&small, &small, &small]), (2, 200));
         assert_eq!(sent(&[&small, &large, &small]), (1, 100));

@@ -9,44 +9,44 @@ use std::task::{Context, Waker};
 
 use api::{ApiError, Code};
 
-use super::watch::{Connection, WRITE_SECS_MAX, Watch};
+use super::watch::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
 use crate::access::Access;
-use crate::admission::{Seat, Subject};
-use crate::metrics::FrontMetrics;
+use crate::admission::{LimitKeys, SessionPermit};
+use crate::metrics::WorkerMetrics;
 
 /// The open sessions of a worker.
-pub(crate) struct Sessions {
+pub(crate) struct SessionRegistry {
     max: usize,
     next_id: Cell<u64>,
-    open: RefCell<BTreeMap<u64, Rc<Session>>>,
-    metrics: Arc<FrontMetrics>,
+    open: RefCell<BTreeMap<u64, Rc<SessionEntry>>>,
+    metrics: Arc<WorkerMetrics>,
 }
 
-struct Session {
-    connection: Rc<Connection>,
+struct SessionEntry {
+    connection: Rc<ClientConnection>,
     waker: RefCell<Option<Waker>>,
     /// Time at which the last chunk was yielded, until the next poll. Uses the clock of [`ConnectionMonitor::seconds`].
-    gave_at: Cell<Option<u32>>,
+    yielded_at: Cell<Option<u32>>,
     /// Expiry time of the session's token, in milliseconds since the Unix epoch.
     expires_at_ms: Cell<Option<u64>>,
 }
 
 /// A session's entry in the registry. Released on drop.
-pub(crate) struct Place {
-    sessions: Rc<Sessions>,
-    watch: Rc<Watch>,
+pub(crate) struct SessionSlot {
+    sessions: Rc<SessionRegistry>,
+    monitor: Rc<ConnectionMonitor>,
     id: u64,
-    session: Rc<Session>,
+    session: Rc<SessionEntry>,
     /// The permissions of the client that opened the session.
     access: Access,
     /// The permit for the session limits of token, basin and stream.
-    seat: Option<Seat>,
+    permit: Option<SessionPermit>,
 }
 
-impl Sessions {
+impl SessionRegistry {
     /// Creates a registry for at most `max` sessions.
     #[must_use]
-    pub(crate) fn new(max: usize, metrics: Arc<FrontMetrics>) -> Self {
+    pub(crate) fn new(max: usize, metrics: Arc<WorkerMetrics>) -> Self {
         Self { max, next_id: Cell::new(0), open: RefCell::default(), metrics }
     }
 
@@ -54,7 +54,11 @@ impl Sessions {
     ///
     /// # Errors
     /// 429 `rate_limited` if the worker is at its limit. The client may retry.
-    pub(crate) fn enter(self: &Rc<Self>, watch: &Rc<Watch>, connection: &Rc<Connection>) -> Result<Place, ApiError> {
+    pub(crate) fn register(
+        self: &Rc<Self>,
+        monitor: &Rc<ConnectionMonitor>,
+        connection: &Rc<ClientConnection>,
+    ) -> Result<SessionSlot, ApiError> {
         if self.open.borrow().len() >= self.max {
             let error =
                 ApiError::new(Code::RateLimited, format!("too many open sessions: at most {} per worker", self.max));
@@ -62,15 +66,22 @@ impl Sessions {
         }
         let id = self.next_id.get();
         self.next_id.set(id + 1);
-        let session = Rc::new(Session {
+        let session = Rc::new(SessionEntry {
             connection: Rc::clone(connection),
             waker: RefCell::default(),
-            gave_at: Cell::new(None),
+            yielded_at: Cell::new(None),
             expires_at_ms: Cell::new(None),
         });
         self.open.borrow_mut().insert(id, Rc::clone(&session));
         self.metrics.sessions.add(1);
-        Ok(Place { sessions: Rc::clone(self), watch: Rc::clone(watch), id, session, access: Access::OURS, seat: None })
+        Ok(SessionSlot {
+            sessions: Rc::clone(self),
+            monitor: Rc::clone(monitor),
+            id,
+            session,
+            access: Access::INTERNAL,
+            permit: None,
+        })
     }
 
     /// Wakes every session.
@@ -81,25 +92,26 @@ impl Sessions {
 
     /// Wakes the sessions whose token has expired.
     pub(crate) fn wake_expired(&self, now_ms: u64) {
-        let expired = |s: &&Rc<Session>| s.expires_at_ms.get().is_some_and(|at| at <= now_ms);
+        let expired = |s: &&Rc<SessionEntry>| s.expires_at_ms.get().is_some_and(|at| at <= now_ms);
         let wakers: Vec<_> =
             self.open.borrow().values().filter(expired).filter_map(|s| s.waker.borrow().clone()).collect();
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Closes the connections of clients that did not read their last chunk in time.
-    pub(crate) fn sweep(&self, watch: &Watch, now: u32) {
-        let stalled = |s: &&Rc<Session>| s.gave_at.get().is_some_and(|at| now.saturating_sub(at) > WRITE_SECS_MAX);
+    pub(crate) fn close_stalled(&self, monitor: &ConnectionMonitor, now: u32) {
+        let stalled =
+            |s: &&Rc<SessionEntry>| s.yielded_at.get().is_some_and(|at| now.saturating_sub(at) > WRITE_SECS_MAX);
         let connections: Vec<_> =
             self.open.borrow().values().filter(stalled).map(|s| Rc::clone(&s.connection)).collect();
-        connections.iter().for_each(|connection| watch.cut(connection));
+        connections.iter().for_each(|connection| monitor.abort_stalled(connection));
     }
 }
 
-impl Place {
+impl SessionSlot {
     /// Ties the session to the token that opened it.
     #[must_use]
-    pub(crate) fn guarded(mut self, access: &Access) -> Self {
+    pub(crate) fn with_access(mut self, access: &Access) -> Self {
         self.session.expires_at_ms.set(access.expires_at_ms());
         self.access = access.clone();
         self
@@ -107,40 +119,40 @@ impl Place {
 
     /// Attaches the permit for the session limits.
     #[must_use]
-    pub(crate) fn seated(mut self, seat: Seat) -> Self {
-        self.seat = Some(seat);
+    pub(crate) fn with_permit(mut self, permit: SessionPermit) -> Self {
+        self.permit = Some(permit);
         self
     }
 
     /// Releases the permit, so that another can be acquired.
-    pub(crate) fn stand_up(&mut self) {
-        self.seat = None;
+    pub(crate) fn release_permit(&mut self) {
+        self.permit = None;
     }
 
     /// Returns `error` with the token's stream prefix removed.
-    pub(crate) fn shown(&self, error: &ApiError) -> ApiError {
-        let mut shown = error.clone();
-        self.access.error_out(&mut shown);
-        shown
+    pub(crate) fn client_error(&self, error: &ApiError) -> ApiError {
+        let mut client_error = error.clone();
+        self.access.strip_prefix_from_error(&mut client_error);
+        client_error
     }
 
     /// Returns the rate limit keys of the session. A permit must be attached.
     #[must_use]
-    pub(crate) fn subject(&self) -> Subject {
-        self.seat.as_ref().expect("an append session has a permit").subject()
+    pub(crate) fn limit_keys(&self) -> LimitKeys {
+        self.permit.as_ref().expect("an append session has a permit").keys()
     }
 
     /// Checks that the session's token is still valid.
     ///
     /// # Errors
     /// See [`Access::check`].
-    pub(crate) fn check(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_token(&self) -> Result<(), ApiError> {
         Ok(self.access.check()?)
     }
 
     /// Records a poll of the session's body, which means that the previous chunk was consumed.
-    pub(crate) fn polled(&self, cx: &Context<'_>) {
-        self.session.gave_at.set(None);
+    pub(crate) fn on_poll(&self, cx: &Context<'_>) {
+        self.session.yielded_at.set(None);
         match &mut *self.session.waker.borrow_mut() {
             Some(waker) => waker.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
@@ -148,12 +160,12 @@ impl Place {
     }
 
     /// Records that the session's body yielded a chunk, and starts the write timeout.
-    pub(crate) fn gave(&self) {
-        self.session.gave_at.set(Some(self.watch.seconds()));
+    pub(crate) fn on_yield(&self) {
+        self.session.yielded_at.set(Some(self.monitor.seconds()));
     }
 }
 
-impl Drop for Place {
+impl Drop for SessionSlot {
     fn drop(&mut self) {
         self.sessions.open.borrow_mut().remove(&self.id);
         self.sessions.metrics.sessions.sub(1);

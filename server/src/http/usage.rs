@@ -5,32 +5,35 @@ use std::num::NonZeroU32;
 use api::ApiError;
 use api::usage::{AccountSet, BasinSet, Interval, Metric, MetricSet, StreamSet, Unit, UsageQuery};
 use model::config::MeteredClass::{Express, Native, Standard};
-use model::token::{On, Operation};
+use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName};
 
-use crate::meters::meter::Scope;
+use crate::meters::meter::MeterScope;
 use crate::meters::meter::minute_now;
-use crate::meters::query::{Question, Series, Wanted};
+use crate::meters::query::{MeterQuery, MeterSelection, UsageSeries};
 use crate::meters::{Meter, storage};
-use crate::resource::{Back, Caller};
+use crate::resource::{Caller, Services};
 
 /// Returns a metric set of the account.
 ///
 /// # Errors
 /// This and the following functions return the errors of [`UsageQuery::parse`] and of the usage query.
-pub(crate) async fn account(Caller { back, access }: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
+pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<AccountSet>::parse(query, now_s())?;
     match query.set {
         AccountSet::ActiveBasins => {
-            let basins = back.asker.ask(question(&query, None, Wanted::Basins)).await?.into_basins();
+            let basins =
+                services.usage_client.run_query(meter_query(&query, None, MeterSelection::Basins)).await?.into_basins();
             // Omit basins outside the token's scope.
-            let is_shown = |basin: &BasinName| {
-                access.permit(Operation::AccountMetrics, On { basin: Some(basin), ..On::default() }).is_ok()
+            let is_visible = |basin: &BasinName| {
+                access
+                    .permit(Operation::AccountMetrics, AccessTarget { basin: Some(basin), ..AccessTarget::default() })
+                    .is_ok()
             };
-            let values = basins.iter().filter(|basin| is_shown(basin)).map(ToString::to_string).collect();
+            let values = basins.iter().filter(|basin| is_visible(basin)).map(ToString::to_string).collect();
             Ok(vec![Metric::Label { name: "active_basins", values }])
         }
-        AccountSet::AccountOps => operations(back, &query, Scope::Account).await,
+        AccountSet::AccountOps => operation_series(services, &query, MeterScope::Account).await,
         // A self-hosted server has no billing.
         AccountSet::EstimatedBillableUsage => {
             let interval = query.interval;
@@ -43,10 +46,10 @@ pub(crate) async fn account(Caller { back, access }: Caller<'_>, query: &str) ->
 /// deleted.
 pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
-    let (back, scope) = (caller.back, Scope::Basin(name.clone()));
+    let (services, scope) = (caller.services, MeterScope::Basin(name.clone()));
     let rows: &[(&str, Unit, Meter)] = match query.set {
-        BasinSet::Storage => return stored_of_basin(caller, name, &query).await,
-        BasinSet::BasinOps => return operations(back, &query, scope).await,
+        BasinSet::Storage => return basin_storage(caller, name, &query).await,
+        BasinSet::BasinOps => return operation_series(services, &query, scope).await,
         BasinSet::AppendOps => &[
             ("standard", Unit::Operations, Meter::append_ops(Standard)),
             ("express", Unit::Operations, Meter::append_ops(Express)),
@@ -62,8 +65,8 @@ pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> R
         }
         BasinSet::ReadThroughput => &[("read", Unit::Bytes, Meter::READ_BYTES)],
     };
-    let wanted = Wanted::Meters(rows.iter().map(|(_, _, meter)| *meter).collect());
-    let series = back.asker.ask(question(&query, Some(scope), wanted)).await?;
+    let selection = MeterSelection::Meters(rows.iter().map(|(_, _, meter)| *meter).collect());
+    let series = services.usage_client.run_query(meter_query(&query, Some(scope), selection)).await?;
     Ok(rows.iter().map(|(name, unit, meter)| accumulation(&series, name, *unit, query.interval, *meter)).collect())
 }
 
@@ -76,61 +79,69 @@ pub(crate) async fn stream(
     query: &str,
 ) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<StreamSet>::parse(query, now_s())?;
-    let back = caller.back;
+    let services = caller.services;
     match query.set {
         StreamSet::Storage => {
             let minute = minute_now();
-            let wanted = question(&query, None, Wanted::Meters(vec![Meter::STORED]));
+            let request = meter_query(&query, None, MeterSelection::Meters(vec![Meter::STORED]));
             let mut points = Vec::new();
-            if let Some(basin) = back.router.basins().get(basin).filter(|_| wanted.minutes().contains(&minute)) {
-                match storage::of_stream(caller.store(), &back.router, &basin, stream).await {
+            if let Some(basin) = services.router.basins().get(basin).filter(|_| request.minutes().contains(&minute)) {
+                match storage::stream_bytes(caller.shard_client(), &services.router, &basin, stream).await {
                     Ok(bytes) => points.push((minute * 60, bytes)),
                     // As for basins, a missing stream is not an error, because it may have been deleted.
                     Err(Failure::Rejected(_)) => {}
                     Err(failure) => return Err(failure.into()),
                 }
             }
-            Ok(vec![stored_gauge(points)])
+            Ok(vec![storage_gauge(points)])
         }
     }
 }
 
 /// Returns the recorded hourly storage of a basin. The current hour uses the live size if that is larger.
-async fn stored_of_basin(
+async fn basin_storage(
     caller: Caller<'_>,
     name: BasinName,
     query: &UsageQuery<BasinSet>,
 ) -> Result<Vec<Metric>, ApiError> {
-    let back = caller.back;
-    let (minute, basin) = (minute_now(), back.router.basins().get(&name));
-    let scope = Scope::Basin(name);
-    let asked = question(query, Some(scope.clone()), Wanted::Meters(vec![Meter::STORED]));
-    let mut series = back.asker.ask(asked.clone()).await?;
-    if let Some(basin) = basin.filter(|_| asked.minutes().contains(&minute)) {
-        let bytes = storage::of_basin(caller.store(), &back.router, basin.id).await?;
-        series.add(&asked, &(minute, scope, Meter::STORED), bytes)?;
+    let services = caller.services;
+    let (minute, basin) = (minute_now(), services.router.basins().get(&name));
+    let scope = MeterScope::Basin(name);
+    let request = meter_query(query, Some(scope.clone()), MeterSelection::Meters(vec![Meter::STORED]));
+    let mut series = services.usage_client.run_query(request.clone()).await?;
+    if let Some(basin) = basin.filter(|_| request.minutes().contains(&minute)) {
+        let bytes = storage::basin_bytes(caller.shard_client(), &services.router, basin.id).await?;
+        series.add(&request, &(minute, scope, Meter::STORED), bytes)?;
     }
-    Ok(vec![stored_gauge(series.points(Meter::STORED))])
+    Ok(vec![storage_gauge(series.points(Meter::STORED))])
 }
 
-fn stored_gauge(points: Vec<(u32, u64)>) -> Metric {
+fn storage_gauge(points: Vec<(u32, u64)>) -> Metric {
     Metric::Gauge { name: "metered_size", unit: Unit::Bytes, values: floats(points) }
 }
 
 /// Returns one series for each operation that was used in the range.
-async fn operations<S: MetricSet>(back: &Back, query: &UsageQuery<S>, scope: Scope) -> Result<Vec<Metric>, ApiError> {
-    let wanted = Wanted::Meters(Meter::operations().collect());
-    let series = back.asker.ask(question(query, Some(scope), wanted)).await?;
+async fn operation_series<S: MetricSet>(
+    services: &Services,
+    query: &UsageQuery<S>,
+    scope: MeterScope,
+) -> Result<Vec<Metric>, ApiError> {
+    let selection = MeterSelection::Meters(Meter::operations().collect());
+    let series = services.usage_client.run_query(meter_query(query, Some(scope), selection)).await?;
     let used = Meter::operations().filter(|meter| !series.points(*meter).is_empty());
     Ok(used.map(|meter| accumulation(&series, meter.name(), Unit::Operations, query.interval, meter)).collect())
 }
 
-fn question<S: MetricSet>(query: &UsageQuery<S>, scope: Option<Scope>, wanted: Wanted) -> Question {
+fn meter_query<S: MetricSet>(
+    query: &UsageQuery<S>,
+    scope: Option<MeterScope>,
+    selection: MeterSelection,
+) -> MeterQuery {
     let step_s = NonZeroU32::new(query.interval.secs()).expect("an interval is at least one second");
-    Question { scope, wanted, start_s: query.start_s, end_s: query.end_s, step_s }
+    MeterQuery { scope, selection, start_s: query.start_s, end_s: query.end_s, step_s }
 }
 
-fn accumulation(series: &Series, name: &'static str, unit: Unit, interval: Interval, meter: Meter) -> Metric {
+fn accumulation(series: &UsageSeries, name: &'static str, unit: Unit, interval: Interval, meter: Meter) -> Metric {
     Metric::Accumulation { name, unit, interval, values: floats(series.points(meter)) }
 }
 

@@ -16,15 +16,17 @@ use api::ApiError;
 use model::BasinId;
 use tokio::sync::Notify;
 
-use super::frames::Came;
-use super::intake::Intake;
-use super::ledger::relief::{Holder, victims};
-use super::ledger::{Charge, Ledger, Party, Pool, Purpose, REQUEST_BYTES, busy};
-use super::send_turns::SendTurns;
-use crate::access::{Access, Shown};
-use crate::meters::front::CountedMinutes;
-use crate::metrics::FrontMetrics;
-use crate::phase::Phase;
+use super::frames::ReceivedFrames;
+use super::intake::RecvBuffer;
+use super::ledger::relief::{EvictionCandidate, select_victims};
+use super::ledger::{
+    BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
+};
+use super::send_turns::SendScheduler;
+use crate::access::{Access, TokenCache};
+use crate::meters::front::MeteredMinutes;
+use crate::metrics::WorkerMetrics;
+use crate::phase::ShutdownPhase;
 
 /// Timeout for a request head from its first byte, and for the first request from the accept, in seconds. Other traffic
 /// does not extend it.
@@ -38,48 +40,48 @@ const IDLE_SECS_MAX: u32 = 180;
 /// Idle timeout of an HTTP/2 connection without open streams, in seconds. Any byte, even a ping, resets it.
 const IDLE_H2_SECS_MAX: u32 = 600;
 /// Minimum interval between log lines about frame floods, in seconds.
-const FLOOD_LINE_SECS: u32 = 10;
+const FLOOD_LOG_INTERVAL_SECS: u32 = 10;
 /// Minimum interval between log lines about memory evictions, in seconds.
-const RELIEF_LINE_SECS: u32 = 10;
+const EVICTION_LOG_INTERVAL_SECS: u32 = 10;
 /// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
-const TURN_FRAMES_MAX: u32 = 256;
+const FRAMES_PER_POLL_MAX: u32 = 256;
 /// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
-const RELIEF_PAUSE: Duration = Duration::from_millis(50);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Grace period after a request head in which related frames may still arrive.
-const QUIET_AFTER: Duration = Duration::from_millis(500);
+const EXPECT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Silence after the grace period that indicates a client waiting for `100 Continue`. Clients that do not insist on it
 /// send their body after a second.
-const QUIET_TIME: Duration = Duration::from_secs(2);
+const EXPECT_SILENCE: Duration = Duration::from_secs(2);
 
 /// Tracks the connections of a worker and enforces their timeouts.
-pub(crate) struct Watch {
+pub(crate) struct ConnectionMonitor {
     seconds: Cell<u32>,
     next_id: Cell<u64>,
-    connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
-    ledger: Rc<Ledger>,
-    metrics: Arc<FrontMetrics>,
-    phase: Cell<Phase>,
-    emptied: Notify,
+    connections: RefCell<BTreeMap<u64, Rc<ClientConnection>>>,
+    budget: Rc<WorkerMemoryBudget>,
+    metrics: Arc<WorkerMetrics>,
+    phase: Cell<ShutdownPhase>,
+    all_closed: Notify,
     /// Schedules the large writes of these connections.
-    pub(crate) send_turns: SendTurns,
+    pub(crate) send_scheduler: SendScheduler,
     /// Time of the last log line about a flood.
-    flood_line_at: Cell<Option<u32>>,
+    flood_logged_at: Cell<Option<u32>>,
 }
 
 /// The state of one client connection.
-pub(crate) struct Connection {
+pub(crate) struct ClientConnection {
     id: u64,
     peer: Option<SocketAddr>,
     seconds_at_start: u32,
     is_h2: Cell<bool>,
     /// HTTP/2 frames read in the current poll of the connection's task.
-    turn_frames: Cell<u32>,
+    frames_this_poll: Cell<u32>,
     /// True once a request has arrived.
-    asked: Cell<bool>,
+    has_seen_request: Cell<bool>,
     /// True if the last response reported that the server is draining.
-    pub(crate) told: Cell<bool>,
+    pub(crate) sent_draining: Cell<bool>,
     /// Number of requests whose response is not complete.
-    open: Cell<u32>,
+    open_requests: Cell<u32>,
     /// Number of unary bodies that are being read.
     bodies: Cell<u32>,
     last_read: Cell<u32>,
@@ -89,35 +91,35 @@ pub(crate) struct Connection {
     /// Time since which writes have been blocked.
     pub(super) blocked_since: Cell<Option<u32>>,
     /// True if the connection should close once its open requests are complete.
-    leaving: Cell<bool>,
-    cut: Cell<bool>,
+    is_draining: Cell<bool>,
+    is_aborted: Cell<bool>,
     /// The minutes of appends that have been metered for this connection.
-    pub(crate) counted: CountedMinutes,
+    pub(crate) metered_minutes: MeteredMinutes,
     waker: RefCell<Option<Waker>>,
     /// The budget client for memory that belongs to no particular request.
-    pub(crate) party: Rc<Party>,
+    pub(crate) budget_client: Rc<BudgetClient>,
     /// Received data that no handler has read yet.
-    pub(super) intake: Intake,
+    pub(super) recv_buffer: RecvBuffer,
     /// Cached budget client of the last request.
-    last_party: RefCell<Rc<Party>>,
+    last_budget_client: RefCell<Rc<BudgetClient>>,
     /// Cached access token of the last request.
-    pub(crate) shown: Shown,
+    pub(crate) token_cache: TokenCache,
 }
 
-impl Watch {
+impl ConnectionMonitor {
     /// Creates a monitor without connections.
     #[must_use]
-    pub(crate) fn new(ledger: Rc<Ledger>, metrics: Arc<FrontMetrics>) -> Self {
+    pub(crate) fn new(budget: Rc<WorkerMemoryBudget>, metrics: Arc<WorkerMetrics>) -> Self {
         Self {
-            ledger,
+            budget,
             seconds: Cell::new(0),
             next_id: Cell::new(0),
             connections: RefCell::default(),
             metrics,
-            phase: Cell::new(Phase::Serving),
-            emptied: Notify::new(),
-            send_turns: SendTurns::new(),
-            flood_line_at: Cell::new(None),
+            phase: Cell::new(ShutdownPhase::Serving),
+            all_closed: Notify::new(),
+            send_scheduler: SendScheduler::new(),
+            flood_logged_at: Cell::new(None),
         }
     }
 
@@ -134,32 +136,32 @@ impl Watch {
     }
 
     /// Registers a new connection until the returned guard is dropped.
-    pub(crate) fn open(self: &Rc<Self>, peer: SocketAddr) -> Watched {
+    pub(crate) fn register(self: &Rc<Self>, peer: SocketAddr) -> ConnectionGuard {
         let (id, now) = (self.next_id.get(), self.seconds.get());
         self.next_id.set(id + 1);
-        let connection = Connection::new(id, now, self.ledger.connect());
-        let connection = Rc::new(Connection { peer: Some(peer), ..connection });
+        let connection = ClientConnection::new(id, now, self.budget.connect());
+        let connection = Rc::new(ClientConnection { peer: Some(peer), ..connection });
         self.connections.borrow_mut().insert(id, Rc::clone(&connection));
         self.metrics.connections.add(1);
         self.metrics.connections_total.add(1);
-        Watched { watch: Rc::clone(self), connection }
+        ConnectionGuard { monitor: Rc::clone(self), connection }
     }
 
     /// Waits until all connections are closed.
-    pub(crate) async fn emptied(&self) {
+    pub(crate) async fn wait_all_closed(&self) {
         while self.len() > 0 {
-            self.emptied.notified().await;
+            self.all_closed.notified().await;
         }
     }
 
     /// Returns the current shutdown phase.
     #[must_use]
-    pub(crate) const fn phase(&self) -> Phase {
+    pub(crate) const fn phase(&self) -> ShutdownPhase {
         self.phase.get()
     }
 
     /// Sets the shutdown phase and wakes every connection's task.
-    pub(crate) fn enter(&self, phase: Phase) {
+    pub(crate) fn enter_phase(&self, phase: ShutdownPhase) {
         self.phase.set(phase);
         let connections: Vec<_> = self.connections.borrow().values().cloned().collect();
         connections.iter().for_each(|c| c.wake());
@@ -167,33 +169,33 @@ impl Watch {
 
     /// Advances the coarse clock and closes timed-out connections, once per second. Calls `on_tick` each time. Never
     /// returns.
-    pub(crate) async fn sweep(&self, mut also: impl FnMut(u32)) {
+    pub(crate) async fn run_timeouts(&self, mut on_tick: impl FnMut(u32)) {
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let now = self.seconds.get() + 1;
             self.seconds.set(now);
-            self.ledger.tick(now);
+            self.budget.tick(now);
             let stalled: Vec<_> = self.connections.borrow().values().filter(|c| c.is_stalled(now)).cloned().collect();
-            stalled.iter().for_each(|c| self.end(c));
-            also(now);
+            stalled.iter().for_each(|c| self.close_stalled(c));
+            on_tick(now);
         }
     }
 
     /// Closes a timed-out connection. An idle HTTP/2 connection first gets a GOAWAY, so that the client retries any
     /// request in flight on another connection.
-    fn end(&self, connection: &Connection) {
-        if connection.is_h2.get() && connection.open.get() == 0 && !connection.leaving.replace(true) {
+    fn close_stalled(&self, connection: &ClientConnection) {
+        if connection.is_h2.get() && connection.open_requests.get() == 0 && !connection.is_draining.replace(true) {
             connection.wake();
         } else {
-            self.cut(connection);
+            self.abort_stalled(connection);
         }
     }
 
     /// Closes a timed-out connection immediately.
-    pub(crate) fn cut(&self, connection: &Connection) {
-        if !connection.cut.replace(true) {
+    pub(crate) fn abort_stalled(&self, connection: &ClientConnection) {
+        if !connection.is_aborted.replace(true) {
             self.metrics.connections_stalled_total.add(1);
             tracing::debug!(
                 connection = connection.id,
@@ -206,17 +208,17 @@ impl Watch {
     }
 
     /// Closes a connection that sends more control frames than its requests justify.
-    pub(crate) fn cut_flood(&self, connection: &Connection) {
-        if connection.cut.replace(true) {
+    pub(crate) fn abort_flooding(&self, connection: &ClientConnection) {
+        if connection.is_aborted.replace(true) {
             return;
         }
         self.metrics.connections_flooding_total.add(1);
         let now = self.seconds.get();
-        if self.flood_line_at.get().is_none_or(|at| now >= at + FLOOD_LINE_SECS) {
-            self.flood_line_at.set(Some(now));
+        if self.flood_logged_at.get().is_none_or(|at| now >= at + FLOOD_LOG_INTERVAL_SECS) {
+            self.flood_logged_at.set(Some(now));
             tracing::warn!(
                 peer = connection.peer.map(tracing::field::display),
-                open_requests = connection.open.get(),
+                open_requests = connection.open_requests.get(),
                 closed_total = self.metrics.connections_flooding_total.get(),
                 "closed a connection that floods HTTP/2 control frames (SETTINGS, PING, RST_STREAM or empty frames)"
             );
@@ -225,40 +227,42 @@ impl Watch {
     }
 
     /// Frees memory in full pools by closing the largest connections that wait for their clients. Never returns.
-    pub(crate) async fn relieve(&self) {
-        let mut line_at = None;
+    pub(crate) async fn run_eviction(&self) {
+        let mut logged_at = None;
         loop {
-            for pool in self.ledger.pressed().await {
-                let cut = self.relieve_one(pool);
+            for pool in self.budget.wait_for_pressure().await {
+                let evicted = self.evict_from_pool(pool);
                 let now = self.seconds.get();
-                if let Some((peer, held_bytes)) = cut
-                    && line_at.is_none_or(|at| now >= at + RELIEF_LINE_SECS)
+                if let Some((peer, held_bytes)) = evicted
+                    && logged_at.is_none_or(|at| now >= at + EVICTION_LOG_INTERVAL_SECS)
                 {
-                    line_at = Some(now);
+                    logged_at = Some(now);
                     tracing::warn!(
                         peer = peer.map(tracing::field::display),
                         held_bytes,
                         pool = pool.as_str(),
-                        pool_bytes = self.ledger.level(pool).1,
+                        pool_bytes = self.budget.usage(pool).1,
                         closed_total = self.metrics.connections_cut_for_memory_total.get(),
                         "worker memory is full; closed the largest connection with a slow client (see --worker-bytes-max)"
                     );
                 }
             }
-            tokio::time::sleep(RELIEF_PAUSE).await;
+            tokio::time::sleep(EVICTION_INTERVAL).await;
         }
     }
 
     /// Runs one eviction pass. Returns the address and the held bytes of the first connection that it closed.
-    fn relieve_one(&self, pool: Pool) -> Option<(Option<SocketAddr>, usize)> {
+    fn evict_from_pool(&self, pool: MemoryPool) -> Option<(Option<SocketAddr>, usize)> {
         let connections = self.connections.borrow();
-        let holders = connections.values().filter(|connection| !connection.cut.get());
-        let holders = holders.filter_map(|connection| Holder::of(connection.id, &connection.party, pool)).collect();
-        let (used, bytes_max) = self.ledger.level(pool);
-        let victims = victims(holders, used, bytes_max);
+        let candidates = connections.values().filter(|connection| !connection.is_aborted.get());
+        let candidates = candidates
+            .filter_map(|connection| EvictionCandidate::for_connection(connection.id, &connection.budget_client, pool))
+            .collect();
+        let (used, bytes_max) = self.budget.usage(pool);
+        let victims = select_victims(candidates, used, bytes_max);
         for victim in &victims {
             let connection = &connections[&victim.connection];
-            connection.cut.set(true);
+            connection.is_aborted.set(true);
             connection.wake();
             self.metrics.connections_cut_for_memory_total.add(1);
         }
@@ -266,41 +270,41 @@ impl Watch {
     }
 }
 
-impl Connection {
-    fn new(id: u64, now: u32, party: Rc<Party>) -> Self {
+impl ClientConnection {
+    fn new(id: u64, now: u32, budget_client: Rc<BudgetClient>) -> Self {
         Self {
             id,
             peer: None,
             seconds_at_start: now,
             is_h2: Cell::new(false),
-            turn_frames: Cell::new(0),
-            asked: Cell::new(false),
-            told: Cell::new(false),
-            open: Cell::new(0),
+            frames_this_poll: Cell::new(0),
+            has_seen_request: Cell::new(false),
+            sent_draining: Cell::new(false),
+            open_requests: Cell::new(0),
             bodies: Cell::new(0),
             last_read: Cell::new(now),
             reads: Cell::new(0),
             head_since: Cell::new(Some(now)),
             blocked_since: Cell::new(None),
-            leaving: Cell::new(false),
-            cut: Cell::new(false),
-            counted: CountedMinutes::default(),
+            is_draining: Cell::new(false),
+            is_aborted: Cell::new(false),
+            metered_minutes: MeteredMinutes::default(),
             waker: RefCell::default(),
-            intake: Intake::new(&party),
-            last_party: RefCell::new(Rc::clone(&party)),
-            party,
-            shown: Shown::default(),
+            recv_buffer: RecvBuffer::new(&budget_client),
+            last_budget_client: RefCell::new(Rc::clone(&budget_client)),
+            budget_client,
+            token_cache: TokenCache::default(),
         }
     }
 
     /// Returns the budget client for a request on this connection with `access`, in `basin`.
-    pub(crate) fn party(&self, access: &Access, basin: Option<BasinId>) -> Rc<Party> {
-        let mut last = self.last_party.borrow_mut();
-        let party = last.with(access, basin);
-        if !Rc::ptr_eq(&last, &party) {
-            *last = Rc::clone(&party);
+    pub(crate) fn budget_client_for(&self, access: &Access, basin: Option<BasinId>) -> Rc<BudgetClient> {
+        let mut last = self.last_budget_client.borrow_mut();
+        let budget_client = last.for_request(access, basin);
+        if !Rc::ptr_eq(&last, &budget_client) {
+            *last = Rc::clone(&budget_client);
         }
-        party
+        budget_client
     }
 
     /// Returns the connection's ID, which is unique within the worker.
@@ -315,15 +319,15 @@ impl Connection {
 
     /// Returns true if this is an HTTP/2 connection between requests.
     pub(crate) fn is_idle_h2(&self) -> bool {
-        self.is_h2.get() && self.asked.get() && self.open.get() == 0
+        self.is_h2.get() && self.has_seen_request.get() && self.open_requests.get() == 0
     }
 
     /// Returns true if this is an HTTP/1.1 connection between requests: all responses are sent, and the next head has
     /// not started.
     pub(crate) fn is_idle_h1(&self) -> bool {
         !self.is_h2.get()
-            && self.asked.get()
-            && self.open.get() == 0
+            && self.has_seen_request.get()
+            && self.open_requests.get() == 0
             && self.head_since.get().is_none()
             && self.blocked_since.get().is_none()
     }
@@ -334,7 +338,7 @@ impl Connection {
             return true;
         }
         // Each response has its own timeout. Progress on other responses does not reset it.
-        if self.party.account().leaves_stuck(now, WRITE_SECS_MAX) {
+        if self.budget_client.account().has_stalled_output(now, WRITE_SECS_MAX) {
             return true;
         }
         if self.bodies.get() > 0 && older(self.last_read.get(), BODY_SECS_MAX) {
@@ -343,7 +347,7 @@ impl Connection {
         if self.head_since.get().is_some_and(|s| older(s, HEAD_SECS_MAX)) {
             return true;
         }
-        if self.open.get() > 0 {
+        if self.open_requests.get() > 0 {
             return false;
         }
         let idle_max = if self.is_h2.get() { IDLE_H2_SECS_MAX } else { IDLE_SECS_MAX };
@@ -351,19 +355,19 @@ impl Connection {
     }
 
     /// Returns true if the connection should close once its open requests are complete.
-    pub(crate) const fn is_leaving(&self) -> bool {
-        self.leaving.get()
+    pub(crate) const fn should_drain(&self) -> bool {
+        self.is_draining.get()
     }
 
     /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the
     /// task to be woken for that.
-    pub(crate) fn poll_cut(&self, cx: &Context<'_>) -> bool {
-        self.turn_frames.set(0);
+    pub(crate) fn poll_aborted(&self, cx: &Context<'_>) -> bool {
+        self.frames_this_poll.set(0);
         match &mut *self.waker.borrow_mut() {
             Some(waker) => waker.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
         }
-        self.cut.get()
+        self.is_aborted.get()
     }
 
     pub(super) fn wake(&self) {
@@ -373,55 +377,55 @@ impl Connection {
     }
 
     /// Records a read of HTTP/1.1 bytes, or of initial bytes whose protocol is not yet known.
-    pub(super) fn has_read(&self, now: u32, bytes: usize) {
+    pub(super) fn on_http1_read(&self, now: u32, bytes: usize) {
         self.last_read.set(now);
-        if self.open.get() > 0 {
-            self.intake.came_http1(bytes);
+        if self.open_requests.get() > 0 {
+            self.recv_buffer.on_http1_body(bytes);
             return;
         }
-        self.intake.head_came_http1(bytes);
+        self.recv_buffer.on_http1_head(bytes);
         if self.head_since.get().is_none() {
             self.head_since.set(Some(now));
         }
     }
 
     /// Records the HTTP/2 preface. The timeout for the first request head keeps running.
-    pub(super) fn is_h2_now(&self) {
+    pub(super) fn on_h2_preface(&self) {
         self.is_h2.set(true);
     }
 
     /// Records a read of HTTP/2 frames. `in_head` is true if they end inside a header block.
-    pub(super) fn has_read_frames(&self, now: u32, came: Came, in_head: bool) {
+    pub(super) fn on_h2_read(&self, now: u32, received: ReceivedFrames, in_head: bool) {
         self.last_read.set(now);
         self.reads.set(self.reads.get().wrapping_add(1));
-        self.turn_frames.set(self.turn_frames.get().saturating_add(came.frames));
-        if self.open.get() == 0 {
-            self.intake.is_empty_now();
+        self.frames_this_poll.set(self.frames_this_poll.get().saturating_add(received.frames));
+        if self.open_requests.get() == 0 {
+            self.recv_buffer.mark_empty();
         }
-        self.intake.came(came, in_head);
-        if self.asked.get() {
+        self.recv_buffer.on_h2_frames(received, in_head);
+        if self.has_seen_request.get() {
             let since = self.head_since.get().unwrap_or(now);
             self.head_since.set(in_head.then_some(since));
         }
     }
 
     /// Returns true if the task should yield before it reads more.
-    pub(super) const fn turn_is_over(&self) -> bool {
-        self.turn_frames.get() >= TURN_FRAMES_MAX
+    pub(super) const fn should_yield(&self) -> bool {
+        self.frames_this_poll.get() >= FRAMES_PER_POLL_MAX
     }
 
     /// Returns the number of requests whose response is not complete.
     pub(super) const fn open_count(&self) -> u32 {
-        self.open.get()
+        self.open_requests.get()
     }
 
     /// Completes if the whole HTTP/2 connection stays silent, which indicates a client that waits for `100 Continue`.
     /// Never completes once data has arrived or the body has been read.
-    pub(crate) async fn goes_quiet(&self, body_has_come: &Cell<bool>) {
-        tokio::time::sleep(QUIET_AFTER).await;
+    pub(crate) async fn wait_for_silence(&self, body_arrived: &Cell<bool>) {
+        tokio::time::sleep(EXPECT_GRACE_PERIOD).await;
         let before = self.reads.get();
-        tokio::time::sleep(QUIET_TIME).await;
-        if self.reads.get() != before || body_has_come.get() {
+        tokio::time::sleep(EXPECT_SILENCE).await;
+        if self.reads.get() != before || body_arrived.get() {
             std::future::pending::<()>().await;
         }
     }
@@ -429,54 +433,54 @@ impl Connection {
     /// Counts a unary body as being read, until the returned guard is dropped.
     pub(crate) fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
         self.bodies.set(self.bodies.get() + 1);
-        Reading(Rc::clone(self))
+        BodyReadGuard(Rc::clone(self))
     }
 }
 
-struct Reading(Rc<Connection>);
+struct BodyReadGuard(Rc<ClientConnection>);
 
-impl Drop for Reading {
+impl Drop for BodyReadGuard {
     fn drop(&mut self) {
         self.0.bodies.set(self.0.bodies.get() - 1);
     }
 }
 
 /// Registration of a connection with its monitor. Deregisters on drop.
-pub(crate) struct Watched {
+pub(crate) struct ConnectionGuard {
     /// The monitor that tracks the connection.
-    pub(crate) watch: Rc<Watch>,
+    pub(crate) monitor: Rc<ConnectionMonitor>,
     /// The connection.
-    pub(crate) connection: Rc<Connection>,
+    pub(crate) connection: Rc<ClientConnection>,
 }
 
-impl Drop for Watched {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.watch.connections.borrow_mut().remove(&self.connection.id);
-        self.watch.metrics.connections.sub(1);
-        if self.watch.len() == 0 {
-            self.watch.emptied.notify_waiters();
+        self.monitor.connections.borrow_mut().remove(&self.connection.id);
+        self.monitor.metrics.connections.sub(1);
+        if self.monitor.len() == 0 {
+            self.monitor.all_closed.notify_waiters();
         }
     }
 }
 
 /// Guard for a request whose response is not complete. The response body owns it.
 pub(crate) struct OpenRequest {
-    watch: Rc<Watch>,
-    connection: Rc<Connection>,
+    monitor: Rc<ConnectionMonitor>,
+    connection: Rc<ClientConnection>,
     charge: Charge,
 }
 
 impl OpenRequest {
     /// Registers a request whose head has arrived.
     #[must_use]
-    pub(crate) fn new(watch: &Rc<Watch>, connection: &Rc<Connection>) -> Self {
-        connection.open.set(connection.open.get() + 1);
-        connection.asked.set(true);
-        watch.metrics.requests_open.add(1);
+    pub(crate) fn new(monitor: &Rc<ConnectionMonitor>, connection: &Rc<ClientConnection>) -> Self {
+        connection.open_requests.set(connection.open_requests.get() + 1);
+        connection.has_seen_request.set(true);
+        monitor.metrics.requests_open.add(1);
         connection.head_since.set(None);
-        connection.intake.head_ended();
-        let charge = Charge::new(&connection.party, Purpose::Requests);
-        Self { watch: Rc::clone(watch), connection: Rc::clone(connection), charge }
+        connection.recv_buffer.on_head_complete();
+        let charge = Charge::new(&connection.budget_client, MemoryCategory::Requests);
+        Self { monitor: Rc::clone(monitor), connection: Rc::clone(connection), charge }
     }
 
     /// Charges the fixed memory overhead of the request. A connection with few open requests waits briefly for stalled
@@ -485,18 +489,18 @@ impl OpenRequest {
     /// # Errors
     /// 429 if the memory is not available. The overhead is still charged until the request ends.
     pub(crate) async fn admit(&mut self) -> Result<(), ApiError> {
-        if self.charge.grow(REQUEST_BYTES) {
+        if self.charge.try_grow(REQUEST_BYTES) {
             return Ok(());
         }
-        let party = &self.connection.party;
-        let admitted = match party.holds_little(Purpose::Requests, REQUEST_BYTES) {
-            true => party.charge_soon(Purpose::Requests, REQUEST_BYTES).await,
-            false => Err(busy()),
+        let budget_client = &self.connection.budget_client;
+        let admitted = match budget_client.holds_little(MemoryCategory::Requests, REQUEST_BYTES) {
+            true => budget_client.charge_or_wait(MemoryCategory::Requests, REQUEST_BYTES).await,
+            false => Err(memory_busy_error()),
         };
         match admitted {
             Ok(charge) => self.charge = charge,
             Err(error) => {
-                self.charge.settle(REQUEST_BYTES);
+                self.charge.resize(REQUEST_BYTES);
                 return Err(error);
             }
         }
@@ -506,9 +510,9 @@ impl OpenRequest {
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.connection.open.set(self.connection.open.get() - 1);
-        self.watch.metrics.requests_open.sub(1);
-        self.connection.last_read.set(self.watch.seconds.get());
+        self.connection.open_requests.set(self.connection.open_requests.get() - 1);
+        self.monitor.metrics.requests_open.sub(1);
+        self.connection.last_read.set(self.monitor.seconds.get());
     }
 }
 
@@ -519,52 +523,53 @@ mod tests {
 
     use super::*;
 
-    fn connection() -> Connection {
-        let connection = Connection::new(0, 0, Ledger::new(1 << 20, Arc::default()).connect());
-        Connection { head_since: Cell::new(None), ..connection }
+    fn connection() -> ClientConnection {
+        let connection = ClientConnection::new(0, 0, WorkerMemoryBudget::new(1 << 20, Arc::default()).connect());
+        ClientConnection { head_since: Cell::new(None), ..connection }
     }
 
-    fn stalled(connection: &Connection) -> u32 {
+    fn timeout_second(connection: &ClientConnection) -> u32 {
         (0..1000).find(|now| connection.is_stalled(*now)).unwrap_or(u32::MAX)
     }
 
-    fn frames(frames: u32) -> Came {
-        Came { frames, ..Came::default() }
+    fn frames(frames: u32) -> ReceivedFrames {
+        ReceivedFrames { frames, ..ReceivedFrames::default() }
     }
 
     #[test]
-    fn each_kind_of_silence_has_its_time() {
-        let fresh = Connection { head_since: Cell::new(Some(0)), ..connection() };
-        assert_eq!(stalled(&fresh), HEAD_SECS_MAX + 1);
+    fn each_kind_of_stall_has_its_own_timeout() {
+        let fresh = ClientConnection { head_since: Cell::new(Some(0)), ..connection() };
+        assert_eq!(timeout_second(&fresh), HEAD_SECS_MAX + 1);
         let idle = connection();
-        assert_eq!(stalled(&idle), IDLE_SECS_MAX + 1);
-        let following = Connection { open: Cell::new(1), ..connection() };
-        assert_eq!(stalled(&following), u32::MAX);
-        let uploading = Connection { open: Cell::new(1), bodies: Cell::new(1), ..connection() };
-        assert_eq!(stalled(&uploading), BODY_SECS_MAX + 1);
-        let answered = Connection { open: Cell::new(1), ..connection() };
-        let mut untaken = answered.party.take(Purpose::Answers, 1);
-        untaken.moved();
+        assert_eq!(timeout_second(&idle), IDLE_SECS_MAX + 1);
+        let following = ClientConnection { open_requests: Cell::new(1), ..connection() };
+        assert_eq!(timeout_second(&following), u32::MAX);
+        let uploading = ClientConnection { open_requests: Cell::new(1), bodies: Cell::new(1), ..connection() };
+        assert_eq!(timeout_second(&uploading), BODY_SECS_MAX + 1);
+        let responding = ClientConnection { open_requests: Cell::new(1), ..connection() };
+        let mut unread = responding.budget_client.force_charge(MemoryCategory::Responses, 1);
+        unread.record_progress();
         // Progress stamps have a resolution of two seconds.
-        assert!((WRITE_SECS_MAX + 1..=WRITE_SECS_MAX + 2).contains(&stalled(&answered)));
-        let not_taking = Connection { open: Cell::new(1), blocked_since: Cell::new(Some(0)), ..connection() };
-        assert_eq!(stalled(&not_taking), WRITE_SECS_MAX + 1);
+        assert!((WRITE_SECS_MAX + 1..=WRITE_SECS_MAX + 2).contains(&timeout_second(&responding)));
+        let not_reading =
+            ClientConnection { open_requests: Cell::new(1), blocked_since: Cell::new(Some(0)), ..connection() };
+        assert_eq!(timeout_second(&not_reading), WRITE_SECS_MAX + 1);
     }
 
     #[test]
-    fn a_request_too_many_is_refused_and_counted_while_it_lasts() {
-        let ledger = Ledger::new(1 << 20, Arc::default());
-        let watch = Rc::new(Watch::new(Rc::clone(&ledger), Arc::default()));
-        let connect = || Rc::new(Connection::new(0, 0, ledger.connect()));
-        let ask = |connection| {
-            let mut request = OpenRequest::new(&watch, connection);
+    fn excess_request_is_rejected_and_charged_until_it_ends() {
+        let budget = WorkerMemoryBudget::new(1 << 20, Arc::default());
+        let monitor = Rc::new(ConnectionMonitor::new(Rc::clone(&budget), Arc::default()));
+        let connect = || Rc::new(ClientConnection::new(0, 0, budget.connect()));
+        let open_request = |connection| {
+            let mut request = OpenRequest::new(&monitor, connection);
             let admitted = pin!(request.admit()).poll(&mut Context::from_waker(Waker::noop()));
             (request, admitted)
         };
         let (greedy, other) = (connect(), connect());
         let mut open = Vec::new();
         loop {
-            let (request, admitted) = ask(&greedy);
+            let (request, admitted) = open_request(&greedy);
             open.push(request);
             match admitted {
                 Poll::Ready(Ok(())) => {}
@@ -572,40 +577,43 @@ mod tests {
                 Poll::Pending => panic!("only connections with few open requests wait"),
             }
         }
-        let (used, bytes_max) = ledger.level(Pool::Requests);
+        let (used, bytes_max) = budget.usage(MemoryPool::Requests);
         assert_eq!(used, open.len() * REQUEST_BYTES, "the rejected request is charged until its response is sent");
         assert!((bytes_max / 2..bytes_max * 5 / 8).contains(&used), "one connection gets half: {used} of {bytes_max}");
-        assert!(matches!(ask(&other).1, Poll::Ready(Ok(()))), "there is some left for others");
+        assert!(matches!(open_request(&other).1, Poll::Ready(Ok(()))), "there is some left for others");
         open.clear();
-        assert_eq!(ledger.level(Pool::Requests).0, 0);
+        assert_eq!(budget.usage(MemoryPool::Requests).0, 0);
     }
 
     #[test]
-    fn a_request_head_must_come_in_one_go() {
+    fn slow_progress_does_not_extend_the_head_timeout() {
         let slow = connection();
-        slow.has_read(5, 1);
-        slow.has_read(14, 1);
+        slow.on_http1_read(5, 1);
+        slow.on_http1_read(14, 1);
         assert!(!slow.is_stalled(15) && slow.is_stalled(16));
     }
 
     #[test]
-    fn http2_without_a_request_gets_no_longer_than_http1() {
-        let watch = Rc::new(Watch::new(Ledger::new(1 << 20, Arc::default()), Arc::default()));
-        let connection = Rc::new(Connection { head_since: Cell::new(Some(5)), ..connection() });
-        connection.is_h2_now();
+    fn http2_has_the_same_head_timeout_as_http1() {
+        let monitor = Rc::new(ConnectionMonitor::new(WorkerMemoryBudget::new(1 << 20, Arc::default()), Arc::default()));
+        let connection = Rc::new(ClientConnection { head_since: Cell::new(Some(5)), ..connection() });
+        connection.on_h2_preface();
         for now in 5..15 {
-            connection.has_read_frames(now, frames(10), false);
+            connection.on_h2_read(now, frames(10), false);
         }
         assert!(!connection.is_stalled(15) && connection.is_stalled(16), "other frames do not extend the timeout");
-        drop(OpenRequest::new(&watch, &connection));
-        connection.has_read_frames(20, frames(1), false);
+        drop(OpenRequest::new(&monitor, &connection));
+        connection.on_h2_read(20, frames(1), false);
         assert!(!connection.is_stalled(20 + IDLE_H2_SECS_MAX), "the idle timeout applies between requests");
-        connection.has_read_frames(20, frames(1), true);
-        connection.has_read_frames(25, frames(1), true);
-        let _open = OpenRequest::new(&watch, &connection);
+        connection.on_h2_read(20, frames(1), true);
+        connection.on_h2_read(25, frames(1), true);
+        let _open = OpenRequest::new(&monitor, &connection);
         assert!(!connection.is_stalled(30), "a completed head stops the timeout");
-        connection.has_read_frames(30, frames(1), true);
-        connection.has_read_frames(39, frames(1), true);
-        assert!(!connection.is_stalled(40) && connection.is_stalled(41), "an incomplete head times out even while a session is open");
+        connection.on_h2_read(30, frames(1), true);
+        connection.on_h2_read(39, frames(1), true);
+        assert!(
+            !connection.is_stalled(40) && connection.is_stalled(41),
+            "an incomplete head times out even while a session is open"
+        );
     }
 }

@@ -11,20 +11,20 @@ use std::time::{Duration, Instant};
 /// Maximum bytes in the queue. A line that would exceed it is dropped. The writer may hold a batch of the same size.
 const BYTES_MAX: usize = 1 << 20;
 /// Extra capacity for the writer's own message about dropped lines.
-const BYTES_OWN_MAX: usize = 4 << 10;
+const DROP_REPORT_BYTES_MAX: usize = 4 << 10;
 
 /// A bounded queue of lines with one writer.
 pub(crate) struct Queue {
     state: Mutex<State>,
     /// Signalled when a line is added.
-    came: Condvar,
+    line_added: Condvar,
     /// Signalled when all lines have been written.
     emptied: Condvar,
     dropped_total: AtomicU64,
 }
 
 struct State {
-    waiting: Vec<u8>,
+    pending: Vec<u8>,
     bytes_max: usize,
     /// True while the writer holds a batch.
     is_writing: bool,
@@ -34,8 +34,8 @@ impl Queue {
     /// Creates an empty queue.
     pub(crate) const fn new() -> Self {
         Self {
-            state: Mutex::new(State { waiting: Vec::new(), bytes_max: BYTES_MAX, is_writing: false }),
-            came: Condvar::new(),
+            state: Mutex::new(State { pending: Vec::new(), bytes_max: BYTES_MAX, is_writing: false }),
+            line_added: Condvar::new(),
             emptied: Condvar::new(),
             dropped_total: AtomicU64::new(0),
         }
@@ -44,13 +44,13 @@ impl Queue {
     /// Adds a line, which must end with a newline. Drops the line if the queue is full.
     pub(crate) fn push(&self, line: &[u8]) {
         let mut state = self.lock();
-        if state.waiting.len() + line.len() > state.bytes_max {
+        if state.pending.len() + line.len() > state.bytes_max {
             self.dropped_total.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        state.waiting.extend_from_slice(line);
+        state.pending.extend_from_slice(line);
         drop(state);
-        self.came.notify_one();
+        self.line_added.notify_one();
     }
 
     /// Returns the number of lines dropped so far.
@@ -59,50 +59,50 @@ impl Queue {
     }
 
     /// Waits until all lines are written, for at most `timeout`.
-    pub(crate) fn flush(&self, patience: Duration) {
-        let until = Instant::now() + patience;
+    pub(crate) fn flush(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let mut state = self.lock();
-        while !state.waiting.is_empty() || state.is_writing {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+        while !state.pending.is_empty() || state.is_writing {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return;
             }
-            state = self.emptied.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.emptied.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     /// Writes queued lines to `out` until the process exits. Calls `report_dropped` to log the number of dropped lines.
-    pub(crate) fn write_all(&self, out: impl Write, say_dropped: impl Fn(u64)) -> ! {
+    pub(crate) fn write_all(&self, out: impl Write, report_dropped: impl Fn(u64)) -> ! {
         let mut writer = Writer { out, is_torn: false };
-        let mut told = 0;
-        let mut in_hand = Vec::new();
+        let mut reported = 0;
+        let mut batch = Vec::new();
         loop {
-            in_hand.clear();
-            self.take(&mut in_hand);
-            let lost = writer.write(&in_hand);
+            batch.clear();
+            self.take_batch(&mut batch);
+            let lost = writer.write(&batch);
             if lost > 0 {
                 self.dropped_total.fetch_add(lost, Ordering::Relaxed);
                 continue;
             }
             let dropped = self.dropped_total();
-            if dropped > told {
-                self.lock().bytes_max = BYTES_MAX + BYTES_OWN_MAX;
-                say_dropped(dropped - told);
+            if dropped > reported {
+                self.lock().bytes_max = BYTES_MAX + DROP_REPORT_BYTES_MAX;
+                report_dropped(dropped - reported);
                 self.lock().bytes_max = BYTES_MAX;
-                told = dropped;
+                reported = dropped;
             }
         }
     }
 
     /// Waits for lines, and moves them into `batch`.
-    fn take(&self, in_hand: &mut Vec<u8>) {
+    fn take_batch(&self, batch: &mut Vec<u8>) {
         let mut state = self.lock();
         state.is_writing = false;
-        while state.waiting.is_empty() {
+        while state.pending.is_empty() {
             self.emptied.notify_all();
-            state = self.came.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.line_added.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        std::mem::swap(&mut state.waiting, in_hand);
+        std::mem::swap(&mut state.pending, batch);
         state.is_writing = true;
     }
 
@@ -134,7 +134,7 @@ impl<W: Write> Writer<W> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // Another process has made the descriptor non-blocking. Sleeping is harmless, because no thread waits
                 // for this one.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY_PAUSE),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
                 Ok(_) | Err(_) => {
                     return rest.iter().filter(|byte| **byte == b'\n').count() as u64;
                 }
@@ -145,7 +145,7 @@ impl<W: Write> Writer<W> {
 }
 
 /// Delay before a write that would block is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
@@ -155,18 +155,18 @@ mod tests {
     use super::*;
 
     /// An output that returns one scripted result for each write, and accepts everything once the script ends.
-    struct Reader {
-        answers: mpsc::Receiver<io::Result<usize>>,
-        seen: mpsc::Sender<Vec<u8>>,
+    struct ScriptedOutput {
+        results: mpsc::Receiver<io::Result<usize>>,
+        output: mpsc::Sender<Vec<u8>>,
     }
 
-    impl Write for Reader {
+    impl Write for ScriptedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let answer = self.answers.recv().unwrap_or(Ok(usize::MAX)).map(|most| most.min(bytes.len()));
-            if let Ok(taken) = answer {
-                let _ = self.seen.send(bytes[..taken].to_vec());
+            let result = self.results.recv().unwrap_or(Ok(usize::MAX)).map(|most| most.min(bytes.len()));
+            if let Ok(taken) = result {
+                let _ = self.output.send(bytes[..taken].to_vec());
             }
-            answer
+            result
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -177,25 +177,25 @@ mod tests {
     /// Returns a queue with a running writer, the sender of scripted write results, and the receiver of written bytes.
     fn queue() -> (Arc<Queue>, mpsc::Sender<io::Result<usize>>, mpsc::Receiver<Vec<u8>>) {
         let queue = Arc::new(Queue::new());
-        let (answer, answers) = mpsc::channel();
-        let (seen, written) = mpsc::channel();
+        let (result, results) = mpsc::channel();
+        let (output, written) = mpsc::channel();
         let writing = Arc::clone(&queue);
         std::thread::spawn(move || {
-            let say = |lines| writing.push(format!("{lines} dropped\n").as_bytes());
-            writing.write_all(Reader { answers, seen }, say)
+            let report = |lines| writing.push(format!("{lines} dropped\n").as_bytes());
+            writing.write_all(ScriptedOutput { results, output }, report)
         });
-        (queue, answer, written)
+        (queue, result, written)
     }
 
-    fn all(written: &mpsc::Receiver<Vec<u8>>) -> String {
+    fn collect_output(written: &mpsc::Receiver<Vec<u8>>) -> String {
         String::from_utf8(written.try_iter().flatten().collect()).expect("text")
     }
 
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
-    fn a_reader_that_takes_nothing_costs_lines_and_not_time() {
-        let (queue, answer, written) = queue();
+    fn blocked_output_drops_lines_without_blocking_the_caller() {
+        let (queue, result, written) = queue();
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         for _ in 0..5000 {
             queue.push(&line);
@@ -203,23 +203,23 @@ mod tests {
         let dropped = queue.dropped_total();
         assert!((5000 - 2 * (BYTES_MAX as u64 >> 10)..5000).contains(&dropped), "{dropped}");
         queue.flush(Duration::from_millis(1));
-        drop(answer);
+        drop(result);
         queue.flush(LONG);
-        let text = all(&written);
+        let text = collect_output(&written);
         assert!(text.contains(&format!("{dropped} dropped\n")), "the drop count is logged once writes succeed");
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted_and_the_next_one_begins_anew() {
-        let (queue, answer, written) = queue();
-        answer.send(Ok(3)).expect("the writer is running");
-        answer.send(Err(io::ErrorKind::StorageFull.into())).expect("the writer is running");
+    fn failed_lines_are_counted_and_the_next_starts_on_a_new_line() {
+        let (queue, result, written) = queue();
+        result.send(Ok(3)).expect("the writer is running");
+        result.send(Err(io::ErrorKind::StorageFull.into())).expect("the writer is running");
         queue.push(b"lost\n");
         queue.flush(LONG);
         assert_eq!(queue.dropped_total(), 1);
-        drop(answer);
+        drop(result);
         queue.push(b"kept\n");
         queue.flush(LONG);
-        assert_eq!(all(&written), "los\nkept\n1 dropped\n");
+        assert_eq!(collect_output(&written), "los\nkept\n1 dropped\n");
     }
 }

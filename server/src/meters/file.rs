@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::meter::{Key, Meter, Scope};
+use super::meter::{Meter, MeterScope, UsageKey};
 
 /// Minutes per day, and so per file.
 const DAY_MINUTES: u32 = 24 * 60;
@@ -26,9 +26,9 @@ const LINE_BYTES_MAX: u64 = 256;
 
 /// The directory of usage files.
 #[derive(Debug)]
-pub(crate) struct Files(PathBuf);
+pub(crate) struct UsageFiles(PathBuf);
 
-impl Files {
+impl UsageFiles {
     /// Refers to `meters` in the data directory. The directory is created on the first write.
     #[must_use]
     pub(crate) fn new(data: &Path) -> Self {
@@ -53,8 +53,8 @@ impl Files {
             file.seek(SeekFrom::End(-1))?;
             file.read_exact(&mut last)?;
         }
-        let first = if last == [b'\n'] { "" } else { "\n" };
-        let written = write!(file, "{first}{lines}").and_then(|()| file.sync_data());
+        let separator = if last == [b'\n'] { "" } else { "\n" };
+        let written = write!(file, "{separator}{lines}").and_then(|()| file.sync_data());
         if written.is_err() {
             // Roll back, because the caller writes the lines again and they must not count twice.
             file.set_len(before)?;
@@ -69,10 +69,10 @@ impl Files {
     pub(crate) fn read(
         &self,
         minutes: Range<u32>,
-        scope: Option<&Scope>,
-        mut see: impl FnMut(Key, u64),
+        scope: Option<&MeterScope>,
+        mut visit: impl FnMut(UsageKey, u64),
     ) -> io::Result<()> {
-        let scope = scope.map(Scope::to_string);
+        let scope = scope.map(MeterScope::to_string);
         let days = minutes.start / DAY_MINUTES..=minutes.end.saturating_sub(1) / DAY_MINUTES;
         for day in days {
             let file = match File::open(self.path(day)) {
@@ -87,10 +87,10 @@ impl Files {
                 if reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
                     break;
                 }
-                if is_asked_for(&line, &minutes, scope.as_deref())
-                    && let Some((key, value)) = parse(&line)
+                if matches_filter(&line, &minutes, scope.as_deref())
+                    && let Some((key, value)) = parse_line(&line)
                 {
-                    see(key, value);
+                    visit(key, value);
                 }
             }
         }
@@ -101,7 +101,7 @@ impl Files {
     ///
     /// # Errors
     /// Fails if the directory cannot be read or a file cannot be deleted.
-    pub(crate) fn forget_before(&self, today: u32, bytes_max: u64) -> io::Result<()> {
+    pub(crate) fn prune(&self, today: u32, bytes_max: u64) -> io::Result<()> {
         let entries = match fs::read_dir(&self.0) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -111,9 +111,9 @@ impl Files {
         for entry in entries {
             let entry = entry?;
             let path = entry.path();
-            let is_ours = path.extension().is_some_and(|extension| extension == "tsv");
+            let is_usage_file = path.extension().is_some_and(|extension| extension == "tsv");
             let day = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
-            if let Some(day) = day.filter(|_| is_ours) {
+            if let Some(day) = day.filter(|_| is_usage_file) {
                 days.insert(day, entry.metadata()?.len());
             }
         }
@@ -140,13 +140,13 @@ pub(crate) const fn day_of(minute: u32) -> u32 {
 }
 
 /// Appends one line to `out`.
-pub(crate) fn write_line(out: &mut String, (minute, scope, meter): &Key, value: u64) {
+pub(crate) fn write_line(out: &mut String, (minute, scope, meter): &UsageKey, value: u64) {
     use std::fmt::Write as _;
     let _ = writeln!(out, "{minute}\t{scope}\t{}\t{value}\t.", meter.name());
 }
 
 /// Cheap filter before the full parse. With many basins it rejects nearly every line.
-fn is_asked_for(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> bool {
+fn matches_filter(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> bool {
     let mut fields = line.splitn(3, |byte| *byte == b'\t');
     let minute = fields.next().and_then(|minute| std::str::from_utf8(minute).ok()?.parse().ok());
     minute.is_some_and(|minute| minutes.contains(&minute))
@@ -154,34 +154,34 @@ fn is_asked_for(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> bool 
 }
 
 /// Parses a line. Returns `None` if the line is torn or comes from a newer version.
-pub(super) fn parse(line: &[u8]) -> Option<(Key, u64)> {
+pub(super) fn parse_line(line: &[u8]) -> Option<(UsageKey, u64)> {
     let mut fields = std::str::from_utf8(line).ok()?.strip_suffix('\n')?.split('\t');
     let (minute, scope, meter) = (fields.next()?, fields.next()?, fields.next()?);
     let (value, end, rest) = (fields.next()?, fields.next()?, fields.next());
     if end != "." || rest.is_some() {
         return None;
     }
-    Some(((minute.parse().ok()?, Scope::parse(scope)?, Meter::named(meter)?), value.parse().ok()?))
+    Some(((minute.parse().ok()?, MeterScope::parse(scope)?, Meter::from_name(meter)?), value.parse().ok()?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn key(minute: u32) -> Key {
-        (minute, Scope::Account, Meter::READ_UNARY)
+    fn key(minute: u32) -> UsageKey {
+        (minute, MeterScope::Account, Meter::READ_UNARY)
     }
 
-    fn all(files: &Files, minutes: Range<u32>) -> Vec<(u32, u64)> {
+    fn all(files: &UsageFiles, minutes: Range<u32>) -> Vec<(u32, u64)> {
         let mut seen = Vec::new();
-        files.read(minutes, Some(&Scope::Account), |key, value| seen.push((key.0, value))).expect("readable");
+        files.read(minutes, Some(&MeterScope::Account), |key, value| seen.push((key.0, value))).expect("readable");
         seen
     }
 
     #[test]
-    fn a_torn_line_counts_for_nothing_and_spoils_no_other() {
+    fn torn_line_is_ignored_and_does_not_affect_others() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = Files::new(dir.path());
+        let files = UsageFiles::new(dir.path());
         let mut lines = String::new();
         write_line(&mut lines, &key(10), 5);
         write_line(&mut lines, &key(11), 6);
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn a_range_spans_files_and_garbage_is_skipped() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = Files::new(dir.path());
+        let files = UsageFiles::new(dir.path());
         for minute in [0, DAY_MINUTES - 1, DAY_MINUTES, 3 * DAY_MINUTES] {
             let mut line = String::new();
             write_line(&mut line, &key(minute), 1);
@@ -218,21 +218,21 @@ mod tests {
     }
 
     #[test]
-    fn old_days_go() {
+    fn old_days_are_deleted() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = Files::new(dir.path());
+        let files = UsageFiles::new(dir.path());
         for day in [100, 109, 110, 200] {
             files.append(day, "").expect("written");
         }
-        let left = || -> Vec<u32> { (0..300).filter(|day| files.path(*day).exists()).collect() };
-        files.forget_before(201, 0).expect("removed");
-        assert_eq!(left(), [110, 200]);
+        let remaining = || -> Vec<u32> { (0..300).filter(|day| files.path(*day).exists()).collect() };
+        files.prune(201, 0).expect("removed");
+        assert_eq!(remaining(), [110, 200]);
         for day in 201..204 {
             files.append(day, "ten bytes\n").expect("written");
         }
-        files.forget_before(203, 25).expect("removed");
-        assert_eq!(left(), [202, 203]);
-        files.forget_before(203, 5).expect("removed");
-        assert_eq!(left(), [203], "the current day is never deleted");
+        files.prune(203, 25).expect("removed");
+        assert_eq!(remaining(), [202, 203]);
+        files.prune(203, 5).expect("removed");
+        assert_eq!(remaining(), [203], "the current day is never deleted");
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Meter(u8);
 /// The entity that usage is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) enum Scope {
+pub(crate) enum MeterScope {
     /// The account.
     Account,
     /// A basin.
@@ -78,7 +78,7 @@ impl Meter {
 
     /// Combines two values of the same minute: the sum for a counter, the maximum for a gauge.
     #[must_use]
-    pub(crate) fn together(self, a: u64, b: u64) -> u64 {
+    pub(crate) fn combine(self, a: u64, b: u64) -> u64 {
         if self == Self::STORED { a.max(b) } else { a.saturating_add(b) }
     }
 
@@ -107,7 +107,7 @@ impl Meter {
 
     /// Returns the meter with this stored name.
     #[must_use]
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let index = NAMES.iter().position(|known| *known == name)?;
         Some(Self(u8::try_from(index).expect("fewer than 256 meters")))
     }
@@ -130,7 +130,7 @@ impl Meter {
     }
 }
 
-impl fmt::Display for Scope {
+impl fmt::Display for MeterScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Account => f.write_str("-"),
@@ -139,7 +139,7 @@ impl fmt::Display for Scope {
     }
 }
 
-impl Scope {
+impl MeterScope {
     /// Parses the stored form.
     #[must_use]
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -154,7 +154,7 @@ impl TryFrom<String> for Meter {
     type Error = String;
 
     fn try_from(name: String) -> Result<Self, String> {
-        Self::named(&name).ok_or_else(|| format!("unknown meter `{name}`"))
+        Self::from_name(&name).ok_or_else(|| format!("unknown meter `{name}`"))
     }
 }
 
@@ -164,7 +164,7 @@ impl From<Meter> for String {
     }
 }
 
-impl TryFrom<String> for Scope {
+impl TryFrom<String> for MeterScope {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -172,14 +172,14 @@ impl TryFrom<String> for Scope {
     }
 }
 
-impl From<Scope> for String {
-    fn from(scope: Scope) -> Self {
+impl From<MeterScope> for String {
+    fn from(scope: MeterScope) -> Self {
         scope.to_string()
     }
 }
 
 /// Key of a usage count: minute since the Unix epoch, scope and meter.
-pub(crate) type Key = (u32, Scope, Meter);
+pub(crate) type UsageKey = (u32, MeterScope, Meter);
 
 /// Returns the wall-clock time in minutes since the Unix epoch.
 #[must_use]
@@ -203,7 +203,7 @@ mod tests {
             (Meter::STORED, "stored-bytes"),
         ] {
             assert_eq!(meter.name(), name);
-            assert_eq!(Meter::named(name), Some(meter));
+            assert_eq!(Meter::from_name(name), Some(meter));
         }
         for operation in Operation::ALL {
             assert_eq!(Meter::operation(operation).name(), operation.as_str());

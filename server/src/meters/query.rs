@@ -8,16 +8,16 @@ use api::{ApiError, Code};
 use model::BasinName;
 use serde::{Deserialize, Serialize};
 
-use super::meter::{Key, Meter, Scope};
+use super::meter::{Meter, MeterScope, UsageKey};
 
 /// A query for usage counts. It is sent between nodes as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Question {
+pub(crate) struct MeterQuery {
     /// The account or basin to query, or `None` for all basins.
-    pub(crate) scope: Option<Scope>,
+    pub(crate) scope: Option<MeterScope>,
     /// The data to return.
     #[serde(rename = "wanted")]
-    pub(crate) wanted: Wanted,
+    pub(crate) selection: MeterSelection,
     /// Start of the range, inclusive, in seconds since the Unix epoch.
     pub(crate) start_s: u32,
     /// End of the range, exclusive, in seconds since the Unix epoch.
@@ -28,7 +28,7 @@ pub(crate) struct Question {
 
 /// The data that a query returns.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Wanted {
+pub(crate) enum MeterSelection {
     /// The time series of these meters.
     Meters(Vec<Meter>),
     /// The names of the basins that had any activity.
@@ -37,13 +37,13 @@ pub(crate) enum Wanted {
 
 /// The result of a query.
 #[derive(Debug, Default)]
-pub(crate) struct Series {
+pub(crate) struct UsageSeries {
     points: BTreeMap<Meter, BTreeMap<u32, u64>>,
     points_count: usize,
     basins: BTreeSet<BasinName>,
 }
 
-impl Question {
+impl MeterQuery {
     /// Returns the minutes that start within the range.
     #[must_use]
     pub(crate) const fn minutes(&self) -> Range<u32> {
@@ -52,46 +52,46 @@ impl Question {
 
     /// Returns true if the query covers `scope`.
     #[must_use]
-    pub(crate) fn is_about(&self, scope: &Scope) -> bool {
-        self.scope.as_ref().is_none_or(|wanted| wanted == scope)
+    pub(crate) fn matches_scope(&self, scope: &MeterScope) -> bool {
+        self.scope.as_ref().is_none_or(|queried_scope| queried_scope == scope)
     }
 }
 
-impl Series {
+impl UsageSeries {
     /// Adds a count to the result if it matches the query.
     ///
     /// # Errors
     /// 422 if the result has too many points.
     pub(crate) fn add(
         &mut self,
-        question: &Question,
-        (minute, scope, meter): &Key,
+        query: &MeterQuery,
+        (minute, scope, meter): &UsageKey,
         value: u64,
     ) -> Result<(), ApiError> {
-        if !question.is_about(scope) {
+        if !query.matches_scope(scope) {
             return Ok(());
         }
-        match (&question.wanted, scope) {
-            (Wanted::Basins, Scope::Account) => {}
+        match (&query.selection, scope) {
+            (MeterSelection::Basins, MeterScope::Account) => {}
             // Stored bytes are recorded without any client request, so they do not make a basin active.
-            (Wanted::Basins, Scope::Basin(_)) if *meter == Meter::STORED => {}
-            (Wanted::Basins, Scope::Basin(name)) => {
+            (MeterSelection::Basins, MeterScope::Basin(_)) if *meter == Meter::STORED => {}
+            (MeterSelection::Basins, MeterScope::Basin(name)) => {
                 if !self.basins.contains(name) {
                     self.count_point()?;
                     self.basins.insert(name.clone());
                 }
             }
-            (Wanted::Meters(wanted), _) if wanted.contains(meter) => {
-                let at_s = minute * 60 / question.step_s * question.step_s.get();
+            (MeterSelection::Meters(meters), _) if meters.contains(meter) => {
+                let at_s = minute * 60 / query.step_s * query.step_s.get();
                 let points = self.points.entry(*meter).or_default();
                 if let Some(point) = points.get_mut(&at_s) {
-                    *point = meter.together(*point, value);
+                    *point = meter.combine(*point, value);
                 } else {
                     points.insert(at_s, value);
                     self.count_point()?;
                 }
             }
-            (Wanted::Meters(_), _) => {}
+            (MeterSelection::Meters(_), _) => {}
         }
         Ok(())
     }
@@ -99,7 +99,7 @@ impl Series {
     fn count_point(&mut self) -> Result<(), ApiError> {
         self.points_count += 1;
         if self.points_count > POINTS_MAX {
-            return Err(too_long());
+            return Err(too_many_points_error());
         }
         Ok(())
     }
@@ -111,14 +111,14 @@ impl Series {
     }
 
     /// Returns the result as entries that can be merged into another result of the same query.
-    pub(crate) fn numbers<'a>(&'a self, question: &'a Question) -> impl Iterator<Item = (Key, u64)> + 'a {
-        let first = question.minutes().start;
+    pub(crate) fn entries<'a>(&'a self, query: &'a MeterQuery) -> impl Iterator<Item = (UsageKey, u64)> + 'a {
+        let first = query.minutes().start;
         let points = self.points.iter().flat_map(|(meter, points)| points.iter().map(move |point| (*meter, point)));
         let points = points.map(move |(meter, (at_s, n))| {
             // A point may start before the range.
-            ((first.max(at_s / 60), question.scope.clone().unwrap_or(Scope::Account), meter), *n)
+            ((first.max(at_s / 60), query.scope.clone().unwrap_or(MeterScope::Account), meter), *n)
         });
-        let basin = move |name: &BasinName| ((first, Scope::Basin(name.clone()), Meter::READ_UNARY), 1);
+        let basin = move |name: &BasinName| ((first, MeterScope::Basin(name.clone()), Meter::READ_UNARY), 1);
         points.chain(self.basins.iter().map(basin))
     }
 
@@ -130,9 +130,9 @@ impl Series {
 }
 
 /// Returns the error for a result with too many points.
-pub(super) fn too_long() -> ApiError {
-    let why = "the result would have more than 200000 points; request a shorter range or a longer interval";
-    ApiError::new(Code::Invalid, why)
+pub(super) fn too_many_points_error() -> ApiError {
+    let message = "the result would have more than 200000 points; request a shorter range or a longer interval";
+    ApiError::new(Code::Invalid, message)
 }
 
 /// Maximum points in a result, which is then a few megabytes of text.

@@ -5,91 +5,96 @@ use api::Code::{
     ResourceAlreadyExists, StreamDeletionPending, StreamNotFound,
 };
 use api::query::ListQuery;
-use api::schema::{Names, Parameter, list_of, reference};
+use api::schema::{NameKind, Parameter, list_of, reference};
 use api::usage::{AccountSet, BasinSet, StreamSet, UsageQuery};
 use http::Method;
 use model::limits::REQUEST_TOKEN_BYTES_MAX;
 use serde_json::{Value, json};
 
-use super::parts::{BASINS, LOCATIONS, METRICS, Operation, STREAMS, TOKENS};
+use super::parts::{BASINS, LOCATIONS, METRICS, OperationSpec, STREAMS, TOKENS};
 
 fn request_token() -> Parameter {
-    let about = "Idempotency key. Repeating a request with the same token and configuration returns 201 again and changes \
+    let description = "Idempotency key. Repeating a request with the same token and configuration returns 201 again and changes \
      nothing. At most 36 bytes.";
-    Parameter::optional("s2-request-token", about, json!({ "type": "string", "maxLength": REQUEST_TOKEN_BYTES_MAX }))
+    Parameter::optional(
+        "s2-request-token",
+        description,
+        json!({ "type": "string", "maxLength": REQUEST_TOKEN_BYTES_MAX }),
+    )
 }
 
-pub(super) fn basins(method: &Method) -> Operation {
+pub(super) fn basins(method: &Method) -> OperationSpec {
     if method == Method::GET {
-        return Operation::new(
+        return OperationSpec::new(
             BASINS,
             "list_basins",
             "List basins",
             "Returns a page of the basins in the token's scope, ordered by name.",
         )
-        .query(ListQuery::parameters(Names::Basins))
-        .answers(200, "A page of basins.", reference("ListBasinsResponse"));
+        .query(ListQuery::parameters(NameKind::Basins))
+        .response(200, "A page of basins.", reference("ListBasinsResponse"));
     }
-    let about = "Returns once the basin is durable. A location other than the server's is rejected.";
-    Operation::new(BASINS, "create_basin", "Create a basin", about)
+    let description = "Returns once the basin is durable. A location other than the server's is rejected.";
+    OperationSpec::new(BASINS, "create_basin", "Create a basin", description)
         .header(request_token())
         .json("CreateBasinRequest")
-        .provisions(201, "The basin was created.", "BasinInfo")
+        .provision_response(201, "The basin was created.", "BasinInfo")
         .errors(&[Invalid, QuotaExhausted, ResourceAlreadyExists, BasinDeletionPending, HotServer])
 }
 
-pub(super) fn basin(method: &Method) -> Operation {
-    let named = |id, summary, about| Operation::new(BASINS, id, summary, about).errors(&[BadPath]);
-    let changing = |id, summary, about| named(id, summary, about).errors(&[HotServer]);
+pub(super) fn basin(method: &Method) -> OperationSpec {
+    let operation = |id, summary, description| OperationSpec::new(BASINS, id, summary, description).errors(&[BadPath]);
+    let mutating = |id, summary, description| operation(id, summary, description).errors(&[HotServer]);
     match *method {
-        Method::GET => named("get_basin_config", "Get the configuration of a basin", "Returns every key, including those that are not set.")
-            .answers(200, "The basin's configuration.", reference("BasinConfig"))
-            .errors(&[BasinNotFound, BasinDeletionPending]),
+        Method::GET => operation(
+            "get_basin_config",
+            "Get the configuration of a basin",
+            "Returns every key, including those that are not set.",
+        )
+        .response(200, "The basin's configuration.", reference("BasinConfig"))
+        .errors(&[BasinNotFound, BasinDeletionPending]),
         Method::PUT => {
-            let about = "Creates the basin, or replaces its configuration. Omitted fields get their defaults.";
-            changing("ensure_basin", "Ensure a basin", about)
+            let description = "Creates the basin, or replaces its configuration. Omitted fields get their defaults.";
+            mutating("ensure_basin", "Ensure a basin", description)
                 .optional_json("EnsureBasinRequest")
-                .provisions(200, "The basin already existed; the result is `updated` or `noop`.", "BasinInfo")
-                .provisions(201, "The basin was created.", "BasinInfo")
+                .provision_response(200, "The basin already existed; the result is `updated` or `noop`.", "BasinInfo")
+                .provision_response(201, "The basin was created.", "BasinInfo")
                 .errors(&[Invalid, QuotaExhausted, BasinDeletionPending])
         }
         Method::PATCH => {
-            let about =
-                "Absent fields are unchanged, and null fields are unset. Existing streams keep their \
+            let description = "Absent fields are unchanged, and null fields are unset. Existing streams keep their \
                  configuration.";
-            changing("reconfigure_basin", "Reconfigure a basin", about)
+            mutating("reconfigure_basin", "Reconfigure a basin", description)
                 .json("BasinReconfiguration")
-                .answers(200, "The whole configuration after the change.", reference("BasinConfig"))
+                .response(200, "The whole configuration after the change.", reference("BasinConfig"))
                 .errors(&[Invalid, BasinNotFound, BasinDeletionPending])
         }
         _ => {
-            let about = "Starts deleting the basin and all of its streams. The name stays in use until the deletion is \
+            let description = "Starts deleting the basin and all of its streams. The name stays in use until the deletion is \
              complete.";
-            changing("delete_basin", "Delete a basin", about)
-                .answers_empty(202, "The deletion has started, or was already in progress.")
+            mutating("delete_basin", "Delete a basin", description)
+                .empty_response(202, "The deletion has started, or was already in progress.")
                 .errors(&[BasinNotFound])
         }
     }
 }
 
-pub(super) fn streams(method: &Method) -> Operation {
+pub(super) fn streams(method: &Method) -> OperationSpec {
     if method == Method::GET {
-        let about =
-            "Returns a page of the basin's streams in the token's scope, ordered by name. Includes streams that \
+        let description = "Returns a page of the basin's streams in the token's scope, ordered by name. Includes streams that \
              are being deleted.";
-        return Operation::new(STREAMS, "list_streams", "List streams", about)
+        return OperationSpec::new(STREAMS, "list_streams", "List streams", description)
             .in_basin()
-            .query(ListQuery::parameters(Names::Streams))
-            .answers(200, "A page of streams.", reference("ListStreamsResponse"));
+            .query(ListQuery::parameters(NameKind::Streams))
+            .response(200, "A page of streams.", reference("ListStreamsResponse"));
     }
-    let about =
-        "Returns once the stream is durable. Unset fields are copied from the basin's defaults, and do not \
+    let description = "Returns once the stream is durable. Unset fields are copied from the basin's defaults, and do not \
          follow later changes to those defaults.";
-    Operation::new(STREAMS, "create_stream", "Create a stream", about)
+    OperationSpec::new(STREAMS, "create_stream", "Create a stream", description)
         .in_basin()
         .header(request_token())
         .json("CreateStreamRequest")
-        .provisions(201, "The stream was created.", "StreamInfo")
+        .provision_response(201, "The stream was created.", "StreamInfo")
         .errors(&[
             Invalid,
             QuotaExhausted,
@@ -100,98 +105,99 @@ pub(super) fn streams(method: &Method) -> Operation {
         ])
 }
 
-pub(super) fn stream(method: &Method) -> Operation {
-    let named = |id, summary, about| Operation::new(STREAMS, id, summary, about).in_basin().errors(&[BadPath]);
-    let changing = |id, summary, about| named(id, summary, about).errors(&[HotServer]);
+pub(super) fn stream(method: &Method) -> OperationSpec {
+    let operation =
+        |id, summary, description| OperationSpec::new(STREAMS, id, summary, description).in_basin().errors(&[BadPath]);
+    let mutating = |id, summary, description| operation(id, summary, description).errors(&[HotServer]);
     match *method {
-        Method::GET => {
-            named("get_stream_config", "Get the configuration of a stream", "Returns the resolved configuration with every key.")
-                .answers(200, "The stream's configuration.", reference("StreamConfig"))
-                .errors(&[StreamNotFound, StreamDeletionPending])
-        }
+        Method::GET => operation(
+            "get_stream_config",
+            "Get the configuration of a stream",
+            "Returns the resolved configuration with every key.",
+        )
+        .response(200, "The stream's configuration.", reference("StreamConfig"))
+        .errors(&[StreamNotFound, StreamDeletionPending]),
         Method::PUT => {
-            let about = "Creates the stream, or replaces its configuration. Omitted fields get their defaults.";
-            changing("ensure_stream", "Ensure a stream", about)
+            let description = "Creates the stream, or replaces its configuration. Omitted fields get their defaults.";
+            mutating("ensure_stream", "Ensure a stream", description)
                 .optional_json("StreamConfigInput")
-                .provisions(200, "The stream already existed; the result is `updated` or `noop`.", "StreamInfo")
-                .provisions(201, "The stream was created.", "StreamInfo")
+                .provision_response(200, "The stream already existed; the result is `updated` or `noop`.", "StreamInfo")
+                .provision_response(201, "The stream was created.", "StreamInfo")
                 .errors(&[Invalid, QuotaExhausted, BasinDeletionPending, StreamDeletionPending])
         }
         Method::PATCH => {
-            let about = "Absent fields are unchanged, and null fields are reset to the basin's current default.";
-            changing("reconfigure_stream", "Reconfigure a stream", about)
+            let description = "Absent fields are unchanged, and null fields are reset to the basin's current default.";
+            mutating("reconfigure_stream", "Reconfigure a stream", description)
                 .json("StreamReconfiguration")
-                .answers(200, "The whole configuration after the change.", reference("StreamConfig"))
+                .response(200, "The whole configuration after the change.", reference("StreamConfig"))
                 .errors(&[Invalid, StreamNotFound, StreamDeletionPending])
         }
         _ => {
-            let about = "Starts deleting the stream. The name stays in use until the deletion is complete.";
-            changing("delete_stream", "Delete a stream", about)
-                .answers_empty(202, "The deletion has started, or was already in progress.")
+            let description = "Starts deleting the stream. The name stays in use until the deletion is complete.";
+            mutating("delete_stream", "Delete a stream", description)
+                .empty_response(202, "The deletion has started, or was already in progress.")
                 .errors(&[StreamNotFound])
         }
     }
 }
 
-pub(super) fn access_tokens(method: &Method) -> Operation {
+pub(super) fn access_tokens(method: &Method) -> OperationSpec {
     if method == Method::GET {
-        let about = "Returns a page of the access tokens in the token's scope, ordered by ID. Secrets are not included.";
-        return Operation::new(TOKENS, "list_access_tokens", "List access tokens", about)
-            .query(ListQuery::parameters(Names::Tokens))
-            .answers(200, "A page of access tokens.", reference("ListAccessTokensResponse"));
+        let description =
+            "Returns a page of the access tokens in the token's scope, ordered by ID. Secrets are not included.";
+        return OperationSpec::new(TOKENS, "list_access_tokens", "List access tokens", description)
+            .query(ListQuery::parameters(NameKind::Tokens))
+            .response(200, "A page of access tokens.", reference("ListAccessTokensResponse"));
     }
-    let about = "The secret is returned only once. A token cannot have more permissions or a later expiry than the token \
+    let description = "The secret is returned only once. A token cannot have more permissions or a later expiry than the token \
      that issues it.";
-    Operation::new(TOKENS, "issue_access_token", "Issue an access token", about)
+    OperationSpec::new(TOKENS, "issue_access_token", "Issue an access token", description)
         .json("IssueAccessTokenRequest")
-        .answers(201, "The token is active.", reference("IssueAccessTokenResponse"))
+        .response(201, "The token is active.", reference("IssueAccessTokenResponse"))
         .errors(&[Invalid, ResourceAlreadyExists, QuotaExhausted, HotServer, Other])
 }
 
-pub(super) fn access_token() -> Operation {
-    let about = "Takes effect immediately: the token can make no further request, and its open sessions end.";
-    Operation::new(TOKENS, "revoke_access_token", "Revoke an access token", about)
-        .answers_empty(204, "The token is revoked.")
+pub(super) fn access_token() -> OperationSpec {
+    let description = "Takes effect immediately: the token can make no further request, and its open sessions end.";
+    OperationSpec::new(TOKENS, "revoke_access_token", "Revoke an access token", description)
+        .empty_response(204, "The token is revoked.")
         .errors(&[BadPath, AccessTokenNotFound, HotServer])
 }
 
-pub(super) fn usage(of_basin: bool, of_stream: bool) -> Operation {
-    let about = "Returns a metric set for a time range. Each point covers one `interval`, and points without activity are \
+pub(super) fn usage(of_basin: bool, of_stream: bool) -> OperationSpec {
+    let description = "Returns a metric set for a time range. Each point covers one `interval`, and points without activity are \
      omitted. The `storage` set of a stream has at most one point, for the current minute; that of a basin has \
      one per hour.";
     let operation = match (of_basin, of_stream) {
-        (false, _) => Operation::new(METRICS, "account_metrics", "Metrics of the account", about)
+        (false, _) => OperationSpec::new(METRICS, "account_metrics", "Metrics of the account", description)
             .query(UsageQuery::<AccountSet>::parameters()),
-        (true, false) => Operation::new(METRICS, "basin_metrics", "Metrics of a basin", about)
+        (true, false) => OperationSpec::new(METRICS, "basin_metrics", "Metrics of a basin", description)
             .query(UsageQuery::<BasinSet>::parameters())
             .errors(&[BadPath]),
-        (true, true) => Operation::new(METRICS, "stream_metrics", "Metrics of a stream", about)
+        (true, true) => OperationSpec::new(METRICS, "stream_metrics", "Metrics of a stream", description)
             .query(UsageQuery::<StreamSet>::parameters())
             .errors(&[BadPath]),
     };
-    operation.answers(200, "The metrics.", reference("MetricSetResponse")).errors(&[Invalid, Other])
+    operation.response(200, "The metrics.", reference("MetricSetResponse")).errors(&[Invalid, Other])
 }
 
-pub(super) fn locations() -> Operation {
-    let about = "A server is a single location, so the list has one entry.";
+pub(super) fn locations() -> OperationSpec {
+    let description = "A server is a single location, so the list has one entry.";
     let list: Value = list_of("All locations.", reference("LocationInfo"));
-    Operation::new(LOCATIONS, "list_locations", "List locations", about).answers(200, "The locations.", list)
+    OperationSpec::new(LOCATIONS, "list_locations", "List locations", description).response(200, "The locations.", list)
 }
 
-pub(super) fn default_location(method: &Method) -> Operation {
+pub(super) fn default_location(method: &Method) -> OperationSpec {
     let info = reference("LocationInfo");
     if method == Method::GET {
-        let about = "Returns the location of basins that are created without one.";
-        return Operation::new(LOCATIONS, "get_default_location", "Get the default location", about).answers(
-            200,
-            "The location.",
-            info,
-        );
+        let description = "Returns the location of basins that are created without one.";
+        return OperationSpec::new(LOCATIONS, "get_default_location", "Get the default location", description)
+            .response(200, "The location.", info);
     }
-    let about = "Only the current location is accepted; any other name is rejected with 422.";
+    let description = "Only the current location is accepted; any other name is rejected with 422.";
     let name = api::schema::location();
-    Operation::new(LOCATIONS, "set_default_location", "Set the default location", about)
+    OperationSpec::new(LOCATIONS, "set_default_location", "Set the default location", description)
         .body(true, json!({ "application/json": { "schema": name } }))
-        .answers(200, "The location.", info)
+        .response(200, "The location.", info)
         .errors(&[api::Code::BadJson, Invalid])
 }

@@ -7,25 +7,25 @@ use api::schema::{self, Parameter, reference};
 use serde_json::{Map, Value, json};
 
 /// The description of one API operation.
-pub(super) struct Operation {
+pub(super) struct OperationSpec {
     /// The `operationId`, which names the method in generated clients.
     pub(super) id: &'static str,
     tag: &'static str,
     summary: &'static str,
-    about: &'static str,
+    description: &'static str,
     query: Vec<Parameter>,
     headers: Vec<Parameter>,
-    body: Option<Body>,
-    answers: Map<String, Value>,
+    body: Option<RequestBodySpec>,
+    responses: Map<String, Value>,
     errors: BTreeSet<Code>,
 }
 
-struct Body {
+struct RequestBodySpec {
     is_required: bool,
     content: Value,
 }
 
-pub(super) const HEALTH: &str = "server";
+pub(super) const SERVER: &str = "server";
 pub(super) const BASINS: &str = "basins";
 pub(super) const STREAMS: &str = "streams";
 pub(super) const RECORDS: &str = "records";
@@ -37,7 +37,7 @@ pub(super) const LOCATIONS: &str = "locations";
 /// Returns the tags that group the operations.
 pub(super) fn tags() -> Value {
     json!([
-        { "name": HEALTH, "description": "Server information, health and monitoring." },
+        { "name": SERVER, "description": "Server information, health and monitoring." },
         { "name": BASINS, "description": "Basins, the namespaces for streams." },
         { "name": STREAMS, "description": "Streams of a basin." },
         { "name": RECORDS, "description": "Records of a stream." },
@@ -48,9 +48,9 @@ pub(super) fn tags() -> Value {
     ])
 }
 
-impl Operation {
+impl OperationSpec {
     /// Creates an operation under `/v1`, with the errors common to all of those.
-    pub(super) fn new(tag: &'static str, id: &'static str, summary: &'static str, about: &'static str) -> Self {
+    pub(super) fn new(tag: &'static str, id: &'static str, summary: &'static str, description: &'static str) -> Self {
         let errors = [
             Code::Authn,
             Code::PermissionDenied,
@@ -59,20 +59,25 @@ impl Operation {
             Code::Storage,
             Code::ServerDraining,
         ];
-        Self::outside(tag, id, summary, about).errors(&errors)
+        Self::without_default_errors(tag, id, summary, description).errors(&errors)
     }
 
     /// Creates an operation without default errors.
-    pub(super) fn outside(tag: &'static str, id: &'static str, summary: &'static str, about: &'static str) -> Self {
+    pub(super) fn without_default_errors(
+        tag: &'static str,
+        id: &'static str,
+        summary: &'static str,
+        description: &'static str,
+    ) -> Self {
         Self {
             id,
             tag,
             summary,
-            about,
+            description,
             query: Vec::new(),
             headers: Vec::new(),
             body: None,
-            answers: Map::new(),
+            responses: Map::new(),
             errors: BTreeSet::new(),
         }
     }
@@ -91,9 +96,9 @@ impl Operation {
 
     /// Adds the `s2-basin` header and the `basin_not_found` error.
     pub(super) fn in_basin(self) -> Self {
-        let about =
+        let description =
             "The basin name. May be omitted if it is the first label of the host, as in `my-basin.example.org`.";
-        self.header(Parameter::optional("s2-basin", about, schema::basin_name())).errors(&[Code::BasinNotFound])
+        self.header(Parameter::optional("s2-basin", description, schema::basin_name())).errors(&[Code::BasinNotFound])
     }
 
     /// Sets a required JSON body.
@@ -109,37 +114,38 @@ impl Operation {
 
     /// Sets a body with these media types, and adds the errors for a slow or interrupted body.
     pub(super) fn body(mut self, is_required: bool, content: Value) -> Self {
-        self.body = Some(Body { is_required, content });
+        self.body = Some(RequestBodySpec { is_required, content });
         self.errors(&[Code::RequestTimeout, Code::ClientHangup])
     }
 
     /// Adds a JSON response.
-    pub(super) fn answers(self, status: u16, about: &str, schema: Value) -> Self {
-        self.answers_with(
+    pub(super) fn response(self, status: u16, description: &str, schema: Value) -> Self {
+        self.raw_response(
             status,
-            json!({ "description": about, "content": { "application/json": { "schema": schema } } }),
+            json!({ "description": description, "content": { "application/json": { "schema": schema } } }),
         )
     }
 
     /// Adds a response without a body.
-    pub(super) fn answers_empty(self, status: u16, about: &str) -> Self {
-        self.answers_with(status, json!({ "description": about }))
+    pub(super) fn empty_response(self, status: u16, description: &str) -> Self {
+        self.raw_response(status, json!({ "description": description }))
     }
 
     /// Adds a JSON response with the `s2-provision-result` header.
-    pub(super) fn provisions(self, status: u16, about: &str, name: &str) -> Self {
+    pub(super) fn provision_response(self, status: u16, description: &str, name: &str) -> Self {
         let result = json!({
             "description": "The effect of the request on the resource.", "required": true,
             "schema": { "type": "string", "enum": ["created", "updated", "noop"] },
         });
         let content = json!({ "application/json": { "schema": reference(name) } });
-        let answer = json!({ "description": about, "headers": { "s2-provision-result": result }, "content": content });
-        self.answers_with(status, answer)
+        let response =
+            json!({ "description": description, "headers": { "s2-provision-result": result }, "content": content });
+        self.raw_response(status, response)
     }
 
     /// Adds an arbitrary response.
-    pub(super) fn answers_with(mut self, status: u16, answer: Value) -> Self {
-        self.answers.insert(status.to_string(), answer);
+    pub(super) fn raw_response(mut self, status: u16, response: Value) -> Self {
+        self.responses.insert(status.to_string(), response);
         self
     }
 
@@ -154,66 +160,67 @@ impl Operation {
         let headers = self.headers.iter().map(|parameter| to_json(parameter, "header"));
         let parameters: Vec<Value> = query.chain(headers).collect();
         let mut operation = json!({
-            "operationId": self.id, "tags": [self.tag], "summary": self.summary, "description": self.about,
-            "security": security, "responses": self.responses(),
+            "operationId": self.id, "tags": [self.tag], "summary": self.summary, "description": self.description,
+            "security": security, "responses": self.responses_json(),
         });
         if !parameters.is_empty() {
             operation["parameters"] = parameters.into();
         }
-        if let Some(Body { is_required, content }) = &self.body {
+        if let Some(RequestBodySpec { is_required, content }) = &self.body {
             operation["requestBody"] = json!({ "required": is_required, "content": content });
         }
         operation
     }
 
-    fn responses(&self) -> Map<String, Value> {
+    fn responses_json(&self) -> Map<String, Value> {
         let mut by_status: BTreeMap<u16, Vec<Code>> = BTreeMap::new();
         for code in &self.errors {
             by_status.entry(code.status()).or_default().push(*code);
         }
-        let mut responses = self.answers.clone();
+        let mut responses = self.responses.clone();
         for (status, codes) in by_status {
-            let answer = failure(status, &codes);
+            let response = error_response(status, &codes);
             // The 409 response of a lease operation has its own codes in addition to these.
-            let answer = match responses.remove(&status.to_string()) {
-                Some(former) => joined(former, &answer),
-                None => answer,
+            let response = match responses.remove(&status.to_string()) {
+                Some(first) => merge_responses(first, &response),
+                None => response,
             };
-            responses.insert(status.to_string(), answer);
+            responses.insert(status.to_string(), response);
         }
         responses
     }
 }
 
 /// Returns an error response with one of these codes.
-fn failure(status: u16, codes: &[Code]) -> Value {
-    let about: Vec<String> = codes.iter().map(|code| format!("- `{}`: {}", code.as_str(), code.about())).collect();
+fn error_response(status: u16, codes: &[Code]) -> Value {
+    let description: Vec<String> =
+        codes.iter().map(|code| format!("- `{}`: {}", code.as_str(), code.description())).collect();
     let codes: Vec<&str> = codes.iter().map(|code| code.as_str()).collect();
     let schema = json!({ "allOf": [reference("Error"), { "properties": { "code": { "enum": codes } } }] });
-    let mut answer =
-        json!({ "description": about.join("\n"), "content": { "application/json": { "schema": schema } } });
-    let is_always_there = status == Code::RateLimited.status();
-    if is_always_there || status == Code::HotServer.status() {
-        answer["headers"] = json!({ "retry-after-ms": {
-            "description": "Time to wait before a retry, in milliseconds.", "required": is_always_there,
+    let mut response =
+        json!({ "description": description.join("\n"), "content": { "application/json": { "schema": schema } } });
+    let is_header_required = status == Code::RateLimited.status();
+    if is_header_required || status == Code::HotServer.status() {
+        response["headers"] = json!({ "retry-after-ms": {
+            "description": "Time to wait before a retry, in milliseconds.", "required": is_header_required,
             "schema": { "type": "integer", "minimum": 0 },
         } });
     }
-    answer
+    response
 }
 
 /// Merges two responses with the same status.
-fn joined(former: Value, further: &Value) -> Value {
-    let text = |answer: &Value| answer["description"].as_str().unwrap_or_default().to_owned();
-    let schema = |answer: &Value| answer["content"]["application/json"]["schema"].clone();
-    let about = format!("{}\n{}", text(&former), text(further));
-    let either = json!({ "anyOf": [schema(&former), schema(further)] });
-    json!({ "description": about, "content": { "application/json": { "schema": either } } })
+fn merge_responses(first: Value, second: &Value) -> Value {
+    let text = |response: &Value| response["description"].as_str().unwrap_or_default().to_owned();
+    let schema = |response: &Value| response["content"]["application/json"]["schema"].clone();
+    let description = format!("{}\n{}", text(&first), text(second));
+    let either = json!({ "anyOf": [schema(&first), schema(second)] });
+    json!({ "description": description, "content": { "application/json": { "schema": either } } })
 }
 
-fn to_json(parameter: &Parameter, place: &str) -> Value {
-    let Parameter { name, about, schema, is_required } = parameter;
-    json!({ "name": name, "in": place, "description": about, "required": is_required, "schema": schema })
+fn to_json(parameter: &Parameter, location: &str) -> Value {
+    let Parameter { name, description, schema, is_required } = parameter;
+    json!({ "name": name, "in": location, "description": description, "required": is_required, "schema": schema })
 }
 
 /// Returns the parameter for a path segment in braces, or `None` for a literal segment.

@@ -9,34 +9,34 @@ use api::schema::{self, Parameter, reference};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::parts::{LEASES, Operation, RECORDS};
+use super::parts::{LEASES, OperationSpec, RECORDS};
 use crate::encryption;
 
 /// Returns the `s2-format` header parameter.
 fn format() -> Parameter {
-    let about = "Encoding of record bodies, header names and header values in JSON: `raw` (the default) for text, with \
+    let description = "Encoding of record bodies, header names and header values in JSON: `raw` (the default) for text, with \
      invalid UTF-8 replaced by U+FFFD, or `base64`. `json` and `json-binsafe` are older names for these two.";
     let names = ["raw", "base64", "json", "json-binsafe"];
-    Parameter::optional("s2-format", about, json!({ "type": "string", "enum": names, "default": "raw" }))
+    Parameter::optional("s2-format", description, json!({ "type": "string", "enum": names, "default": "raw" }))
 }
 
 fn encryption_key() -> Parameter {
-    let about = "The encryption key: 32 bytes in Base64. Required if the stream has a cipher, and ignored otherwise. The \
+    let description = "The encryption key: 32 bytes in Base64. Required if the stream has a cipher, and ignored otherwise. The \
      server never stores it.";
     let schema = json!({
         "type": "string", "contentEncoding": "base64", "pattern": "^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$",
         "minLength": encryption::HEADER_BYTES_MAX, "maxLength": encryption::HEADER_BYTES_MAX,
     });
-    Parameter::optional("s2-encryption-key", about, schema)
+    Parameter::optional("s2-encryption-key", description, schema)
 }
 
 /// Returns the `s2-stream-config` header parameter. Its schema is a string, with a content schema for the JSON inside.
 fn stream_config() -> Parameter {
-    let about =
+    let description =
         "A `StreamConfigInput` in JSON. Applies if this request creates the stream, and is ignored otherwise.";
     Parameter::optional(
         "s2-stream-config",
-        about,
+        description,
         json!({
             "type": "string", "contentMediaType": "application/json", "contentSchema": reference("StreamConfigInput"),
         }),
@@ -44,8 +44,8 @@ fn stream_config() -> Parameter {
 }
 
 /// Creates an operation with the header and errors common to all record operations.
-fn on_records(id: &'static str, summary: &'static str, about: &'static str) -> Operation {
-    Operation::new(RECORDS, id, summary, about).in_basin().errors(&[
+fn record_operation(id: &'static str, summary: &'static str, description: &'static str) -> OperationSpec {
+    OperationSpec::new(RECORDS, id, summary, description).in_basin().errors(&[
         BadPath,
         StreamNotFound,
         StreamDeletionPending,
@@ -56,8 +56,8 @@ fn on_records(id: &'static str, summary: &'static str, about: &'static str) -> O
 }
 
 /// Returns the schema of binary content, which JSON Schema cannot describe.
-fn opaque(about: &str) -> Value {
-    json!({ "schema": { "type": "string", "format": "binary", "description": about } })
+fn opaque(description: &str) -> Value {
+    json!({ "schema": { "type": "string", "format": "binary", "description": description } })
 }
 
 fn condition_failed() -> Value {
@@ -68,8 +68,8 @@ fn condition_failed() -> Value {
     })
 }
 
-pub(super) fn append() -> Operation {
-    let about = "Appends a batch atomically, and returns once it is durable. The content type selects the input: JSON, the \
+pub(super) fn append() -> OperationSpec {
+    let description = "Appends a batch atomically, and returns once it is durable. The content type selects the input: JSON, the \
      protobuf message `s2.v1.AppendInput`, or `s2s/proto` for a bidirectional session that streams batches in \
      and acks out. `accept` selects the format of a unary response. A missing stream is created if its basin is \
      configured for that. An opened session has status 200, and a later failure is reported in its last frame.";
@@ -87,18 +87,18 @@ pub(super) fn append() -> Operation {
         },
         "headers": streaming_headers(),
     });
-    on_records("append", "Append records", about)
+    record_operation("append", "Append records", description)
         .header(format())
         .header(encryption_key())
         .header(stream_config())
         .body(true, input)
-        .answers_with(200, ack)
-        .answers_with(412, condition_failed())
+        .raw_response(200, ack)
+        .raw_response(412, condition_failed())
         .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
 }
 
-pub(super) fn read() -> Operation {
-    let about = "Reads records from a start position. `accept` selects the format: JSON, the protobuf message \
+pub(super) fn read() -> OperationSpec {
+    let description = "Reads records from a start position. `accept` selects the format: JSON, the protobuf message \
      `s2.v1.ReadBatch`, or `text/event-stream` for server-sent events (`batch`, `ping`, `error`, and `[DONE]` \
      at the end). The content type `s2s/proto`, on a request without a body, selects a session of frames \
      instead. A unary response contains the available records up to the limits; with `wait`, it waits for at \
@@ -122,7 +122,7 @@ pub(super) fn read() -> Operation {
     });
     let resume = "For server-sent events: the ID of the last event received. The read resumes after it, and the records \
      already delivered count towards the limits.";
-    on_records("read", "Read records", about)
+    record_operation("read", "Read records", description)
         .query(ReadQuery::parameters())
         .header(format())
         .header(encryption_key())
@@ -132,8 +132,8 @@ pub(super) fn read() -> Operation {
             resume,
             json!({ "type": "string", "pattern": "^[0-9]{1,20},[0-9]{1,20},[0-9]{1,20}$" }),
         ))
-        .answers_with(200, batch)
-        .answers_with(416, unwritten)
+        .raw_response(200, batch)
+        .raw_response(416, unwritten)
         .errors(&[Invalid, DecryptionFailed])
 }
 
@@ -145,28 +145,28 @@ fn streaming_headers() -> Value {
     })
 }
 
-pub(super) fn check_tail() -> Operation {
-    let about = "Returns the position of the next record. All previously acknowledged records precede it.";
-    on_records("check_tail", "Check the tail", about).answers(200, "The tail.", reference("TailResponse"))
+pub(super) fn check_tail() -> OperationSpec {
+    let description = "Returns the position of the next record. All previously acknowledged records precede it.";
+    record_operation("check_tail", "Check the tail", description).response(200, "The tail.", reference("TailResponse"))
 }
 
-pub(super) fn first_form() -> Operation {
-    let about = "The append call from S2's first public documentation, for old clients. Header names, header values and \
+pub(super) fn legacy_append() -> OperationSpec {
+    let description = "The append call from S2's first public documentation, for old clients. Header names, header values and \
      bodies are Base64, regardless of the content type. If the server does not require access tokens, a missing \
      basin is created, and that basin creates streams on append.";
-    Operation::new(RECORDS, "append_first_form", "Append records (legacy format)", about)
+    OperationSpec::new(RECORDS, "append_first_form", "Append records (legacy format)", description)
         .header(encryption_key())
         .header(stream_config())
         .body(true, json!({ "application/json": { "schema": reference("FirstFormInput") } }))
-        .answers(200, "The batch is durable.", reference("FirstFormAck"))
-        .answers_with(412, condition_failed())
+        .response(200, "The batch is durable.", reference("FirstFormAck"))
+        .raw_response(412, condition_failed())
         .errors(&[BadPath, BadJson, Invalid, api::Code::BasinNotFound, StreamNotFound, StreamDeletionPending])
         .errors(&[BasinDeletionPending, QuotaExhausted, HotServer, TransactionConflict, Other])
 }
 
-pub(super) fn lease(method: &Method) -> Operation {
-    let named = |id, summary, about| {
-        Operation::new(LEASES, id, summary, about).in_basin().errors(&[
+pub(super) fn lease(method: &Method) -> OperationSpec {
+    let operation = |id, summary, description| {
+        OperationSpec::new(LEASES, id, summary, description).in_basin().errors(&[
             BadPath,
             StreamNotFound,
             StreamDeletionPending,
@@ -175,37 +175,34 @@ pub(super) fn lease(method: &Method) -> Operation {
         ])
     };
     match *method {
-        Method::GET => named("inspect_lease", "Inspect the lease", "Returns the lease without its token.").answers(
-            200,
-            "The active lease, if any.",
-            reference("LeaseStatus"),
-        ),
+        Method::GET => operation("inspect_lease", "Inspect the lease", "Returns the lease without its token.")
+            .response(200, "The active lease, if any.", reference("LeaseStatus")),
         Method::POST => {
-            let about = "Grants the lease and sets a new fencing token, so that appends with an earlier token are rejected. \
+            let description = "Grants the lease and sets a new fencing token, so that appends with an earlier token are rejected. \
              While another client holds the lease, the request waits for up to `wait_ms` and then returns 409.";
-            named("acquire_lease", "Acquire the lease", about)
+            operation("acquire_lease", "Acquire the lease", description)
                 .json("AcquireLeaseRequest")
-                .answers(200, "The lease was granted.", reference("AcquiredLease"))
-                .answers(409, "- `lease_held`: another client holds the lease.", reference("LeaseHeld"))
+                .response(200, "The lease was granted.", reference("AcquiredLease"))
+                .response(409, "- `lease_held`: another client holds the lease.", reference("LeaseHeld"))
                 .errors(&[Invalid, Other])
         }
         Method::PUT => {
-            named("renew_lease", "Renew the lease", "Extends the lease from now by its duration, or by a new one.")
+            operation("renew_lease", "Renew the lease", "Extends the lease from now by its duration, or by a new one.")
                 .json("RenewLeaseRequest")
-                .answers(200, "The lease was renewed.", reference("Lease"))
-                .answers(409, LOST, reference("LeaseLost"))
+                .response(200, "The lease was renewed.", reference("Lease"))
+                .response(409, LEASE_LOST, reference("LeaseLost"))
                 .errors(&[Invalid])
         }
         _ => {
             let mut token = schema::fencing_token("The token that was returned with the lease.");
             token["minLength"] = 1.into();
-            named("release_lease", "Release the lease", "Releases the lease and invalidates its token.")
+            operation("release_lease", "Release the lease", "Releases the lease and invalidates its token.")
                 .query(vec![Parameter::required("token", "The token that was returned with the lease.", token)])
-                .answers_empty(204, "The lease was released.")
-                .answers(409, LOST, reference("LeaseLost"))
+                .empty_response(204, "The lease was released.")
+                .response(409, LEASE_LOST, reference("LeaseLost"))
                 .errors(&[Invalid])
         }
     }
 }
 
-const LOST: &str = "- `lease_lost`: the token does not belong to an active lease.";
+const LEASE_LOST: &str = "- `lease_lost`: the token does not belong to an active lease.";

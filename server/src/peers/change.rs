@@ -8,11 +8,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use replication::PeerFilter;
 
-use super::membership::{Mark, Membership};
+use super::membership::{MarkerFile, Membership};
 
 /// The membership change that this node has recorded since it started, if any.
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct Reconfiguration {
     data: PathBuf,
     /// The filter that applies until a change is recorded.
     initial_filter: PeerFilter,
@@ -22,15 +22,15 @@ pub(crate) struct Change {
     recording: Mutex<()>,
 }
 
-impl Change {
+impl Reconfiguration {
     /// Returns the state of a node that has started with the membership `active`. `data` is the data directory.
     #[must_use]
-    pub(crate) fn none(data: &Path, active: &Membership) -> Self {
+    pub(crate) fn new(data: &Path, active: &Membership) -> Self {
         let mut initial_filter = PeerFilter::new(&active.configuration());
         // The origin counts the learners' votes before they record that step (ADR 0018). This is safe because the
         // origin is the only voter, and therefore the first node to record any other step.
-        if let Some(grown) = active.grown() {
-            initial_filter.record(&grown.configuration());
+        if let Some(promoted) = active.with_origin_promotion() {
+            initial_filter.record(&promoted.configuration());
         }
         Self { data: data.to_owned(), initial_filter, recorded: OnceLock::new(), recording: Mutex::new(()) }
     }
@@ -52,24 +52,25 @@ impl Change {
     /// # Errors
     ///
     /// A message for the operator, if `next` is not a valid step from `current` or cannot be written.
-    pub(crate) fn take(&self, now: &Membership, next: &Membership) -> Result<(), String> {
+    pub(crate) fn record_next(&self, current: &Membership, next: &Membership) -> Result<(), String> {
         let _recording = self.recording.lock().unwrap_or_else(PoisonError::into_inner);
         let recorded = Membership::load(&self.data)?;
         let is_recorded = recorded.as_ref() == Some(next);
-        if is_recorded && now == next {
+        if is_recorded && current == next {
             return Ok(());
         }
-        if !is_recorded && recorded.as_ref() != Some(now) {
+        if !is_recorded && recorded.as_ref() != Some(current) {
             return Err(format!("the node has recorded a different membership change. {FINISH_OTHER_CHANGE}"));
         }
-        if !now.precedes(next) {
-            let (active, next) = (now.configuration().id(), next.configuration().id());
+        if !current.precedes(next) {
+            let (active, next) = (current.configuration().id(), next.configuration().id());
             return Err(format!(
                 "configuration {next} cannot follow the node's configuration {active}. {FINISH_OTHER_CHANGE}"
             ));
         }
         // A retry writes the file again, because an attempt can fail between the rename and the directory sync.
-        next.record(&self.data).map_err(|error| format!("the node cannot write the new membership to disk: {error}"))?;
+        next.record(&self.data)
+            .map_err(|error| format!("the node cannot write the new membership to disk: {error}"))?;
         self.recorded.get_or_init(|| {
             let mut filter = self.initial_filter.clone();
             filter.record(&next.configuration());
@@ -80,26 +81,26 @@ impl Change {
 
     /// Returns the marker that keeps this node non-voting because it replaces another node.
     #[must_use]
-    pub(crate) fn newcomer(&self) -> Mark {
-        Mark::newcomer(&self.data)
+    pub(crate) fn replacement_marker(&self) -> MarkerFile {
+        MarkerFile::replacement(&self.data)
     }
 
     /// Returns the marker that keeps this node non-voting because its log was corrupt or its data directory stale.
     #[must_use]
-    pub(crate) fn damaged(&self) -> Mark {
-        Mark::damaged(&self.data)
+    pub(crate) fn corruption_marker(&self) -> MarkerFile {
+        MarkerFile::corruption(&self.data)
     }
 
     /// Returns the replacement and corruption markers that currently exist.
     #[must_use]
-    pub(crate) fn unsettled(&self) -> Vec<Mark> {
-        [self.newcomer(), self.damaged()].into_iter().filter(Mark::is_there).collect()
+    pub(crate) fn recovery_markers(&self) -> Vec<MarkerFile> {
+        [self.replacement_marker(), self.corruption_marker()].into_iter().filter(MarkerFile::exists).collect()
     }
 
     /// Returns the marker that exists on the origin until all other nodes are voters.
     #[must_use]
-    pub(crate) fn first(&self) -> Mark {
-        Mark::first(&self.data)
+    pub(crate) fn origin_marker(&self) -> MarkerFile {
+        MarkerFile::origin(&self.data)
     }
 }
 

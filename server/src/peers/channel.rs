@@ -2,13 +2,13 @@
 //!
 //! Both ends present the self-signed certificate from their data directory, and are identified by its fingerprint.
 //! Nodes on the same machine use plain text, because their traffic does not leave it. For certificates from the
-//! operator's CA, see [`Certified`].
+//! operator's CA, see [`PeerCertificates`].
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::wire::Parcel;
+use engine::wire::EncodedFrame;
 use rustix::net::sockopt;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -24,8 +24,8 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::certified::{Binding, Certified, name_in, vouch, voucher};
-use super::frame::{self, SILENCE_MAX};
+use super::certified::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
+use super::frame::{self, PEER_TIMEOUT};
 use super::identity::{Fingerprint, Identity};
 
 /// A bidirectional byte stream, with or without TLS.
@@ -42,9 +42,9 @@ pub(crate) enum Caller {
     /// A plain-text connection from this machine.
     Local,
     /// A TLS client that holds the key with this fingerprint.
-    Known(Fingerprint),
+    Authenticated(Fingerprint),
     /// A TLS client without a certificate.
-    Stranger,
+    Anonymous,
 }
 
 /// Opens a plain-text connection.
@@ -52,9 +52,9 @@ pub(crate) enum Caller {
 /// # Errors
 ///
 /// If the connection fails.
-pub(crate) async fn open_clear(address: &str) -> io::Result<Channel> {
+pub(crate) async fn open_plaintext(address: &str) -> io::Result<Channel> {
     let mut stream = connect(address).await?;
-    stream.write_u8(CLEAR_TEXT).await?;
+    stream.write_u8(PLAINTEXT_MARKER).await?;
     Ok(Box::new(stream))
 }
 
@@ -65,16 +65,17 @@ pub(crate) async fn open_clear(address: &str) -> io::Result<Channel> {
 /// If the connection or the TLS handshake fails.
 pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
     let stream = connect(address).await?;
-    let certified = Certified::in_force();
-    let config = client_config(me, certified.as_deref()).map_err(io::Error::other)?;
+    let certificates = PeerCertificates::active();
+    let config = client_config(me, certificates.as_deref()).map_err(io::Error::other)?;
     let opening = async {
-        let mut stream = TlsConnector::from(config).connect(name_in(address), stream).await?;
-        let shown = Shown::on(stream.get_ref().1, [CALLER, CALLED])?;
-        let who = shown.by_whom(&mut stream, certified.and(me)).await?;
-        Ok((stream, who.ok_or_else(|| io::Error::other("the peer presented no certificate"))?))
+        let mut stream = TlsConnector::from(config).connect(server_name(address), stream).await?;
+        let tls_peer = TlsPeer::from_connection(stream.get_ref().1, [CLIENT_LABEL, SERVER_LABEL])?;
+        let peer_key = tls_peer.authenticate(&mut stream, certificates.and(me)).await?;
+        Ok((stream, peer_key.ok_or_else(|| io::Error::other("the peer presented no certificate"))?))
     };
-    let (stream, who) = in_time(opening).await.map_err(|error| explain(address, error))?;
-    Ok((Box::new(stream), who))
+    let (stream, peer_key) =
+        with_handshake_timeout(opening).await.map_err(|error| explain_certificate_error(address, error))?;
+    Ok((Box::new(stream), peer_key))
 }
 
 /// Opens a TLS connection to the node with the given key.
@@ -83,9 +84,11 @@ pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Ch
 ///
 /// If the connection fails, or the other end has a different key.
 pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
-    let (stream, who) = open(address, me).await?;
-    if who != key {
-        return Err(io::Error::other(format!("the node at {address} has an unexpected key: it is a different node, or the connection is intercepted")));
+    let (stream, peer_key) = open(address, me).await?;
+    if peer_key != key {
+        return Err(io::Error::other(format!(
+            "the node at {address} has an unexpected key: it is a different node, or the connection is intercepted"
+        )));
     }
     Ok(stream)
 }
@@ -96,42 +99,42 @@ pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identit
 ///
 /// If the caller sends nothing, fails the TLS handshake, or uses plain text where that is not allowed.
 pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
-    tune(&stream)?;
+    configure_socket(&stream)?;
     let mut first = [0];
-    in_time(stream.peek(&mut first)).await?;
-    let certified = Certified::in_force();
+    with_handshake_timeout(stream.peek(&mut first)).await?;
+    let certificates = PeerCertificates::active();
     if first[0] != TLS_HANDSHAKE {
-        let needs_tls = certified.is_some_and(|certified| certified.authority.is_some());
-        if needs_tls || stream.read_u8().await? != CLEAR_TEXT || !stream.peer_addr()?.ip().is_loopback() {
+        let needs_tls = certificates.is_some_and(|certificates| certificates.authority.is_some());
+        if needs_tls || stream.read_u8().await? != PLAINTEXT_MARKER || !stream.peer_addr()?.ip().is_loopback() {
             return Err(io::Error::other("the caller does not use TLS"));
         }
         return Ok((Box::new(stream), Caller::Local));
     }
-    let config = server_config(me, certified.as_deref()).map_err(io::Error::other)?;
+    let config = server_config(me, certificates.as_deref()).map_err(io::Error::other)?;
     let accepting = async {
         let mut stream = TlsAcceptor::from(config).accept(stream).await?;
-        let shown = Shown::on(stream.get_ref().1, [CALLED, CALLER])?;
-        let who = shown.by_whom(&mut stream, certified.and(Some(me))).await?;
-        Ok((stream, who))
+        let tls_peer = TlsPeer::from_connection(stream.get_ref().1, [SERVER_LABEL, CLIENT_LABEL])?;
+        let peer_key = tls_peer.authenticate(&mut stream, certificates.and(Some(me))).await?;
+        Ok((stream, peer_key))
     };
-    let (stream, who) = in_time(accepting).await?;
-    Ok((Box::new(stream), who.map_or(Caller::Stranger, Caller::Known)))
+    let (stream, peer_key) = with_handshake_timeout(accepting).await?;
+    Ok((Box::new(stream), peer_key.map_or(Caller::Anonymous, Caller::Authenticated)))
 }
 
 /// The results of the TLS handshake that identify the other end.
-struct Shown {
+struct TlsPeer {
     certificate: Option<Fingerprint>,
     /// The channel bindings of this end and the other end. `None` if the peer's version does not support attestation.
-    bindings: Option<(Binding, Binding)>,
+    bindings: Option<(ChannelBinding, ChannelBinding)>,
 }
 
-impl Shown {
-    fn on<Side>(connection: &ConnectionCommon<Side>, [own, other]: [&[u8]; 2]) -> io::Result<Self> {
+impl TlsPeer {
+    fn from_connection<Side>(connection: &ConnectionCommon<Side>, [own, other]: [&[u8]; 2]) -> io::Result<Self> {
         let binding = |end| connection.export_keying_material([0; 32], end, None).map_err(io::Error::other);
         let bindings = (binding(own)?, binding(other)?);
         Ok(Self {
             certificate: connection.peer_certificates().and_then(<[_]>::first).map(Fingerprint::of),
-            bindings: (connection.alpn_protocol() == Some(VOUCHING)).then_some(bindings),
+            bindings: (connection.alpn_protocol() == Some(ATTESTATION_ALPN)).then_some(bindings),
         })
     }
 
@@ -139,40 +142,40 @@ impl Shown {
     ///
     /// A node that presented a CA-issued certificate instead of its own (`me` is set) attests its end of the
     /// connection. Any other caller sends an empty message.
-    async fn by_whom(self, stream: &mut impl Duplex, me: Option<&Identity>) -> io::Result<Option<Fingerprint>> {
+    async fn authenticate(self, stream: &mut impl Duplex, me: Option<&Identity>) -> io::Result<Option<Fingerprint>> {
         let Some((own, other)) = self.bindings else { return Ok(self.certificate) };
-        let head = me.map(|me| vouch(me, &own)).transpose()?.unwrap_or_default();
-        let said = frame::write(stream, &Parcel { head, payload: Vec::new() }).await.and(stream.flush().await);
+        let head = me.map(|me| attest(me, &own)).transpose()?.unwrap_or_default();
+        let sent = frame::write(stream, &EncodedFrame { head, payload: Vec::new() }).await.and(stream.flush().await);
         // Read before reporting a write error: a peer that rejected this end sent its reason before closing.
-        let word = frame::read(stream, WORD_BYTES_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        said?;
-        if word.is_empty() {
+        let attestation = frame::read(stream, ATTESTATION_BYTES_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        sent?;
+        if attestation.is_empty() {
             return Ok(self.certificate);
         }
-        voucher(&word, &other)
+        verify_attestation(&attestation, &other)
             .map(Some)
             .ok_or_else(|| io::Error::other("the peer does not hold the key of the node that it claims to be"))
     }
 }
 
 /// Turns a certificate error into an actionable message. Returns other errors unchanged.
-fn explain(address: &str, error: io::Error) -> io::Error {
-    let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::InvalidCertificate(why)) => format!(
-            "the certificate of {address} was rejected ({why}). Its peer-cert must be currently valid, issued \
+fn explain_certificate_error(address: &str, error: io::Error) -> io::Error {
+    let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(reason)) => format!(
+            "the certificate of {address} was rejected ({reason}). Its peer-cert must be currently valid, issued \
              for that address, and signed by a CA in the local peer-ca"
         ),
-        Some(Error::AlertReceived(why)) if *why != AlertDescription::NoApplicationProtocol => format!(
-            "{address} requires a valid certificate signed by a CA in its peer-ca ({why:?}). Pass one with \
+        Some(Error::AlertReceived(reason)) if *reason != AlertDescription::NoApplicationProtocol => format!(
+            "{address} requires a valid certificate signed by a CA in its peer-ca ({reason:?}). Pass one with \
              --peer-cert and --peer-key"
         ),
         Some(_) | None => return error,
     };
-    io::Error::new(io::ErrorKind::PermissionDenied, why)
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 
-async fn in_time<T>(what: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(HANDSHAKE_TIME_MAX, what).await?
+async fn with_handshake_timeout<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, future).await?
 }
 
 /// Connects to the first address of `address` that accepts. Each attempt has its own timeout, and the DNS look-up is
@@ -180,9 +183,9 @@ async fn in_time<T>(what: impl Future<Output = io::Result<T>>) -> io::Result<T> 
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for resolved in lookup_host(address).await? {
-        let connected = tokio::time::timeout(OPEN_TIME_MAX, TcpStream::connect(resolved)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(resolved)).await;
         match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(stream) => return tune(&stream).map(|()| stream),
+            Ok(stream) => return configure_socket(&stream).map(|()| stream),
             Err(error) => last_error = error,
         }
     }
@@ -190,13 +193,13 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 }
 
 /// Sets the socket options: small messages are sent immediately, and an unresponsive peer is detected quickly.
-fn tune(stream: &TcpStream) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let silence_ms = u32::try_from(SILENCE_MAX.as_millis()).expect("the timeout fits in 32 bits");
-    sockopt::set_tcp_user_timeout(stream, silence_ms)?;
+    let timeout_ms = u32::try_from(PEER_TIMEOUT.as_millis()).expect("the timeout fits in 32 bits");
+    sockopt::set_tcp_user_timeout(stream, timeout_ms)?;
     SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, SILENCE_MAX)?;
+    sockopt::set_tcp_keepidle(stream, PEER_TIMEOUT)?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(stream, 2)?;
     Ok(())
@@ -209,37 +212,37 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-fn client_config(me: Option<&Identity>, certified: Option<&Certified>) -> Result<Arc<ClientConfig>, Error> {
-    let verifier = match certified.and_then(|certified| certified.authority.as_ref()) {
-        Some(authority) => Arc::clone(&authority.of_servers),
-        None => Arc::new(Whoever(provider())),
+fn client_config(me: Option<&Identity>, certificates: Option<&PeerCertificates>) -> Result<Arc<ClientConfig>, Error> {
+    let verifier = match certificates.and_then(|certificates| certificates.authority.as_ref()) {
+        Some(authority) => Arc::clone(&authority.server_verifier),
+        None => Arc::new(AnyCertificateVerifier(provider())),
     };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let mut config = match (certified, me) {
-        (Some(certified), _) => builder.with_client_cert_resolver(certified.shown.clone()),
+    let mut config = match (certificates, me) {
+        (Some(certificates), _) => builder.with_client_cert_resolver(certificates.resolver.clone()),
         (None, Some(me)) => builder.with_client_auth_cert(vec![me.certificate.clone()], me.key.clone_key())?,
         (None, None) => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![VOUCHING.to_vec()];
+    config.alpn_protocols = vec![ATTESTATION_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
 
-fn server_config(me: &Identity, certified: Option<&Certified>) -> Result<Arc<ServerConfig>, Error> {
-    let verifier = match certified.and_then(|certified| certified.authority.as_ref()) {
-        Some(authority) => Arc::clone(&authority.of_clients),
-        None => Arc::new(Whoever(provider())),
+fn server_config(me: &Identity, certificates: Option<&PeerCertificates>) -> Result<Arc<ServerConfig>, Error> {
+    let verifier = match certificates.and_then(|certificates| certificates.authority.as_ref()) {
+        Some(authority) => Arc::clone(&authority.client_verifier),
+        None => Arc::new(AnyCertificateVerifier(provider())),
     };
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier);
-    let mut config = match certified {
-        Some(certified) => builder.with_cert_resolver(certified.shown.clone()),
+    let mut config = match certificates {
+        Some(certificates) => builder.with_cert_resolver(certificates.resolver.clone()),
         None => builder.with_single_cert(vec![me.certificate.clone()], me.key.clone_key())?,
     };
-    config.alpn_protocols = vec![VOUCHING.to_vec()];
+    config.alpn_protocols = vec![ATTESTATION_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
 
@@ -247,9 +250,9 @@ fn server_config(me: &Identity, certified: Option<&Certified>) -> Result<Arc<Ser
 ///
 /// Node certificates are self-signed, so the caller must authorize the other end by its fingerprint.
 #[derive(Debug)]
-struct Whoever(Arc<CryptoProvider>);
+struct AnyCertificateVerifier(Arc<CryptoProvider>);
 
-impl Whoever {
+impl AnyCertificateVerifier {
     fn has_key(
         &self,
         message: &[u8],
@@ -287,7 +290,7 @@ macro_rules! signatures {
     };
 }
 
-impl ServerCertVerifier for Whoever {
+impl ServerCertVerifier for AnyCertificateVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -302,7 +305,7 @@ impl ServerCertVerifier for Whoever {
     signatures!();
 }
 
-impl ClientCertVerifier for Whoever {
+impl ClientCertVerifier for AnyCertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -325,19 +328,19 @@ impl ClientCertVerifier for Whoever {
 
 /// The first byte of a TLS connection, and the first byte of a plain-text connection.
 const TLS_HANDSHAKE: u8 = 0x16;
-const CLEAR_TEXT: u8 = b'm';
-/// The ALPN protocol that enables attestation. See [`Shown::by_whom`].
-const VOUCHING: &[u8] = b"millrace-vouching";
-/// The exporter labels for the [`Binding`] of each end of a connection.
-const CALLER: &[u8] = b"EXPORTER-millrace-caller";
-const CALLED: &[u8] = b"EXPORTER-millrace-called";
+const PLAINTEXT_MARKER: u8 = b'm';
+/// The ALPN protocol that enables attestation. See [`Shown::authenticate`].
+const ATTESTATION_ALPN: &[u8] = b"millrace-vouching";
+/// The exporter labels for the [`ChannelBinding`] of each end of a connection.
+const CLIENT_LABEL: &[u8] = b"EXPORTER-millrace-caller";
+const SERVER_LABEL: &[u8] = b"EXPORTER-millrace-called";
 /// Maximum size of an attestation, in bytes. A node's certificate has about 350 bytes.
-const WORD_BYTES_MAX: usize = 4 << 10;
+const ATTESTATION_BYTES_MAX: usize = 4 << 10;
 /// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Without it the kernel buffers several MiB, which hides
 /// slow connections.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
-const OPEN_TIME_MAX: Duration = Duration::from_secs(2);
-const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -346,27 +349,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_ends_know_each_other_by_their_keys() {
+    async fn both_ends_are_identified_by_their_keys() {
         let dirs = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
-        let [here, there] = dirs.each_ref().map(|dir| Identity::of(dir.path()).expect("made"));
+        let [server, client] = dirs.each_ref().map(|dir| Identity::load_or_create(dir.path()).expect("made"));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
-        for (shown, expected) in [(Some(&*there), Caller::Known(there.fingerprint())), (None, Caller::Stranger)] {
-            let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await.expect("accepted") };
-            let ((mut ours, caller), opened) = tokio::join!(accepting, open(&address, shown));
-            let (mut theirs, who) = opened.expect("opened");
-            assert_eq!((who, caller), (here.fingerprint(), expected));
+        for (identity, expected) in
+            [(Some(&*client), Caller::Authenticated(client.fingerprint())), (None, Caller::Anonymous)]
+        {
+            let accepting =
+                async { accept(listener.accept().await.expect("a connection").0, &server).await.expect("accepted") };
+            let ((mut ours, caller), opened) = tokio::join!(accepting, open(&address, identity));
+            let (mut theirs, peer_key) = opened.expect("opened");
+            assert_eq!((peer_key, caller), (server.fingerprint(), expected));
             ours.write_all(b"hello").await.expect("written");
             ours.flush().await.expect("sent");
-            let mut heard = [0; 5];
-            theirs.read_exact(&mut heard).await.expect("received");
-            assert_eq!(&heard, b"hello");
+            let mut received = [0; 5];
+            theirs.read_exact(&mut received).await.expect("received");
+            assert_eq!(&received, b"hello");
         }
-        let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await };
-        let (taken_in, _clear) = tokio::join!(accepting, open_clear(&address));
-        assert_eq!(taken_in.expect("accepted").1, Caller::Local);
-        let saying = async { connect(&address).await.expect("opened").write_all(b"GET / HTTP/1.1").await };
-        let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await };
-        assert!(tokio::join!(accepting, saying).0.is_err(), "neither TLS nor the plain-text marker");
+        let accepting = async { accept(listener.accept().await.expect("a connection").0, &server).await };
+        let (accepted, _clear) = tokio::join!(accepting, open_plaintext(&address));
+        assert_eq!(accepted.expect("accepted").1, Caller::Local);
+        let sending = async { connect(&address).await.expect("opened").write_all(b"GET / HTTP/1.1").await };
+        let accepting = async { accept(listener.accept().await.expect("a connection").0, &server).await };
+        assert!(tokio::join!(accepting, sending).0.is_err(), "neither TLS nor the plain-text marker");
     }
 }

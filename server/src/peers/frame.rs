@@ -7,18 +7,18 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::wire::Parcel;
+use engine::wire::EncodedFrame;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The encoding of a frame's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum FrameEncoding {
     /// Unmodified bytes.
     Plain,
     /// One zstd frame. Allowed only after the handshake, when the peer is authenticated.
     Compressed,
     /// Delta-encoded with [`engine::wire::Terse`]. Allowed only after the handshake.
-    Terse,
+    Delta,
 }
 
 /// Writes a plain frame without flushing.
@@ -26,27 +26,31 @@ pub(super) enum Form {
 /// # Errors
 ///
 /// If the connection is closed.
-pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), parcel: &Parcel) -> io::Result<()> {
-    write_as(to, Form::Plain, parcel).await
+pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &EncodedFrame) -> io::Result<()> {
+    write_as(to, FrameEncoding::Plain, frame).await
 }
 
 /// Writes a frame whose body is already in the given encoding, without flushing.
-pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, parcel: &Parcel) -> io::Result<()> {
+pub(super) async fn write_as(
+    to: &mut (impl AsyncWrite + Unpin),
+    encoding: FrameEncoding,
+    frame: &EncodedFrame,
+) -> io::Result<()> {
     #[cfg(feature = "faults")]
-    come_through().await?;
-    let crc = parcel.payload.iter().fold(crc32c::crc32c(&parcel.head), |crc, piece| crc32c::crc32c_append(crc, piece));
-    let len = u32::try_from(parcel.bytes()).ok().filter(|len| *len < TERSE).ok_or(io::ErrorKind::InvalidInput)?;
-    let form = match form {
-        Form::Plain => 0,
-        Form::Compressed => COMPRESSED,
-        Form::Terse => TERSE,
+    wait_out_partition().await?;
+    let crc = frame.payload.iter().fold(crc32c::crc32c(&frame.head), |crc, piece| crc32c::crc32c_append(crc, piece));
+    let len = u32::try_from(frame.bytes()).ok().filter(|len| *len < DELTA).ok_or(io::ErrorKind::InvalidInput)?;
+    let encoding = match encoding {
+        FrameEncoding::Plain => 0,
+        FrameEncoding::Compressed => COMPRESSED,
+        FrameEncoding::Delta => DELTA,
     };
     let mut header = [0; HEADER_BYTES];
-    header[..4].copy_from_slice(&(len | form).to_le_bytes());
+    header[..4].copy_from_slice(&(len | encoding).to_le_bytes());
     header[4..].copy_from_slice(&crc.to_le_bytes());
     to.write_all(&header).await?;
-    to.write_all(&parcel.head).await?;
-    for piece in &parcel.payload {
+    to.write_all(&frame.head).await?;
+    for piece in &frame.payload {
         to.write_all(piece).await?;
     }
     Ok(())
@@ -59,8 +63,10 @@ pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, par
 /// If the connection fails, or the frame is invalid or not plain.
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
     match read_any(from, bytes_max).await? {
-        Some((Form::Plain, bytes)) => Ok(Some(bytes)),
-        Some((Form::Compressed | Form::Terse, _)) => Err(io::Error::other("received a compressed frame where only plain frames are allowed")),
+        Some((FrameEncoding::Plain, bytes)) => Ok(Some(bytes)),
+        Some((FrameEncoding::Compressed | FrameEncoding::Delta, _)) => {
+            Err(io::Error::other("received a compressed frame where only plain frames are allowed"))
+        }
         None => Ok(None),
     }
 }
@@ -69,28 +75,28 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) 
 pub(super) async fn read_any(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
-) -> io::Result<Option<(Form, Bytes)>> {
+) -> io::Result<Option<(FrameEncoding, Bytes)>> {
     let mut header = [0; HEADER_BYTES];
     match from.read_exact(&mut header).await {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     };
     let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-    let (form, len) = match number(0) {
-        len @ ..TERSE => (Form::Plain, len),
-        marked @ TERSE..COMPRESSED => (Form::Terse, marked - TERSE),
-        marked @ COMPRESSED.. => (Form::Compressed, marked - COMPRESSED),
+    let (encoding, len) = match number(0) {
+        len @ ..DELTA => (FrameEncoding::Plain, len),
+        marked @ DELTA..COMPRESSED => (FrameEncoding::Delta, marked - DELTA),
+        marked @ COMPRESSED.. => (FrameEncoding::Compressed, marked - COMPRESSED),
     };
     let (len, crc) = (len as usize, number(4));
     if len > bytes_max {
         return Err(io::Error::other(format!("received a frame of {len} bytes, but the limit is {bytes_max} bytes")));
     }
     // The announced length is untrusted, so the buffer grows only as data arrives.
-    let mut body = BytesMut::with_capacity(len.min(BELIEVED_BYTES));
+    let mut body = BytesMut::with_capacity(len.min(PREALLOCATION_BYTES_MAX));
     while body.len() < len {
-        body.reserve((len - body.len()).min(BELIEVED_BYTES.max(body.len())));
-        let left = len - body.len();
-        if (&mut *from).take(left as u64).read_buf(&mut body).await? == 0 {
+        body.reserve((len - body.len()).min(PREALLOCATION_BYTES_MAX.max(body.len())));
+        let remaining = len - body.len();
+        if (&mut *from).take(remaining as u64).read_buf(&mut body).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
@@ -98,16 +104,16 @@ pub(super) async fn read_any(
         return Err(io::Error::other("received a corrupt frame: checksum mismatch"));
     }
     #[cfg(feature = "faults")]
-    come_through().await?;
-    Ok(Some((form, body.freeze())))
+    wait_out_partition().await?;
+    Ok(Some((encoding, body.freeze())))
 }
 
 /// Blocks during an injected network partition, and fails once a real connection would have timed out.
 #[cfg(feature = "faults")]
-async fn come_through() -> io::Result<()> {
-    let until = tokio::time::Instant::now() + SILENCE_MAX;
-    while engine::driver::faults::is_cut() {
-        if tokio::time::Instant::now() > until {
+async fn wait_out_partition() -> io::Result<()> {
+    let deadline = tokio::time::Instant::now() + PEER_TIMEOUT;
+    while engine::driver::faults::is_partitioned() {
+        if tokio::time::Instant::now() > deadline {
             return Err(io::ErrorKind::TimedOut.into());
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -116,35 +122,35 @@ async fn come_through() -> io::Result<()> {
 }
 
 /// Maximum size of a peer message, in bytes. Enough for the frames of several entries.
-pub(crate) const LINE_BYTES_MAX: usize = 16 << 20;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Time for which sent bytes may remain undelivered before the connection is considered dead.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const HEADER_BYTES: usize = 8;
 const COMPRESSED: u32 = 1 << 31;
-const TERSE: u32 = 1 << 30;
+const DELTA: u32 = 1 << 30;
 /// Maximum allocation, in bytes, on the strength of an announced length alone.
-const BELIEVED_BYTES: usize = 64 << 10;
+const PREALLOCATION_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn written(text: &[u8]) -> Vec<u8> {
-        let parcel = Parcel { head: text[..2].to_vec(), payload: vec![Bytes::copy_from_slice(&text[2..])] };
+    async fn encode_frame(text: &[u8]) -> Vec<u8> {
+        let frame = EncodedFrame { head: text[..2].to_vec(), payload: vec![Bytes::copy_from_slice(&text[2..])] };
         let mut out = Vec::new();
-        write(&mut out, &parcel).await.expect("writing to a vector cannot fail");
+        write(&mut out, &frame).await.expect("writing to a vector cannot fail");
         out
     }
 
     #[tokio::test]
-    async fn a_message_is_whole_or_refused() {
-        let out = written(&[7; 200_000]).await;
+    async fn frame_is_read_intact_or_rejected() {
+        let out = encode_frame(&[7; 200_000]).await;
         let mut from = &out[..];
         assert_eq!(read(&mut from, 200_000).await.expect("a complete frame").as_deref(), Some(&[7; 200_000][..]));
         assert!(read(&mut from, 200_000).await.expect("end of stream").is_none());
-        let mut damaged = out.clone();
-        damaged[9] ^= 1;
-        assert!(read(&mut &damaged[..], 200_000).await.is_err());
+        let mut corrupt = out.clone();
+        corrupt[9] ^= 1;
+        assert!(read(&mut &corrupt[..], 200_000).await.is_err());
         assert!(read(&mut &out[..], 199_999).await.is_err(), "too long");
         assert!(read(&mut &out[..100], 200_000).await.is_err(), "truncated");
         let mut compressed = out.clone();

@@ -7,58 +7,58 @@
 use std::io;
 use std::time::Duration;
 
-use engine::shard::GroupLed;
-use engine::wire::Parcel;
+use engine::shard::LedGroupStatus;
+use engine::wire::EncodedFrame;
 use replication::{AcceptedConfigurations, ConfigurationId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-use super::clocks::Time;
+use super::clocks::ClockReading;
 use super::frame;
 use super::identity::Fingerprint;
-use super::lives::Life;
+use super::lives::Incarnation;
 use super::membership::{ClusterId, Membership, NodeId};
 use crate::version;
 
 /// The first message from the side that opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "hello", rename_all = "kebab-case")]
-pub(crate) enum Hello {
+pub(crate) enum HandshakeRequest {
     /// Requests the node's status.
     #[serde(rename = "who")]
-    Who,
+    Status,
     /// Admits a waiting node to this cluster. `code` is the join code that the node printed, if it printed one.
     Join { membership: Membership, code: Option<String> },
     /// Records the membership for the node's next start. Members only.
     #[serde(rename = "change")]
-    Change { membership: Membership },
+    RecordMembership { membership: Membership },
     /// Restarts the node, which activates the recorded membership. Members only.
     #[serde(rename = "begin-again")]
-    BeginAgain,
+    Restart,
     /// Drains the node, so that it leads no group that another node can lead, or undoes that. Members only.
     #[serde(rename = "rest")]
-    Rest {
+    Drain {
         #[serde(rename = "is_resting")]
-        is_resting: bool,
+        is_drained: bool,
     },
     /// Transfers the leadership of a group that the node leads to the node `to`. Members only.
     #[serde(rename = "move")]
-    Move { group: u32, to: NodeId },
+    TransferLeadership { group: u32, to: NodeId },
     /// Requests the node's usage counts. The query follows in a separate message. Members only.
     #[serde(rename = "count")]
-    Count,
+    UsageQuery,
     /// Opens a peer connection between two members. Older versions send no incarnations.
     #[serde(rename = "link")]
-    Link {
-        lane: Lane,
+    Connect {
+        lane: ConnectionKind,
         cluster: ClusterId,
         from: NodeId,
         to: NodeId,
-        protocol: Protocols,
+        protocol: ProtocolVersions,
         version: String,
         #[serde(rename = "lives")]
-        lives: Option<Vec<Life>>,
+        incarnations: Option<Vec<Incarnation>>,
         /// Version 0.2.0 neither sends nor reads this field.
         #[serde(default)]
         configurations: Option<Configurations>,
@@ -89,13 +89,13 @@ impl From<Configurations> for AcceptedConfigurations {
 /// The kind of traffic on a peer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Lane {
+pub(crate) enum ConnectionKind {
     /// Raft messages.
     #[serde(rename = "mail")]
-    Mail,
+    Replication,
     /// Forwarded client requests and their responses.
     #[serde(rename = "asks")]
-    Asks,
+    Forwarding,
 }
 
 /// The range of peer protocol versions that a node supports. A version covers `engine::wire` and the framing.
@@ -106,14 +106,14 @@ pub(crate) enum Lane {
 /// - 5: Raft messages may be delta-encoded.
 /// - 6: storage classes have shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Protocols {
+pub(crate) struct ProtocolVersions {
     min: u16,
     max: u16,
 }
 
-impl Protocols {
+impl ProtocolVersions {
     /// The versions that this build supports.
-    pub(crate) const OURS: Self = Self { min: 3, max: 7 };
+    pub(crate) const SUPPORTED: Self = Self { min: 3, max: 7 };
     /// The first version in which both ends send empty frames as keepalives.
     pub(crate) const KEEPALIVE: u16 = 7;
     /// The first version with [`engine::event::HealthReport`].
@@ -121,7 +121,7 @@ impl Protocols {
     /// The first version with [`model::claim`].
     pub(crate) const CLASSES: u16 = 6;
     /// The first version with [`engine::wire::Terse`].
-    pub(crate) const TERSE: u16 = 5;
+    pub(crate) const DELTA_ENCODING: u16 = 5;
     /// The first version with [`engine::event::Op::Probe`].
     pub(crate) const PROBE: u16 = 7;
     /// The first version whose snapshots batch streams and page the chunk list.
@@ -129,24 +129,24 @@ impl Protocols {
 
     /// Returns the highest version that both sides support.
     #[must_use]
-    pub(crate) fn with(self, other: Self) -> Option<u16> {
+    pub(crate) fn negotiate(self, other: Self) -> Option<u16> {
         let latest = self.max.min(other.max);
         (latest >= self.min.max(other.min)).then_some(latest)
     }
 }
 
-impl From<Result<(), String>> for Welcome {
-    fn from(asked: Result<(), String>) -> Self {
-        asked.map_or_else(|why| Self::Refused { why }, |()| Self::Done)
+impl From<Result<(), String>> for HandshakeResponse {
+    fn from(result: Result<(), String>) -> Self {
+        result.map_or_else(|reason| Self::Rejected { reason }, |()| Self::Done)
     }
 }
 
-/// The response to a [`Hello`].
+/// The response to a [`HandshakeRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "welcome", rename_all = "kebab-case")]
-pub(crate) enum Welcome {
+pub(crate) enum HandshakeResponse {
     /// The node's status.
-    Node(Box<About>),
+    Node(Box<NodeStatus>),
     /// The node has durably joined the cluster.
     Joined,
     /// The request has been carried out or is under way.
@@ -154,24 +154,24 @@ pub(crate) enum Welcome {
     /// The peer connection is accepted with this protocol version. Older versions send neither their time nor their
     /// number of shards per storage class.
     #[serde(rename = "linked")]
-    Linked { protocol: u16, time: Option<Time>, class_shards: Option<u8> },
+    Connected { protocol: u16, time: Option<ClockReading>, class_shards: Option<u8> },
     /// The caller's data directory is stale: it has no record of this incarnation, which the responder has seen.
     #[serde(rename = "forgotten")]
-    Forgotten {
+    StaleDirectory {
         #[serde(rename = "life")]
-        life: Life,
+        incarnation: Incarnation,
     },
     /// The request is rejected.
     #[serde(rename = "refused")]
-    Refused {
+    Rejected {
         #[serde(rename = "why")]
-        why: String,
+        reason: String,
     },
 }
 
 /// The status that a node reports to any caller on its peer port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct About {
+pub(crate) struct NodeStatus {
     pub(crate) id: NodeId,
     pub(crate) key: Fingerprint,
     pub(crate) version: String,
@@ -190,7 +190,7 @@ pub(crate) struct About {
     /// Number of groups in which the node does not vote yet, because it replaces another node or has lost data.
     #[serde(default)]
     #[serde(rename = "mute_count")]
-    pub(crate) mute_count: u64,
+    pub(crate) non_voting_count: u64,
     /// The leader of each group, as far as the node knows.
     pub(crate) leaders: Vec<(u32, NodeId)>,
     /// Number of groups that the node leads and serves: it has committed an entry of its term, and so all earlier ones.
@@ -202,7 +202,7 @@ pub(crate) struct About {
     /// True if the operator has drained the node.
     #[serde(default)]
     #[serde(rename = "is_resting")]
-    pub(crate) is_resting: bool,
+    pub(crate) is_drained: bool,
     /// Health conditions that need an operator's attention.
     #[serde(default)]
     pub(crate) conditions: Vec<String>,
@@ -224,37 +224,39 @@ pub(crate) struct About {
     /// The groups that the node leads and serves.
     #[serde(default)]
     #[serde(rename = "led")]
-    pub(crate) led: Vec<Led>,
+    pub(crate) led_groups: Vec<LedGroup>,
     /// The groups for which the node is installing a snapshot.
     #[serde(default)]
     #[serde(rename = "copied")]
-    pub(crate) copied: Vec<u32>,
+    pub(crate) installing_snapshots: Vec<u32>,
     /// Proof that the node knows the join secret.
     pub(crate) proof: Option<String>,
 }
 
-/// The wire form of [`GroupLed`].
+/// The wire form of [`LedGroupStatus`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Led {
+pub(crate) struct LedGroup {
     pub(crate) group: u32,
     pub(crate) term: u64,
     pub(crate) lag_entries: u64,
     pub(crate) lag_ms: u64,
     #[serde(rename = "disks")]
-    pub(crate) disks: u64,
+    pub(crate) in_sync_replicas: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "goes_to")]
-    pub(crate) goes_to: Option<NodeId>,
+    pub(crate) transferring_to: Option<NodeId>,
 }
 
-impl From<&GroupLed> for Led {
-    fn from(&GroupLed { id, term, lag_entries, lag_us, disks_count, goes_to }: &GroupLed) -> Self {
-        let goes_to = goes_to.map(|node| NodeId(node.0));
-        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, disks: disks_count, goes_to }
+impl From<&LedGroupStatus> for LedGroup {
+    fn from(
+        &LedGroupStatus { id, term, lag_entries, lag_us, in_sync_count: disks_count, transferring_to }: &LedGroupStatus,
+    ) -> Self {
+        let transferring_to = transferring_to.map(|node| NodeId(node.0));
+        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, in_sync_replicas: disks_count, transferring_to }
     }
 }
 
-impl About {
+impl NodeStatus {
     /// Returns the latest membership that the node has recorded, whether it is active or not.
     #[must_use]
     pub(crate) fn recorded(&self) -> Option<&Membership> {
@@ -273,19 +275,19 @@ impl About {
             cluster: None,
             next_cluster: None,
             has_data: false,
-            mute_count: 0,
+            non_voting_count: 0,
             leaders: Vec::new(),
             serving_count: 0,
             lag_entries: None,
-            is_resting: false,
+            is_drained: false,
             conditions: Vec::new(),
             not_ready: None,
             not_ready_secs: None,
             unreachable: Vec::new(),
             unreachable_secs: Vec::new(),
             tier: None,
-            led: Vec::new(),
-            copied: Vec::new(),
+            led_groups: Vec::new(),
+            installing_snapshots: Vec::new(),
             proof: None,
         }
     }
@@ -296,9 +298,9 @@ impl About {
 /// # Errors
 ///
 /// If the connection is closed.
-pub(crate) async fn say(to: &mut (impl AsyncWrite + Unpin), what: &impl Serialize) -> io::Result<()> {
-    let parcel = Parcel { head: serde_json::to_vec(what)?, payload: Vec::new() };
-    frame::write(to, &parcel).await?;
+pub(crate) async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let encoded = EncodedFrame { head: serde_json::to_vec(message)?, payload: Vec::new() };
+    frame::write(to, &encoded).await?;
     to.flush().await
 }
 
@@ -307,35 +309,35 @@ pub(crate) async fn say(to: &mut (impl AsyncWrite + Unpin), what: &impl Serializ
 /// # Errors
 ///
 /// If no message arrives in time, or the message is invalid.
-pub(crate) async fn hear<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let heard = tokio::time::timeout(TIME_MAX, frame::read(from, TEXT_BYTES_MAX)).await;
-    let text = heard.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+pub(crate) async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let received = tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::read(from, HANDSHAKE_BYTES_MAX)).await;
+    let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)
 }
 
 /// Time to wait for a handshake message. A working node responds immediately.
-const TIME_MAX: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a handshake message, in bytes. Ample, because a cluster has few nodes.
-const TEXT_BYTES_MAX: usize = 64 << 10;
+const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn nodes_speak_the_latest_version_that_both_know() {
-        let of = |min, max| Protocols { min, max };
-        assert_eq!(of(1, 3).with(of(2, 5)), Some(3));
-        assert_eq!(of(1, 1).with(of(1, 1)), Some(1));
-        assert_eq!(of(1, 2).with(of(3, 4)), None);
-        assert_eq!(of(3, 4).with(of(1, 2)), None);
+    fn negotiation_picks_the_highest_common_version() {
+        let versions = |min, max| ProtocolVersions { min, max };
+        assert_eq!(versions(1, 3).negotiate(versions(2, 5)), Some(3));
+        assert_eq!(versions(1, 1).negotiate(versions(1, 1)), Some(1));
+        assert_eq!(versions(1, 2).negotiate(versions(3, 4)), None);
+        assert_eq!(versions(3, 4).negotiate(versions(1, 2)), None);
     }
 
     #[tokio::test]
-    async fn garbage_is_no_hello() {
+    async fn garbage_is_not_a_valid_handshake() {
         let mut out = Vec::new();
-        say(&mut out, &"GET / HTTP/1.1").await.expect("writing to a vector cannot fail");
-        assert!(hear::<Hello>(&mut &out[..]).await.is_err());
-        assert!(hear::<Hello>(&mut &b"GET / HTTP/1.1\r\n\r\n"[..]).await.is_err());
+        send_handshake(&mut out, &"GET / HTTP/1.1").await.expect("writing to a vector cannot fail");
+        assert!(receive_handshake::<HandshakeRequest>(&mut &out[..]).await.is_err());
+        assert!(receive_handshake::<HandshakeRequest>(&mut &b"GET / HTTP/1.1\r\n\r\n"[..]).await.is_err());
     }
 }

@@ -54,10 +54,10 @@ impl JoinSecret {
         if file.as_os_str().is_empty() {
             return Ok(None);
         }
-        let refused = |why: &dyn fmt::Display| format!("join-secret-file is {}: {why}", file.display());
-        let secret = std::fs::read(file).map_err(|error| refused(&error))?;
+        let invalid = |reason: &dyn fmt::Display| format!("join-secret-file is {}: {reason}", file.display());
+        let secret = std::fs::read(file).map_err(|error| invalid(&error))?;
         if secret.trim_ascii().len() < SECRET_BYTES_MIN {
-            return Err(refused(&format!(
+            return Err(invalid(&format!(
                 "the secret must have at least {SECRET_BYTES_MIN} random characters. Generate one with `openssl \
                  rand -hex 32`"
             )));
@@ -67,15 +67,15 @@ impl JoinSecret {
 
     /// Derives the join code of the node with this fingerprint.
     #[must_use]
-    pub(crate) fn code(&self, of: Fingerprint) -> JoinCode {
-        JoinCode { half_fingerprint: half(of), secret: self.sign(b"code", of) }
+    pub(crate) fn code(&self, fingerprint: Fingerprint) -> JoinCode {
+        JoinCode { half_fingerprint: fingerprint_prefix(fingerprint), secret: self.sign(b"code", fingerprint) }
     }
 
     /// Derives a public proof that the node with this fingerprint knows the secret. It is useless without the node's
     /// key.
     #[must_use]
-    pub(crate) fn proof(&self, of: Fingerprint) -> String {
-        URL_SAFE_NO_PAD.encode(self.sign(b"proof", of))
+    pub(crate) fn proof(&self, fingerprint: Fingerprint) -> String {
+        URL_SAFE_NO_PAD.encode(self.sign(b"proof", fingerprint))
     }
 
     fn sign(&self, purpose: &[u8], node: Fingerprint) -> [u8; 16] {
@@ -89,14 +89,15 @@ impl Identity {
     /// # Errors
     ///
     /// A message for the operator, if the key file cannot be created or read.
-    pub(crate) fn of(data: &Path) -> Result<Arc<Self>, String> {
+    pub(crate) fn load_or_create(data: &Path) -> Result<Arc<Self>, String> {
         let path = data.join(FILE);
-        let failed = |what: &dyn fmt::Display| format!("cannot load or create the node key {}: {what}", path.display());
+        let failed =
+            |cause: &dyn fmt::Display| format!("cannot load or create the node key {}: {cause}", path.display());
         if !path.exists() {
-            let made =
+            let generated =
                 rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).map_err(|error| failed(&error))?;
-            let text = made.cert.pem() + &made.signing_key.serialize_pem();
-            whole_file::put(data, FILE, &text).map_err(|error| failed(&error))?;
+            let text = generated.cert.pem() + &generated.signing_key.serialize_pem();
+            whole_file::write_atomically(data, FILE, &text).map_err(|error| failed(&error))?;
         }
         let certificate = CertificateDer::from_pem_file(&path).map_err(|error| failed(&error))?;
         let key = PrivateKeyDer::from_pem_file(&path).map_err(|error| failed(&error))?;
@@ -146,8 +147,8 @@ impl JoinCode {
     /// # Errors
     ///
     /// If the system's random number generator fails.
-    pub(crate) fn new(of: Fingerprint) -> io::Result<Self> {
-        Ok(Self { half_fingerprint: half(of), secret: random()? })
+    pub(crate) fn new(fingerprint: Fingerprint) -> io::Result<Self> {
+        Ok(Self { half_fingerprint: fingerprint_prefix(fingerprint), secret: random()? })
     }
 
     /// Returns the code as the operator passes it on the command line.
@@ -162,14 +163,14 @@ impl JoinCode {
 
     /// Returns whether the code belongs to the node with this fingerprint.
     #[must_use]
-    pub(crate) fn is_of(&self, node: Fingerprint) -> bool {
-        self.half_fingerprint == half(node)
+    pub(crate) fn belongs_to(&self, node: Fingerprint) -> bool {
+        self.half_fingerprint == fingerprint_prefix(node)
     }
 
     /// Returns whether `presented` has this code's secret. The comparison takes constant time.
     #[must_use]
-    pub(crate) fn is(&self, said: &str) -> bool {
-        said.parse::<Self>().is_ok_and(|said| said.secret.ct_eq(&self.secret).into())
+    pub(crate) fn matches(&self, presented: &str) -> bool {
+        presented.parse::<Self>().is_ok_and(|presented| presented.secret.ct_eq(&self.secret).into())
     }
 }
 
@@ -180,11 +181,13 @@ impl JoinCode {
 /// If the system's random number generator fails.
 pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system's random number generator failed"))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| io::Error::other("the system's random number generator failed"))?;
     Ok(bytes)
 }
 
-fn half(fingerprint: Fingerprint) -> [u8; 16] {
+fn fingerprint_prefix(fingerprint: Fingerprint) -> [u8; 16] {
     fingerprint.0.first_chunk().copied().expect("half of 32 bytes")
 }
 
@@ -200,8 +203,9 @@ impl FromStr for JoinCode {
     fn from_str(text: &str) -> Result<Self, String> {
         let decoded = URL_SAFE_NO_PAD.decode(text.replace('+', "-"));
         let bytes: Option<[u8; 32]> = decoded.ok().and_then(|bytes| bytes.try_into().ok());
-        let bytes = bytes
-            .ok_or_else(|| format!("`{text}` is not a valid join code. Copy the code that the node printed at start-up"))?;
+        let bytes = bytes.ok_or_else(|| {
+            format!("`{text}` is not a valid join code. Copy the code that the node printed at start-up")
+        })?;
         let (half_fingerprint, secret) = bytes.split_at(16);
         let half = |half: &[u8]| half.try_into().expect("half of 32 bytes");
         Ok(Self { half_fingerprint: half(half_fingerprint), secret: half(secret) })
@@ -219,19 +223,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_keeps_its_identity_and_a_code_knows_its_node() {
-        let (here, there) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-        let node = Identity::of(here.path()).expect("made").fingerprint();
-        assert_eq!(Identity::of(here.path()).expect("read").fingerprint(), node);
-        let other = Identity::of(there.path()).expect("made").fingerprint();
+    fn identity_persists_and_join_code_matches_only_its_node() {
+        let (first_dir, second_dir) =
+            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let node = Identity::load_or_create(first_dir.path()).expect("made").fingerprint();
+        assert_eq!(Identity::load_or_create(first_dir.path()).expect("read").fingerprint(), node);
+        let other = Identity::load_or_create(second_dir.path()).expect("made").fingerprint();
         assert_ne!(other, node);
         assert_eq!(Fingerprint::try_from(String::from(node)), Ok(node));
 
         let code = JoinCode::new(node).expect("randomness");
-        assert!(code.is_of(node) && !code.is_of(other));
-        assert!(code.is(&code.to_string()));
-        assert!(!code.is(&JoinCode::new(node).expect("randomness").to_string()));
-        assert!(!code.is("") && "abc".parse::<JoinCode>().is_err());
+        assert!(code.belongs_to(node) && !code.belongs_to(other));
+        assert!(code.matches(&code.to_string()));
+        assert!(!code.matches(&JoinCode::new(node).expect("randomness").to_string()));
+        assert!(!code.matches("") && "abc".parse::<JoinCode>().is_err());
     }
 
     #[test]

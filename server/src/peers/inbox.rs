@@ -4,27 +4,27 @@ use std::io;
 
 use api::compression::{Compression, Decompressor};
 use bytes::Bytes;
-use engine::wire::Terse;
+use engine::wire::DeltaCodec;
 use tokio::io::{AsyncRead, BufReader};
 
-use super::compression::aside;
-use super::frame::{self, Form, LINE_BYTES_MAX};
+use super::compression::offload_if_large;
+use super::frame::{self, FrameEncoding, MESSAGE_BYTES_MAX};
 
 /// Reads and decodes the messages of one connection, in order.
 pub(crate) struct Inbox<R> {
-    from: BufReader<R>,
+    reader: BufReader<R>,
     decompressor: Decompressor,
-    terse: Terse,
+    delta: DeltaCodec,
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
     /// Creates an inbox that reads from a connection.
     #[must_use]
-    pub(crate) fn new(from: R) -> Self {
+    pub(crate) fn new(reader: R) -> Self {
         Self {
-            from: BufReader::with_capacity(BUFFER_BYTES, from),
+            reader: BufReader::with_capacity(BUFFER_BYTES, reader),
             decompressor: Decompressor::default(),
-            terse: Terse::default(),
+            delta: DeltaCodec::default(),
         }
     }
 
@@ -36,13 +36,15 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     ///
     /// If the connection fails, or a frame is invalid.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        while let Some((form, bytes)) = frame::read_any(&mut self.from, LINE_BYTES_MAX).await? {
-            let message = match form {
-                Form::Plain => bytes,
-                Form::Compressed => self.unpack(bytes).await?,
-                Form::Terse => {
-                    self.terse.restore(&bytes).map_err(|_| io::Error::other("received an invalid delta-encoded message"))?.into()
-                }
+        while let Some((encoding, bytes)) = frame::read_any(&mut self.reader, MESSAGE_BYTES_MAX).await? {
+            let message = match encoding {
+                FrameEncoding::Plain => bytes,
+                FrameEncoding::Compressed => self.decompress(bytes).await?,
+                FrameEncoding::Delta => self
+                    .delta
+                    .decode(&bytes)
+                    .map_err(|_| io::Error::other("received an invalid delta-encoded message"))?
+                    .into(),
             };
             // An empty message is a keepalive.
             if !message.is_empty() {
@@ -52,10 +54,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         Ok(None)
     }
 
-    async fn unpack(&mut self, bytes: Bytes) -> io::Result<Bytes> {
+    async fn decompress(&mut self, bytes: Bytes) -> io::Result<Bytes> {
         let mut decompressor = std::mem::take(&mut self.decompressor);
-        let (decompressor, plain) = aside(bytes.len() * PLAIN_PER_PACKED, move || {
-            let plain = decompressor.decompress(Compression::Zstd, &bytes, LINE_BYTES_MAX);
+        let (decompressor, plain) = offload_if_large(bytes.len() * COMPRESSION_RATIO_ESTIMATE, move || {
+            let plain = decompressor.decompress(Compression::Zstd, &bytes, MESSAGE_BYTES_MAX);
             (decompressor, plain)
         })
         .await?;
@@ -66,4 +68,4 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// The assumed compression ratio, for estimating the work of decompression. Typical of text.
-const PLAIN_PER_PACKED: usize = 16;
+const COMPRESSION_RATIO_ESTIMATE: usize = 16;

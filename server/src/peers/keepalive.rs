@@ -13,10 +13,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use engine::wire::Parcel;
+use engine::wire::EncodedFrame;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::handshake::Protocols;
+use super::handshake::ProtocolVersions;
 use super::outbox::Outbox;
 
 /// The keepalive state of one end of a connection.
@@ -36,12 +36,12 @@ impl Keepalive {
     ///
     /// Never returns if the negotiated `protocol` has no keepalives.
     pub(crate) async fn run(&self, protocol: u16, outbox: &Outbox) -> io::Error {
-        if protocol < Protocols::KEEPALIVE {
+        if protocol < ProtocolVersions::KEEPALIVE {
             return std::future::pending().await;
         }
         while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
             tokio::time::sleep(TICK).await;
-            outbox.post(Parcel::default());
+            outbox.enqueue(EncodedFrame::default());
             self.silent_ticks.set(self.silent_ticks.get().map(|ticks| ticks + 1));
         }
         io::Error::new(io::ErrorKind::TimedOut, format!("no data received for {:?}", TICK * SILENT_TICKS_MAX))
@@ -81,7 +81,7 @@ mod tests {
 
     async fn idle_end(stream: DuplexStream, protocol: u16) -> io::Error {
         let (keepalive, outbox) = (Keepalive::default(), Outbox::new(PeerCompression::Never, Arc::default()));
-        outbox.connected(true);
+        outbox.set_connected(true);
         let (read, write) = split(stream);
         let mut inbox = Inbox::new(keepalive.watch(read));
         tokio::select! {
@@ -96,8 +96,8 @@ mod tests {
         let (near, far) = duplex(4096);
         let both = async {
             tokio::select! {
-                error = idle_end(near, Protocols::KEEPALIVE) => error,
-                error = idle_end(far, Protocols::KEEPALIVE) => error,
+                error = idle_end(near, ProtocolVersions::KEEPALIVE) => error,
+                error = idle_end(far, ProtocolVersions::KEEPALIVE) => error,
             }
         };
         assert!(timeout(MINUTE, both).await.is_err());
@@ -105,7 +105,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_connection_is_closed_only_if_the_peer_supports_keepalives() {
-        for (protocol, is_closed) in [(Protocols::KEEPALIVE, true), (Protocols::KEEPALIVE - 1, false)] {
+        for (protocol, is_closed) in [(ProtocolVersions::KEEPALIVE, true), (ProtocolVersions::KEEPALIVE - 1, false)] {
             let (near, _far) = duplex(4096);
             assert_eq!(timeout(MINUTE, idle_end(near, protocol)).await.is_ok(), is_closed);
         }

@@ -17,77 +17,77 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::identity::random;
-use super::membership::{Mark, NodeId};
+use super::membership::{MarkerFile, NodeId};
 use super::whole_file;
 
 /// One run of a process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Life {
+pub(crate) struct Incarnation {
     /// The number of the start.
     number: u64,
     /// A random ID, because a copy of the directory would reuse the same numbers.
     name: u64,
-    /// The number of calls to [`Lives::grow_older`].
+    /// The number of calls to [`Incarnations::grow_older`].
     age: u64,
 }
 
 /// This node's incarnation history, and the latest known incarnation of each peer.
 #[derive(Debug)]
-pub(crate) struct Lives {
+pub(crate) struct Incarnations {
     data: PathBuf,
-    known: Mutex<Known>,
+    state: Mutex<IncarnationState>,
     /// Locked while the file is written. True once the directory is known to be stale, after which only the next
     /// process may write the file.
-    is_over: Mutex<bool>,
+    is_stale: Mutex<bool>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Known {
+struct IncarnationState {
     /// This node's incarnations, oldest first.
-    own: Vec<Life>,
-    others: BTreeMap<NodeId, Life>,
+    own: Vec<Incarnation>,
+    others: BTreeMap<NodeId, Incarnation>,
 }
 
 /// The result of comparing a peer's incarnations with the one that this node remembers.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Met {
+pub(crate) enum IncarnationCheck {
     /// The peer is in the same incarnation.
-    Again,
+    Unchanged,
     /// The peer has restarted, or was not known before.
-    Anew,
+    Restarted,
     /// The peer has no record of this incarnation, so its data directory is stale.
-    Forgetful(Life),
+    Stale(Incarnation),
 }
 
-impl Lives {
+impl Incarnations {
     /// Starts a new incarnation. If it cannot be written, as on a full disk, the previous incarnation continues.
     ///
     /// # Errors
     ///
     /// If the file cannot be read, or the system's random number generator fails.
-    pub(crate) fn begin(data: &Path) -> io::Result<Self> {
-        let known = match std::fs::read(data.join(FILE)) {
+    pub(crate) fn start(data: &Path) -> io::Result<Self> {
+        let state = match std::fs::read(data.join(FILE)) {
             // With a corrupt file the node looks like a stale copy, from which it recovers by itself.
             Ok(text) => serde_json::from_slice(&text).unwrap_or_default(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Known::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationState::default(),
             Err(error) => return Err(error),
         };
-        let life = Life::behind(known.own.last().map_or(0, |last| last.number))?;
-        let lives = Self { data: data.to_owned(), known: Mutex::new(known), is_over: Mutex::new(false) };
-        let begun = lives.record(|own| {
-            own.push(life);
-            own.drain(..own.len().saturating_sub(LIVES_MAX));
+        let incarnation = Incarnation::after(state.own.last().map_or(0, |last| last.number))?;
+        let incarnations = Self { data: data.to_owned(), state: Mutex::new(state), is_stale: Mutex::new(false) };
+        let recorded = incarnations.record(|own| {
+            own.push(incarnation);
+            own.drain(..own.len().saturating_sub(INCARNATIONS_MAX));
         });
-        if let Err(error) = begun {
+        if let Err(error) = recorded {
             tracing::warn!(path = %data.join(FILE).display(), %error, "failed to record the new incarnation");
         }
-        Ok(lives)
+        Ok(incarnations)
     }
 
     /// Returns this node's durable incarnation history, for the handshake.
     #[must_use]
-    pub(super) fn own(&self) -> Vec<Life> {
-        lock(&self.known).own.clone()
+    pub(super) fn own_history(&self) -> Vec<Incarnation> {
+        lock(&self.state).own.clone()
     }
 
     /// Advances the age of the current incarnation, which makes every earlier copy of the directory detectably stale.
@@ -97,25 +97,31 @@ impl Lives {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub(super) fn grow_older(&self) -> io::Result<()> {
-        self.record(|own| own.last_mut().into_iter().for_each(|life| life.age = life.age.saturating_add(1)))
+    pub(super) fn advance(&self) -> io::Result<()> {
+        self.record(|own| {
+            own.last_mut().into_iter().for_each(|incarnation| incarnation.age = incarnation.age.saturating_add(1))
+        })
     }
 
     /// Checks a peer's incarnation history against the remembered incarnation, and remembers the latest one.
-    pub(super) fn meet(&self, node: NodeId, lives: &[Life]) -> Met {
-        let others = &mut lock(&self.known).others;
-        let before = others.get(&node).copied();
-        if let Some(forgotten) = before.filter(|before| !before.is_among(lives)) {
-            return Met::Forgetful(forgotten);
+    pub(super) fn check_peer(&self, node: NodeId, history: &[Incarnation]) -> IncarnationCheck {
+        let others = &mut lock(&self.state).others;
+        let remembered = others.get(&node).copied();
+        if let Some(forgotten) = remembered.filter(|remembered| !remembered.is_covered_by(history)) {
+            return IncarnationCheck::Stale(forgotten);
         }
-        others.extend(lives.last().map(|last| (node, *last)));
-        if before.map(|life| life.name) == lives.last().map(|life| life.name) { Met::Again } else { Met::Anew }
+        others.extend(history.last().map(|last| (node, *last)));
+        if remembered.map(|incarnation| incarnation.name) == history.last().map(|incarnation| incarnation.name) {
+            IncarnationCheck::Unchanged
+        } else {
+            IncarnationCheck::Restarted
+        }
     }
 
     /// Returns whether this directory has had the incarnation. A peer's rejection may refer to an outdated handshake.
     #[must_use]
-    pub(super) fn has_had(&self, life: Life) -> bool {
-        life.is_among(&lock(&self.known).own)
+    pub(super) fn contains(&self, incarnation: Incarnation) -> bool {
+        incarnation.is_covered_by(&lock(&self.state).own)
     }
 
     /// Records that this directory is a stale copy. Returns false if that was already recorded. Blocks on disk I/O.
@@ -125,46 +131,46 @@ impl Lives {
     /// # Errors
     ///
     /// If the marker or the file cannot be written.
-    pub(super) fn own_up(&self, forgotten: Life) -> io::Result<bool> {
-        let mut is_over = lock(&self.is_over);
-        if *is_over {
+    pub(super) fn mark_stale(&self, forgotten: Incarnation) -> io::Result<bool> {
+        let mut is_stale = lock(&self.is_stale);
+        if *is_stale {
             return Ok(false);
         }
-        Mark::damaged(&self.data).begin()?;
-        let mut known = lock(&self.known).clone();
-        let last = known.own.last().map_or(0, |last| last.number).max(forgotten.number);
+        MarkerFile::corruption(&self.data).create()?;
+        let mut state = lock(&self.state).clone();
+        let last = state.own.last().map_or(0, |last| last.number).max(forgotten.number);
         // Skip ahead, because a third node may remember later incarnations.
-        known.own = vec![Life::behind(last.saturating_add(LIVES_MAX as u64))?];
-        self.write(&known)?;
-        *is_over = true;
+        state.own = vec![Incarnation::after(last.saturating_add(INCARNATIONS_MAX as u64))?];
+        self.write(&state)?;
+        *is_stale = true;
         Ok(true)
     }
 
-    fn record(&self, change: impl FnOnce(&mut Vec<Life>)) -> io::Result<()> {
-        let is_over = lock(&self.is_over);
-        if !*is_over {
-            let mut next = lock(&self.known).clone();
+    fn record(&self, change: impl FnOnce(&mut Vec<Incarnation>)) -> io::Result<()> {
+        let is_stale = lock(&self.is_stale);
+        if !*is_stale {
+            let mut next = lock(&self.state).clone();
             change(&mut next.own);
             self.write(&next)?;
-            lock(&self.known).own = next.own;
+            lock(&self.state).own = next.own;
         }
         Ok(())
     }
 
-    fn write(&self, known: &Known) -> io::Result<()> {
-        whole_file::put(&self.data, FILE, &serde_json::to_string(known)?)
+    fn write(&self, state: &IncarnationState) -> io::Result<()> {
+        whole_file::write_atomically(&self.data, FILE, &serde_json::to_string(state)?)
     }
 }
 
-impl Life {
-    fn behind(number: u64) -> io::Result<Self> {
+impl Incarnation {
+    fn after(number: u64) -> io::Result<Self> {
         Ok(Self { number: number.saturating_add(1), name: u64::from_le_bytes(random()?), age: 0 })
     }
 
     /// Returns whether this incarnation is in `history`, or is older than all of it.
-    fn is_among(self, lives: &[Self]) -> bool {
-        lives.first().is_some_and(|first| self.number < first.number)
-            || lives.iter().any(|life| life.name == self.name && life.age >= self.age)
+    fn is_covered_by(self, history: &[Self]) -> bool {
+        history.first().is_some_and(|first| self.number < first.number)
+            || history.iter().any(|incarnation| incarnation.name == self.name && incarnation.age >= self.age)
     }
 }
 
@@ -174,7 +180,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 const FILE: &str = "lives.json";
 /// Maximum length of the history. An older incarnation that a peer remembers is assumed to be genuine.
-const LIVES_MAX: usize = 64;
+const INCARNATIONS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -188,38 +194,47 @@ mod tests {
         [(); N].map(|()| tempfile::tempdir().expect("a directory"))
     }
 
-    fn begin(dir: &TempDir) -> Lives {
-        Lives::begin(dir.path()).expect("begun")
+    fn start(dir: &TempDir) -> Incarnations {
+        Incarnations::start(dir.path()).expect("begun")
     }
 
     #[test]
-    fn a_node_is_known_again_however_often_it_has_begun_meanwhile() {
+    fn peer_is_accepted_after_any_number_of_restarts() {
         let [node, other] = dirs();
-        let other = begin(&other);
-        for unseen_count in [0, 1, LIVES_MAX - 1, LIVES_MAX] {
-            (0..unseen_count).for_each(|_| drop(begin(&node)));
-            let lives = begin(&node);
-            assert_eq!(other.meet(NODE, &lives.own()), Met::Anew);
-            lives.grow_older().expect("recorded");
-            assert_eq!(other.meet(NODE, &lives.own()), Met::Again);
+        let other = start(&other);
+        for unseen_count in [0, 1, INCARNATIONS_MAX - 1, INCARNATIONS_MAX] {
+            (0..unseen_count).for_each(|_| drop(start(&node)));
+            let incarnations = start(&node);
+            assert_eq!(other.check_peer(NODE, &incarnations.own_history()), IncarnationCheck::Restarted);
+            incarnations.advance().expect("recorded");
+            assert_eq!(other.check_peer(NODE, &incarnations.own_history()), IncarnationCheck::Unchanged);
         }
     }
 
     #[test]
-    fn a_copy_of_a_running_node_is_refused_until_it_has_begun_without_a_say() {
+    fn stale_copy_is_rejected_until_it_restarts_as_non_voting() {
         let [node, copy_dir, other_dir] = dirs();
-        let (lives, other) = (begin(&node), begin(&other_dir));
+        let (incarnations, other) = (start(&node), start(&other_dir));
         std::fs::copy(node.path().join(FILE), copy_dir.path().join(FILE)).expect("copied");
-        lives.grow_older().expect("recorded");
-        other.meet(NODE, &lives.own());
-        other.grow_older().expect("recorded");
-        let (copy, other) = (begin(&copy_dir), begin(&other_dir));
-        let Met::Forgetful(forgotten) = other.meet(NODE, &copy.own()) else { panic!("the copy is stale") };
-        assert!(lives.has_had(forgotten) && !copy.has_had(forgotten));
-        assert!(copy.own_up(forgotten).expect("recorded") && Mark::damaged(copy_dir.path()).is_there());
-        copy.grow_older().expect("nothing is written");
-        assert_eq!(other.meet(NODE, &copy.own()), Met::Forgetful(forgotten), "this process is still a voter");
-        assert_eq!(other.meet(NODE, &begin(&copy_dir).own()), Met::Anew);
-        assert!(matches!(other.meet(NODE, &begin(&node).own()), Met::Forgetful(_)), "now the original is stale");
+        incarnations.advance().expect("recorded");
+        other.check_peer(NODE, &incarnations.own_history());
+        other.advance().expect("recorded");
+        let (copy, other) = (start(&copy_dir), start(&other_dir));
+        let IncarnationCheck::Stale(forgotten) = other.check_peer(NODE, &copy.own_history()) else {
+            panic!("the copy is stale")
+        };
+        assert!(incarnations.contains(forgotten) && !copy.contains(forgotten));
+        assert!(copy.mark_stale(forgotten).expect("recorded") && MarkerFile::corruption(copy_dir.path()).exists());
+        copy.advance().expect("nothing is written");
+        assert_eq!(
+            other.check_peer(NODE, &copy.own_history()),
+            IncarnationCheck::Stale(forgotten),
+            "this process is still a voter"
+        );
+        assert_eq!(other.check_peer(NODE, &start(&copy_dir).own_history()), IncarnationCheck::Restarted);
+        assert!(
+            matches!(other.check_peer(NODE, &start(&node).own_history()), IncarnationCheck::Stale(_)),
+            "now the original is stale"
+        );
     }
 }

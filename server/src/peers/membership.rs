@@ -25,7 +25,7 @@ pub(crate) struct Membership {
     pub(crate) changes: u32,
     /// Set if the cluster was created from a standalone node with data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<OriginNode>,
     /// The members. Each has a replica of every group.
     pub(crate) nodes: Vec<Member>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Membership {
 /// The standalone node whose data a cluster started with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Origin {
+pub(crate) struct OriginNode {
     pub(crate) node: NodeId,
     /// The origin's number of data groups, which all other nodes adopt.
     pub(crate) groups_count: u32,
@@ -118,18 +118,18 @@ impl Membership {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
         };
-        let damaged = || {
+        let corrupt = || {
             format!(
                 "{} is corrupt. Copy it from the data directory of another node of the cluster; all nodes have \
                  the same file",
                 path.display()
             )
         };
-        let (covered, checksum) = text.rsplit_once(CHECKSUM).ok_or_else(damaged)?;
+        let (covered, checksum) = text.rsplit_once(CHECKSUM).ok_or_else(corrupt)?;
         if checksum.trim() != format!("{:08x}", crc32c::crc32c(covered.as_bytes())) {
-            return Err(damaged());
+            return Err(corrupt());
         }
-        toml::from_str(covered).map(Some).map_err(|_| damaged())
+        toml::from_str(covered).map(Some).map_err(|_| corrupt())
     }
 
     /// Writes the membership to a data directory atomically.
@@ -143,7 +143,7 @@ impl Membership {
             toml::to_string(self).map_err(io::Error::other)?
         );
         let checksum = crc32c::crc32c(covered.as_bytes());
-        whole_file::put(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
+        whole_file::write_atomically(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
     }
 
     /// Returns the membership in which `successor` replaces `lost`.
@@ -151,7 +151,7 @@ impl Membership {
     /// The successor inherits the position, which determines the groups that it leads by default, and the voting
     /// status.
     #[must_use]
-    pub(crate) fn with(&self, lost: NodeId, successor: Member) -> Self {
+    pub(crate) fn with_replacement(&self, lost: NodeId, successor: Member) -> Self {
         let node = |node: &Member| {
             if node.id == lost { Member { is_learner: node.is_learner, ..successor.clone() } } else { node.clone() }
         };
@@ -183,7 +183,7 @@ impl Membership {
 
     /// Returns the membership in which the first added learner is promoted, or `None` if there is no such learner.
     #[must_use]
-    pub(crate) fn with_vote(&self) -> Option<Self> {
+    pub(crate) fn with_next_promotion(&self) -> Option<Self> {
         let mut next = Self { changes: self.changes + 1, ..self.clone() };
         next.nodes.iter_mut().find(|node| node.is_learner)?.is_learner = false;
         Some(next)
@@ -202,38 +202,38 @@ impl Membership {
     /// *Consensus: Bridging Theory and Practice*, section 4.1). The origin's promotion of its learners is the exception
     /// (ADR 0018).
     #[must_use]
-    pub(crate) fn leads_to(&self, next: &Self) -> bool {
-        let gone = self.nodes.iter().find(|node| next.member(node.id.into()).is_none());
+    pub(crate) fn is_resize_step_to(&self, next: &Self) -> bool {
+        let removed = self.nodes.iter().find(|node| next.member(node.id.into()).is_none());
         let added = next.nodes.get(self.nodes.len()..).filter(|added| !added.is_empty());
         let steps = [
-            self.grown(),
-            self.with_vote(),
+            self.with_origin_promotion(),
+            self.with_next_promotion(),
             added.map(|added| self.with_learners(added)),
-            gone.map(|gone| self.without(gone.id)),
+            removed.map(|removed| self.without(removed.id)),
         ];
         steps.into_iter().flatten().any(|step| step == *next)
     }
 
     /// Returns the membership in which the origin has promoted all other nodes, or `None` if it is not the only voter.
     #[must_use]
-    pub(crate) fn grown(&self) -> Option<Self> {
+    pub(crate) fn with_origin_promotion(&self) -> Option<Self> {
         let origin = self.origin.filter(|origin| origin.is_alone)?;
-        let origin = Some(Origin { is_alone: false, ..origin });
+        let origin = Some(OriginNode { is_alone: false, ..origin });
         Some(Self { changes: self.changes + 1, origin, ..self.clone() })
     }
 
     /// Returns the node that `next` replaces, or `None` if `next` is not a replacement step from this membership.
     #[must_use]
-    pub(crate) fn lost_by(&self, next: &Self) -> Option<NodeId> {
+    pub(crate) fn replaced_node(&self, next: &Self) -> Option<NodeId> {
         let mut changed = self.nodes.iter().zip(&next.nodes).filter(|(old, new)| old.id != new.id);
         let (lost, successor) = changed.next()?;
-        (self.with(lost.id, successor.clone()) == *next).then_some(lost.id)
+        (self.with_replacement(lost.id, successor.clone()) == *next).then_some(lost.id)
     }
 
     /// Returns whether `next` is a valid next step: a resize or a replacement.
     #[must_use]
     pub(crate) fn precedes(&self, next: &Self) -> bool {
-        self.leads_to(next) || self.lost_by(next).is_some()
+        self.is_resize_step_to(next) || self.replaced_node(next).is_some()
     }
 
     /// Returns the part of the membership that determines quorums.
@@ -258,40 +258,40 @@ impl Membership {
 ///
 /// The file is created before the condition takes effect, and removed once the condition is over.
 #[derive(Debug, Clone)]
-pub(crate) struct Mark {
+pub(crate) struct MarkerFile {
     path: PathBuf,
 }
 
-impl Mark {
+impl MarkerFile {
     /// Returns the marker of a node that replaces another. The node does not vote until all its groups have every entry
     /// that the lost node may have acknowledged.
     #[must_use]
-    pub(crate) fn newcomer(data: &Path) -> Self {
+    pub(crate) fn replacement(data: &Path) -> Self {
         Self { path: data.join("newcomer") }
     }
 
     /// Returns the marker of a node with a corrupt log or a stale data directory. The node does not vote until it has
     /// recovered the entries that it lost.
     #[must_use]
-    pub(crate) fn damaged(data: &Path) -> Self {
+    pub(crate) fn corruption(data: &Path) -> Self {
         Self { path: data.join("damaged") }
     }
 
     /// Returns the marker of an origin whose peers are not voters yet. The origin must remain electable at all times.
     #[must_use]
-    pub(crate) fn first(data: &Path) -> Self {
+    pub(crate) fn origin(data: &Path) -> Self {
         Self { path: data.join("first") }
     }
 
     /// Returns the marker of a node that has records in a tier. An unowned bucket therefore cannot be its tier.
     #[must_use]
-    pub(crate) fn tiered(data: &Path) -> Self {
+    pub(crate) fn tier_used(data: &Path) -> Self {
         Self { path: data.join("tier-used") }
     }
 
     /// Returns whether the marker exists.
     #[must_use]
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.path.exists()
     }
 
@@ -300,9 +300,13 @@ impl Mark {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub(crate) fn begin(&self) -> io::Result<()> {
+    pub(crate) fn create(&self) -> io::Result<()> {
         let (folder, name) = (self.path.parent(), self.path.file_name().and_then(|name| name.to_str()));
-        whole_file::put(folder.expect("a marker is in a data directory"), name.expect("a marker has a file name"), "")
+        whole_file::write_atomically(
+            folder.expect("a marker is in a data directory"),
+            name.expect("a marker has a file name"),
+            "",
+        )
     }
 
     /// Removes the marker.
@@ -310,7 +314,7 @@ impl Mark {
     /// # Errors
     ///
     /// If the file cannot be removed.
-    pub(crate) fn end(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
 }
@@ -325,10 +329,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_recorded_is_found_again_and_damage_is_told() {
+    fn membership_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(Membership::load(dir.path()), Ok(None));
-        let key = Identity::of(dir.path()).expect("made").fingerprint();
+        let key = Identity::load_or_create(dir.path()).expect("made").fingerprint();
         let member = |id, port| Member { id: NodeId(id), address: format!("127.0.0.1:{port}"), key, is_learner: false };
         let nodes = vec![member(1 << 63 | 5, 1), member(u64::MAX, 2)];
         let membership =
@@ -336,19 +340,26 @@ mod tests {
         membership.record(dir.path()).expect("recorded");
         assert_eq!(Membership::load(dir.path()), Ok(Some(membership.clone())));
         assert_eq!(membership.member(ReplicaId(u64::MAX)), membership.nodes.last());
-        let next = membership.with(NodeId(u64::MAX), member(7, 3));
-        assert_eq!((next.nodes.len(), membership.lost_by(&next)), (2, Some(NodeId(u64::MAX))));
-        assert_eq!(membership.lost_by(&next.with(NodeId(7), member(8, 4))), None, "two steps at once are not valid");
-        assert_eq!(membership.lost_by(&membership), None);
-        let origin = Some(Origin { node: NodeId(u64::MAX), groups_count: 8, is_alone: true });
+        let next = membership.with_replacement(NodeId(u64::MAX), member(7, 3));
+        assert_eq!((next.nodes.len(), membership.replaced_node(&next)), (2, Some(NodeId(u64::MAX))));
+        assert_eq!(
+            membership.replaced_node(&next.with_replacement(NodeId(7), member(8, 4))),
+            None,
+            "two steps at once are not valid"
+        );
+        assert_eq!(membership.replaced_node(&membership), None);
+        let origin = Some(OriginNode { node: NodeId(u64::MAX), groups_count: 8, is_alone: true });
         let alone = Membership { origin, ..membership.clone() };
         alone.record(dir.path()).expect("recorded");
         assert_eq!(Membership::load(dir.path()), Ok(Some(alone.clone())));
         assert_eq!(alone.learners().collect::<Vec<_>>(), [ReplicaId(1 << 63 | 5)]);
-        let grown = alone.grown().expect("the other has no vote yet");
-        assert_eq!((grown.learners().count(), grown.grown(), membership.grown()), (0, None, None));
+        let promoted = alone.with_origin_promotion().expect("the other has no vote yet");
+        assert_eq!(
+            (promoted.learners().count(), promoted.with_origin_promotion(), membership.with_origin_promotion()),
+            (0, None, None)
+        );
         membership.record(dir.path()).expect("recorded");
-        assert!(alone.leads_to(&grown) && !membership.leads_to(&membership));
+        assert!(alone.is_resize_step_to(&promoted) && !membership.is_resize_step_to(&membership));
         let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).expect("there");
         fs::write(&path, text.replace("127.0.0.1:2", "127.0.0.1:3")).expect("written");
@@ -356,23 +367,30 @@ mod tests {
     }
 
     #[test]
-    fn votes_come_and_go_one_at_a_time() {
+    fn voters_are_added_and_removed_one_at_a_time() {
         let dir = tempfile::tempdir().expect("a directory");
-        let key = Identity::of(dir.path()).expect("made").fingerprint();
+        let key = Identity::load_or_create(dir.path()).expect("made").fingerprint();
         let member = |id| Member { id: NodeId(id), address: format!("127.0.0.{id}:1"), key, is_learner: false };
         let nodes = (1..=3).map(member).collect();
         let three = Membership { cluster: ClusterId(1), is_encrypted: true, changes: 0, origin: None, nodes };
         let learning = three.with_learners(&[member(4), member(5)]);
-        assert!(three.leads_to(&learning), "learners can be added together, because they do not count towards a quorum");
+        assert!(
+            three.is_resize_step_to(&learning),
+            "learners can be added together, because they do not count towards a quorum"
+        );
         assert_eq!(learning.learners().collect::<Vec<_>>(), [ReplicaId(4), ReplicaId(5)]);
         learning.record(dir.path()).expect("recorded");
         assert_eq!(Membership::load(dir.path()), Ok(Some(learning.clone())));
-        let four = learning.with_vote().expect("there are two learners");
-        let five = four.with_vote().expect("there is one learner");
-        assert!(learning.leads_to(&four) && four.leads_to(&five) && !learning.leads_to(&five));
-        assert_eq!((five.learners().count(), five.with_vote()), (0, None));
+        let four = learning.with_next_promotion().expect("there are two learners");
+        let five = four.with_next_promotion().expect("there is one learner");
+        assert!(
+            learning.is_resize_step_to(&four) && four.is_resize_step_to(&five) && !learning.is_resize_step_to(&five)
+        );
+        assert_eq!((five.learners().count(), five.with_next_promotion()), (0, None));
         let without_one = five.without(NodeId(1));
-        assert!(five.leads_to(&without_one) && !five.leads_to(&without_one.without(NodeId(2))));
-        assert!(!three.leads_to(&Membership { nodes: (1..=4).map(member).collect(), ..three.with_learners(&[]) }));
+        assert!(five.is_resize_step_to(&without_one) && !five.is_resize_step_to(&without_one.without(NodeId(2))));
+        assert!(
+            !three.is_resize_step_to(&Membership { nodes: (1..=4).map(member).collect(), ..three.with_learners(&[]) })
+        );
     }
 }

@@ -11,11 +11,11 @@ use crate::metrics::Counter;
 
 /// One worker's traffic counters, by peer.
 #[derive(Debug, Default)]
-pub(crate) struct Traffic(BTreeMap<ReplicaId, Arc<Sent>>);
+pub(crate) struct Traffic(BTreeMap<ReplicaId, Arc<SentCounters>>);
 
 /// Counters of the messages sent to one peer.
 #[derive(Debug, Default)]
-pub(crate) struct Sent {
+pub(crate) struct SentCounters {
     /// Number of messages.
     pub(super) count: Counter,
     /// Bytes after compression and delta encoding.
@@ -27,34 +27,38 @@ pub(crate) struct Sent {
 impl Traffic {
     /// Creates zeroed counters for these peers.
     #[must_use]
-    pub(crate) fn to(nodes: impl Iterator<Item = ReplicaId>) -> Self {
+    pub(crate) fn new(nodes: impl Iterator<Item = ReplicaId>) -> Self {
         Self(nodes.map(|node| (node, Arc::default())).collect())
     }
 
     /// Returns the counters for a peer.
     #[must_use]
-    pub(super) fn of(&self, node: ReplicaId) -> Arc<Sent> {
+    pub(super) fn counters(&self, node: ReplicaId) -> Arc<SentCounters> {
         self.0.get(&node).cloned().unwrap_or_default()
     }
 }
 
 /// Appends the totals of all workers to a Prometheus page. Appends nothing on a standalone node.
-pub(crate) fn render(page: &mut String, fronts: &[Arc<Traffic>]) {
-    let Some(first) = fronts.first() else { return };
+pub(crate) fn render(page: &mut String, workers: &[Arc<Traffic>]) {
+    let Some(first) = workers.first() else { return };
     for (name, help, get) in ROWS {
         let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} counter");
         for node in first.0.keys() {
-            let sum: u64 = fronts.iter().filter_map(|front| front.0.get(node)).map(|sent| get(sent).get()).sum();
+            let sum: u64 = workers.iter().filter_map(|worker| worker.0.get(node)).map(|sent| get(sent).get()).sum();
             let _ = writeln!(page, "{name}{{node=\"{}\"}} {sum}", NodeId(node.0));
         }
     }
 }
 
-type Row = (&'static str, &'static str, fn(&Sent) -> &Counter);
+type Row = (&'static str, &'static str, fn(&SentCounters) -> &Counter);
 
 const ROWS: [Row; 3] = [
     ("millrace_peer_sent_messages_total", "Messages sent to the peer.", |sent| &sent.count),
-    ("millrace_peer_sent_bytes_total", "Size of the messages sent to the peer, after compression and delta encoding, in bytes.", |sent| &sent.bytes),
+    (
+        "millrace_peer_sent_bytes_total",
+        "Size of the messages sent to the peer, after compression and delta encoding, in bytes.",
+        |sent| &sent.bytes,
+    ),
     (
         "millrace_peer_plain_bytes_total",
         "Size of the messages sent to the peer, before compression and delta encoding, in bytes.",
@@ -67,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_adds_up_the_fronts() {
-        let fronts = [(); 2].map(|()| Arc::new(Traffic::to([ReplicaId(10), ReplicaId(11)].into_iter())));
-        fronts[0].of(ReplicaId(10)).bytes.add(3);
-        fronts[1].of(ReplicaId(10)).bytes.add(4);
-        fronts[1].of(ReplicaId(11)).plain_bytes.add(5);
+    fn page_sums_the_traffic_of_all_workers() {
+        let workers = [(); 2].map(|()| Arc::new(Traffic::new([ReplicaId(10), ReplicaId(11)].into_iter())));
+        workers[0].counters(ReplicaId(10)).bytes.add(3);
+        workers[1].counters(ReplicaId(10)).bytes.add(4);
+        workers[1].counters(ReplicaId(11)).plain_bytes.add(5);
         let mut page = String::new();
-        render(&mut page, &fronts);
+        render(&mut page, &workers);
         for line in [
             "# TYPE millrace_peer_sent_bytes_total counter",
             "millrace_peer_sent_bytes_total{node=\"000000000000000a\"} 7",
@@ -81,8 +85,8 @@ mod tests {
         ] {
             assert!(page.lines().any(|found| found == line), "{page}");
         }
-        let mut alone = String::new();
-        render(&mut alone, &[]);
-        assert_eq!(alone, "");
+        let mut standalone = String::new();
+        render(&mut standalone, &[]);
+        assert_eq!(standalone, "");
     }
 }

@@ -15,14 +15,14 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::phase::Phase;
-use crate::router::not_deleting;
-use crate::store::unexpected;
+use crate::phase::ShutdownPhase;
+use crate::router::check_not_deleting;
+use crate::store::unexpected_reply;
 
 /// Maximum requests per worker that wait for a lease. Further requests get a 429.
 const WAITS_MAX: usize = 1024;
 /// Interval at which a waiting request retries, because the holder may release the lease early.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for a lease, in milliseconds.
 const WAIT_MS_MAX: u64 = 60_000;
 /// Random bytes in a lease token. The hex encoding fits the 36-byte limit of a fencing token.
@@ -30,22 +30,22 @@ const TOKEN_BYTES: usize = 16;
 
 /// Counts the requests of a worker that wait for a lease.
 #[derive(Debug, Default)]
-pub(crate) struct Waits(Rc<Cell<usize>>);
+pub(crate) struct LeaseWaiters(Rc<Cell<usize>>);
 
 /// Counts one waiting request until dropped.
-struct Waiting(Rc<Cell<usize>>);
+struct LeaseWaitGuard(Rc<Cell<usize>>);
 
-impl Waits {
-    fn enter(&self) -> Result<Waiting, ApiError> {
+impl LeaseWaiters {
+    fn enter(&self) -> Result<LeaseWaitGuard, ApiError> {
         if self.0.get() >= WAITS_MAX {
             return Err(Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into());
         }
         self.0.set(self.0.get() + 1);
-        Ok(Waiting(Rc::clone(&self.0)))
+        Ok(LeaseWaitGuard(Rc::clone(&self.0)))
     }
 }
 
-impl Drop for Waiting {
+impl Drop for LeaseWaitGuard {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -53,7 +53,7 @@ impl Drop for Waiting {
 
 /// The result of a lease request.
 #[derive(Debug)]
-pub(crate) enum Outcome {
+pub(crate) enum LeaseOutcome {
     /// The lease was granted. Only the new holder receives the token.
     Acquired(LeaseInfo, FencingToken),
     /// The lease was renewed.
@@ -61,7 +61,7 @@ pub(crate) enum Outcome {
     /// The lease was released.
     Released,
     /// The active lease, if any.
-    Seen(Option<LeaseInfo>),
+    Inspected(Option<LeaseInfo>),
     /// Another client holds the lease.
     Held(LeaseInfo),
     /// The token does not belong to an active lease.
@@ -70,7 +70,7 @@ pub(crate) enum Outcome {
 
 /// A validated, protocol-independent lease request.
 #[derive(Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum LeaseCommand {
     /// Acquire the lease, waiting at most this long.
     Acquire(LeaseHolder, LeaseDuration, Duration),
     /// Renew the lease, optionally with a new duration.
@@ -81,7 +81,7 @@ pub(crate) enum Wanted {
     Inspect,
 }
 
-impl Wanted {
+impl LeaseCommand {
     /// Validates an acquire request.
     ///
     /// # Errors
@@ -98,12 +98,12 @@ impl Wanted {
     /// Validates a renew request.
     pub(crate) fn renew(token: &str, duration_ms: Option<u64>) -> Result<Self, ApiError> {
         let duration = duration_ms.map(LeaseDuration::try_from).transpose().map_err(invalid)?;
-        Ok(Self::Renew(checked_token(token)?, duration))
+        Ok(Self::Renew(parse_token(token)?, duration))
     }
 
     /// Validates a release request.
     pub(crate) fn release(token: &str) -> Result<Self, ApiError> {
-        checked_token(token).map(Self::Release)
+        parse_token(token).map(Self::Release)
     }
 }
 
@@ -122,42 +122,49 @@ pub(crate) fn lost_message(stream: &StreamName) -> String {
 ///
 /// # Errors
 /// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append.
-pub(crate) async fn ask(
+pub(crate) async fn execute_lease_command(
     caller: Caller<'_>,
     basin: &BasinInfo,
     stream: StreamName,
-    wanted: Wanted,
-) -> Result<Outcome, ApiError> {
-    not_deleting(basin)?;
-    let (shard, target) = caller.back.router.target(basin, stream);
-    let (reply, token) = match wanted {
-        Wanted::Acquire(holder, duration, wait) => {
+    command: LeaseCommand,
+) -> Result<LeaseOutcome, ApiError> {
+    check_not_deleting(basin)?;
+    let (shard, target) = caller.services.router.target(basin, stream);
+    let (reply, token) = match command {
+        LeaseCommand::Acquire(holder, duration, wait) => {
             let token = new_token()?;
             let request = LeaseRequest::Acquire { holder, duration, token: token.clone() };
             (acquire(caller, shard, &target, request, wait).await?, Some(token))
         }
-        Wanted::Renew(token, duration) => {
-            (once(caller, shard, &target, LeaseRequest::Renew { token, duration }).await?, None)
+        LeaseCommand::Renew(token, duration) => {
+            (send_lease_request(caller, shard, &target, LeaseRequest::Renew { token, duration }).await?, None)
         }
-        Wanted::Release(token) => (once(caller, shard, &target, LeaseRequest::Release { token }).await?, None),
-        Wanted::Inspect => {
-            let reply = once(caller, shard, &target, LeaseRequest::Inspect).await?;
-            let Reply::Lease(lease) = reply else { unexpected("a lease inspection", &reply) };
-            return Ok(Outcome::Seen(lease));
+        LeaseCommand::Release(token) => {
+            (send_lease_request(caller, shard, &target, LeaseRequest::Release { token }).await?, None)
+        }
+        LeaseCommand::Inspect => {
+            let reply = send_lease_request(caller, shard, &target, LeaseRequest::Inspect).await?;
+            let Reply::Lease(lease) = reply else { unexpected_reply("a lease inspection", &reply) };
+            return Ok(LeaseOutcome::Inspected(lease));
         }
     };
     Ok(match (reply, token) {
-        (Reply::Lease(Some(lease)), Some(token)) => Outcome::Acquired(lease, token),
-        (Reply::Lease(Some(lease)), None) => Outcome::Renewed(lease),
-        (Reply::LeaseHeld(lease), _) => Outcome::Held(lease),
-        (Reply::LeaseLost, _) => Outcome::Lost,
-        (Reply::Done, _) => Outcome::Released,
-        (reply, _) => unexpected("a lease request", &reply),
+        (Reply::Lease(Some(lease)), Some(token)) => LeaseOutcome::Acquired(lease, token),
+        (Reply::Lease(Some(lease)), None) => LeaseOutcome::Renewed(lease),
+        (Reply::LeaseHeld(lease), _) => LeaseOutcome::Held(lease),
+        (Reply::LeaseLost, _) => LeaseOutcome::Lost,
+        (Reply::Done, _) => LeaseOutcome::Released,
+        (reply, _) => unexpected_reply("a lease request", &reply),
     })
 }
 
-async fn once(caller: Caller<'_>, shard: ShardId, target: &Target, request: LeaseRequest) -> Result<Reply, Failure> {
-    caller.store().ask(shard, Op::Lease { target: target.clone(), request }).await
+async fn send_lease_request(
+    caller: Caller<'_>,
+    shard: ShardId,
+    target: &Target,
+    request: LeaseRequest,
+) -> Result<Reply, Failure> {
+    caller.shard_client().request(shard, Op::Lease { target: target.clone(), request }).await
 }
 
 /// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
@@ -171,36 +178,36 @@ async fn acquire(
     let until = Instant::now() + wait;
     let mut waiting = None;
     loop {
-        let reply = once(caller, shard, target, request.clone()).await?;
+        let reply = send_lease_request(caller, shard, target, request.clone()).await?;
         let Reply::LeaseHeld(lease) = &reply else { return Ok(reply) };
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = until.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(reply);
         }
-        if caller.back.ending.phase() > Phase::Serving {
+        if caller.services.shutdown.phase() > ShutdownPhase::Serving {
             return Err(Failure::from(Unavailable::Draining).into());
         }
         if waiting.is_none() {
-            waiting = Some(caller.back.lease_waits.enter()?);
+            waiting = Some(caller.services.lease_waits.enter()?);
         }
-        let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(LOOK_PERIOD).min(left);
+        let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(POLL_INTERVAL).min(remaining);
         // Wake up immediately if the server starts draining.
-        let _ = caller.back.ending.before(Phase::Draining, tokio::time::sleep(pause)).await;
+        let _ = caller.services.shutdown.run_until(ShutdownPhase::Draining, tokio::time::sleep(pause)).await;
     }
 }
 
 /// Generates a unique, unguessable token.
 fn new_token() -> Result<FencingToken, ApiError> {
     let mut raw = [0; TOKEN_BYTES];
-    SystemRandom::new()
-        .fill(&mut raw)
-        .map_err(|_| ApiError::new(Code::Other, "cannot generate a lease token: the system random number generator failed"))?;
+    SystemRandom::new().fill(&mut raw).map_err(|_| {
+        ApiError::new(Code::Other, "cannot generate a lease token: the system random number generator failed")
+    })?;
     let text: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(FencingToken::try_from(&*text).expect("32 characters"))
 }
 
 /// Parses a lease token. Rejects the empty token, which means that a stream is not fenced.
-fn checked_token(text: &str) -> Result<FencingToken, ApiError> {
+fn parse_token(text: &str) -> Result<FencingToken, ApiError> {
     match FencingToken::try_from(text) {
         Ok(token) if !text.is_empty() => Ok(token),
         Ok(_) => Err(invalid("token must not be empty")),
@@ -208,8 +215,8 @@ fn checked_token(text: &str) -> Result<FencingToken, ApiError> {
     }
 }
 
-fn invalid(why: impl std::fmt::Display) -> ApiError {
-    ApiError::new(Code::Invalid, why.to_string())
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::Invalid, reason.to_string())
 }
 
 /// Retry delay that is sent to a client when too many requests are waiting.

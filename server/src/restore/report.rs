@@ -25,42 +25,42 @@ pub(super) fn print_recovery_point(streams: &[RestoredStream], catalog_ages: &[O
 }
 
 /// Prints how many records are missing and why. With `names_streams`, also prints a line for each affected stream.
-pub(super) fn print_streams(streams: &[RestoredStream], names_streams: bool) {
-    let short: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.was).collect();
-    let lost: u64 = short.iter().map(|stream| stream.was - stream.tail.seq_num).sum();
-    if short.is_empty() {
+pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
+    let truncated: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.catalog_tail).collect();
+    let lost: u64 = truncated.iter().map(|stream| stream.catalog_tail - stream.tail.seq_num).sum();
+    if truncated.is_empty() {
         println!("every stream reaches at least the tail that its catalog records");
     } else {
         println!(
             "{} had not reached the tier: they are missing at the end of {}",
             count(lost, "record"),
-            count(short.len() as u64, "stream")
+            count(truncated.len() as u64, "stream")
         );
     }
     let absent: u64 = streams.iter().map(|stream| stream.absent).sum();
     if absent > 0 {
-        let of = streams.iter().filter(|stream| stream.absent > 0).count();
+        let affected_count = streams.iter().filter(|stream| stream.absent > 0).count();
         println!(
             "no records were restored for {}, which had up to {}: the records had expired or had not reached \
              the tier",
-            count(of as u64, "stream"),
+            count(affected_count as u64, "stream"),
             count(absent, "record")
         );
     }
-    let damaged: Vec<_> = streams.iter().filter(|stream| stream.lost > 0).collect();
-    if !damaged.is_empty() {
-        let lost: u64 = damaged.iter().map(|stream| stream.lost).sum();
+    let with_losses: Vec<_> = streams.iter().filter(|stream| stream.lost > 0).collect();
+    if !with_losses.is_empty() {
+        let lost: u64 = with_losses.iter().map(|stream| stream.lost).sum();
         println!(
             "LOST: {} in {}, because objects are missing or corrupt. Reads of those records will fail",
             count(lost, "record"),
-            count(damaged.len() as u64, "stream")
+            count(with_losses.len() as u64, "stream")
         );
     }
-    for stream in damaged.iter().filter(|_| names_streams) {
+    for stream in with_losses.iter().filter(|_| list_streams) {
         println!("  {} is missing {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
     }
-    for stream in short.iter().filter(|_| names_streams) {
-        println!("  {} ends at {}, but its tail had reached {}", stream.name, stream.tail.seq_num, stream.was);
+    for stream in truncated.iter().filter(|_| list_streams) {
+        println!("  {} ends at {}, but its tail had reached {}", stream.name, stream.tail.seq_num, stream.catalog_tail);
     }
     let unfinished: Vec<_> = streams.iter().filter_map(|stream| Some((stream, stream.abandoned_end?))).collect();
     if !unfinished.is_empty() {
@@ -69,7 +69,7 @@ pub(super) fn print_streams(streams: &[RestoredStream], names_streams: bool) {
             count(unfinished.len() as u64, "stream")
         );
     }
-    for (stream, end) in unfinished.iter().filter(|_| names_streams) {
+    for (stream, end) in unfinished.iter().filter(|_| list_streams) {
         println!("  {} ends at {}; the unfinished upload reaches {end}", stream.name, stream.tail.seq_num);
     }
 }

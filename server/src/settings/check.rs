@@ -43,14 +43,17 @@ impl Settings {
         }
         if self.auth == AuthChoice::Off && self.root_token.is_some() {
             return Err(
-                "a root token is set, but `auth` is off, so the token would have no effect. Remove one of them".into()
+                "a root token is set, but `auth` is off, so the token would have no effect. Remove one of them".into(),
             );
         }
         if self.data.as_os_str().is_empty() {
             return Err("data is empty, but must be the path of the data directory".to_owned());
         }
         if !(1..=TIER_FLUSH_SECS_MAX).contains(&self.tier_flush_secs) {
-            return Err(format!("tier-flush-secs is {}, but must be from 1 to {TIER_FLUSH_SECS_MAX}", self.tier_flush_secs));
+            return Err(format!(
+                "tier-flush-secs is {}, but must be from 1 to {TIER_FLUSH_SECS_MAX}",
+                self.tier_flush_secs
+            ));
         }
         if !(TIER_CHUNK_BYTES_MIN..=TIER_CHUNK_BYTES_MAX).contains(&self.tier_chunk_bytes) {
             return Err(format!(
@@ -67,16 +70,19 @@ impl Settings {
         if !(1..=CLASS_SHARDS_MAX).contains(&self.class_shards) {
             return Err(format!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards));
         }
-        if self.tier_strays_age_secs < STRAYS_AGE_SECS_MIN {
+        if self.tier_strays_age_secs < ORPHAN_AGE_SECS_MIN {
             return Err(format!(
-                "tier-orphan-age-secs is {}, but must be at least {STRAYS_AGE_SECS_MIN}, so that uploads in \
+                "tier-orphan-age-secs is {}, but must be at least {ORPHAN_AGE_SECS_MIN}, so that uploads in \
                  progress are not deleted",
                 self.tier_strays_age_secs
             ));
         }
         self.check_bounds()?;
-        if self.front_bytes_max < FRONT_BYTES_MIN {
-            return Err(format!("worker-bytes-max is {}, but must be at least {FRONT_BYTES_MIN}", self.front_bytes_max));
+        if self.front_bytes_max < WORKER_BYTES_MIN {
+            return Err(format!(
+                "worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}",
+                self.front_bytes_max
+            ));
         }
         Ok(())
     }
@@ -91,18 +97,20 @@ impl Settings {
 
     fn check_peer_listen(&self) -> Result<(), String> {
         if self.requires_tokens() && self.root_token.get().is_none() {
-            return Err("access tokens are required, so all nodes of the cluster need the same root token. Set it with \
+            return Err(
+                "access tokens are required, so all nodes of the cluster need the same root token. Set it with \
              --root-token-file"
-                .to_owned());
+                    .to_owned(),
+            );
         }
         Ok(())
     }
 
     fn check_join(&self) -> Result<(), String> {
         let has_secret = JoinSecret::read(&self.join_secret_file)?.is_some();
-        let why = match self.peer_listen.get() {
+        let requirement = match self.peer_listen.get() {
             _ if self.join.is_empty() => return Ok(()),
-            _ if !matches!(self.joined().len(), 3 | 5) => "must list three or five nodes, including this one",
+            _ if !matches!(self.join_addresses().len(), 3 | 5) => "must list three or five nodes, including this one",
             None => "requires --peer-listen with the address of this node",
             Some(address) if self.peer_listen.is_resolved() && !address.ip().is_loopback() && !has_secret => {
                 "requires --join-secret-file with the same secret on all nodes, so that no other host can pose \
@@ -110,7 +118,7 @@ impl Settings {
             }
             Some(_) => return Ok(()),
         };
-        Err(format!("join is `{}`, but {why}", self.join))
+        Err(format!("join is `{}`, but {requirement}", self.join))
     }
 
     /// Checks the engine's limits early. The engine itself would check them only after the port is bound.
@@ -153,16 +161,14 @@ impl Settings {
             return Err("tls-self-signed cannot be combined with tls-cert and tls-key. Use one or the other".to_owned());
         }
         if !self.tls_client_ca.as_os_str().is_empty() && !self.has_tls() {
-            return Err(
-                "tls-client-ca requires TLS. Set tls-cert and tls-key".to_owned()
-            );
+            return Err("tls-client-ca requires TLS. Set tls-cert and tls-key".to_owned());
         }
         Ok(())
     }
 }
 
 /// Enough for several request bodies and reads of the maximum size at once.
-pub(crate) const FRONT_BYTES_MIN: ByteSize = ByteSize(32 << 20);
+pub(crate) const WORKER_BYTES_MIN: ByteSize = ByteSize(32 << 20);
 /// Maximum number of workers, and of shards.
 const THREADS_MAX: u16 = 256;
 /// The engine's minimum segment size.
@@ -176,4 +182,4 @@ const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);
 /// 30 days. A longer delay would defeat the purpose of a tier.
 const TIER_FLUSH_SECS_MAX: u64 = 30 * 86_400;
 /// Within this time, a leader must have committed the chunks that it uploaded, or have lost its leadership.
-const STRAYS_AGE_SECS_MIN: u64 = 300;
+const ORPHAN_AGE_SECS_MIN: u64 = 300;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{File, LOG_DEFAULT};
+use super::{File, LOG_FILTER_DEFAULT};
 
 /// Reads and parses a settings file.
 ///
@@ -12,17 +12,18 @@ use super::{File, LOG_DEFAULT};
 pub(super) fn read_file(path: &Path) -> Result<File, String> {
     let text =
         std::fs::read_to_string(path).map_err(|e| format!("cannot read the settings file {}: {e}", path.display()))?;
-    toml::from_str(&text).map_err(|e| format!("invalid settings file {}: {}", path.display(), said(&e, &text)))
+    toml::from_str(&text)
+        .map_err(|e| format!("invalid settings file {}: {}", path.display(), describe_parse_error(&e, &text)))
 }
 
 /// Describes a parse error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
-fn said(error: &toml::de::Error, text: &str) -> String {
+fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
     let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return error.message().to_owned() };
     let index = before.matches('\n').count();
     let key = text.lines().nth(index).and_then(|line| line.split('=').next()).unwrap_or_default();
     let is_secret = key.trim().trim_matches(['"', '\'']) == "root-token";
-    let why = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
-    format!("line {}: {why}", index + 1)
+    let reason = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
+    format!("line {}: {reason}", index + 1)
 }
 
 /// The settings file as it was read at start-up.
@@ -32,20 +33,20 @@ pub(crate) struct SettingsFile {
     /// Every key, with its value in TOML syntax if the file sets it.
     pub(super) texts: Vec<(&'static str, Option<String>)>,
     /// True if neither a flag nor an environment variable overrides the file's log filter.
-    pub(super) is_log_ours: bool,
+    pub(super) controls_log_filter: bool,
 }
 
 /// The result of reloading the settings file.
-pub(crate) struct ReadAgain {
+pub(crate) struct ReloadedSettings {
     /// The new log filter, unless a flag or an environment variable overrides it.
-    pub(crate) log: Option<String>,
+    pub(crate) log_filter: Option<String>,
     /// The other keys whose values have changed since start-up.
     pub(crate) changed: Vec<&'static str>,
 }
 
 impl SettingsFile {
     /// Returns whether the file sets this key.
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn has_key(&self, name: &str) -> bool {
         self.texts.iter().any(|(key, value)| *key == name && value.is_some())
     }
 
@@ -59,12 +60,12 @@ impl SettingsFile {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is invalid.
-    pub(crate) fn read_again(&self) -> Result<ReadAgain, String> {
+    pub(crate) fn reload(&self) -> Result<ReloadedSettings, String> {
         let file = read_file(&self.path)?;
         let pairs = self.texts.iter().zip(file.texts());
         let changed =
             pairs.filter(|(before, now)| before.0 != "log" && **before != *now).map(|(_, now)| now.0).collect();
-        let log = self.is_log_ours.then(|| file.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()));
-        Ok(ReadAgain { log, changed })
+        let log_filter = self.controls_log_filter.then(|| file.log.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()));
+        Ok(ReloadedSettings { log_filter, changed })
     }
 }

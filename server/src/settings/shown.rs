@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::access::root_setting::{RootToken, RootTokenFile};
 use crate::admission::setting::NameLimits;
-use crate::http::origin::Origins;
+use crate::http::origin::AllowedOrigins;
 use crate::listen_address::{ListenAddress, PeerListen};
 use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
@@ -83,7 +83,7 @@ to_toml_quoted! {
     ByteSize => |b| b.to_string();
     PathBuf => |p| p.display().to_string();
     NameLimits => |l| l.to_string();
-    Origins => |o| o.to_string();
+    AllowedOrigins => |o| o.to_string();
     DriverChoice => |d| format!("{d:?}").to_lowercase();
     StorageClass => |class| format!("{class:?}").to_lowercase();
     TierCompression => |c| format!("{c:?}").to_lowercase();

@@ -13,11 +13,11 @@ pub(super) fn unknown_variables(
     let mut warnings = Vec::new();
     for (name, value) in variables {
         let Some(name) = name.to_str().filter(|name| name.starts_with(PREFIX)) else { continue };
-        if known.contains(&name) || OF_OTHERS.contains(&name) || is_of_kubernetes(name, &value) {
+        if known.contains(&name) || DEVELOPMENT_VARIABLES.contains(&name) || is_kubernetes_variable(name, &value) {
             continue;
         }
-        let nearest = known.iter().map(|known| (distance(name, known), known)).min();
-        let hint = match nearest.filter(|(distance, known)| *distance <= distance_max(name, known)) {
+        let nearest = known.iter().map(|known| (edit_distance(name, known), known)).min();
+        let hint = match nearest.filter(|(distance, known)| *distance <= typo_distance_max(name, known)) {
             Some((_, known)) => format!(": did you mean {known}?"),
             None => "; see `millrace serve --help` for the valid names".to_owned(),
         };
@@ -28,26 +28,26 @@ pub(super) fn unknown_variables(
 }
 
 /// Recognizes the variables that Kubernetes injects into every container for a service named `millrace`.
-fn is_of_kubernetes(name: &str, value: &OsStr) -> bool {
+fn is_kubernetes_variable(name: &str, value: &OsStr) -> bool {
     let is_address = value.to_str().is_some_and(|value| value.starts_with("tcp://") || value.starts_with("udp://"));
     name.starts_with("MILLRACE_SERVICE_")
         || (name.starts_with("MILLRACE_PORT") && (is_address || name.contains("_TCP_")))
 }
 
 /// Returns a warning if users other than the owner can access a file that holds a secret.
-pub(super) fn readable_by_others(what: &str, path: &Path) -> Option<String> {
+pub(super) fn readable_by_others(setting: &str, path: &Path) -> Option<String> {
     // A missing file is reported elsewhere.
     let mode = std::fs::metadata(path).ok()?.mode() & 0o7777;
     (mode & 0o077 != 0).then(|| {
         let path = path.display();
         format!(
-            "{what} {path} holds a secret, but other users can access it (mode {mode:04o}). Run: chmod 600 {path}"
+            "{setting} {path} holds a secret, but other users can access it (mode {mode:04o}). Run: chmod 600 {path}"
         )
     })
 }
 
 /// Returns the Levenshtein distance between two names.
-fn distance(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (i, a) in one.bytes().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], i + 1);
@@ -62,23 +62,23 @@ fn distance(one: &str, other: &str) -> usize {
 
 /// Returns the largest edit distance that counts as a typo. It grows with the length, because three edits turn any
 /// three-letter word into any other.
-fn distance_max(one: &str, other: &str) -> usize {
-    (one.len().max(other.len()) - PREFIX.len()) / CHARACTERS_PER_SLIP
+fn typo_distance_max(one: &str, other: &str) -> usize {
+    (one.len().max(other.len()) - PREFIX.len()) / CHARACTERS_PER_TYPO
 }
 
 /// The prefix of Millrace's environment variables.
 const PREFIX: &str = "MILLRACE_";
 /// One typo is tolerated for this many characters.
-const CHARACTERS_PER_SLIP: usize = 4;
+const CHARACTERS_PER_TYPO: usize = 4;
 /// Variables that the project's tests and build read.
-const OF_OTHERS: [&str; 4] = ["MILLRACE_BIN", "MILLRACE_COMMIT", "MILLRACE_FAULTS", "MILLRACE_FAULTS_BIN"];
+const DEVELOPMENT_VARIABLES: [&str; 4] = ["MILLRACE_BIN", "MILLRACE_COMMIT", "MILLRACE_FAULTS", "MILLRACE_FAULTS_BIN"];
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_that_nobody_reads_is_named_with_the_nearest_that_somebody_does() {
+    fn unknown_variable_is_reported_with_a_suggestion() {
         let variables = [
             ("MILLRACE_LISEN", "8080"),
             ("MILLRACE_LISTEN", "8080"),
@@ -92,42 +92,43 @@ mod tests {
         let warnings = unknown_variables(variables.into_iter(), &["MILLRACE_LISTEN", "MILLRACE_LOG"]);
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            warnings[0].contains("variable MILLRACE_LISEN is ignored") && warnings[0].contains("did you mean MILLRACE_LISTEN?")
+            warnings[0].contains("variable MILLRACE_LISEN is ignored")
+                && warnings[0].contains("did you mean MILLRACE_LISTEN?")
         );
         assert!(warnings[1].contains("MILLRACE_SOMETHING_ELSE") && !warnings[1].contains("did you mean"));
     }
 
     #[test]
-    fn a_hint_is_given_for_a_slip_and_not_for_another_word() {
+    fn only_typos_get_a_suggestion() {
         let known = ["MILLRACE_LOG", "MILLRACE_DATA", "MILLRACE_DRIVER", "MILLRACE_LOG_FORMAT", "MILLRACE_TLS_KEY"];
         let warning = |name: &str| {
             let variables = [(name.into(), "x".into())];
             unknown_variables(variables.into_iter(), &known).pop()
         };
-        for (name, meant) in [
+        for (name, suggestion) in [
             ("MILLRACE_DATE", "MILLRACE_DATA"),
             ("MILLRACE_LOGS", "MILLRACE_LOG"),
             ("MILLRACE_DRVER", "MILLRACE_DRIVER"),
             ("MILLRACE_LOGFORMATS", "MILLRACE_LOG_FORMAT"),
         ] {
             let warning = warning(name).expect("an unknown variable");
-            assert!(warning.ends_with(&format!(": did you mean {meant}?")), "{warning}");
+            assert!(warning.ends_with(&format!(": did you mean {suggestion}?")), "{warning}");
         }
         for name in ["MILLRACE_BAG", "MILLRACE_", "MILLRACE_DIR", "MILLRACE_URL", "MILLRACE_FLY_KEY"] {
             let warning = warning(name).expect("an unknown variable");
             assert!(!warning.contains("did you mean"), "{warning}");
         }
-        for name in OF_OTHERS {
+        for name in DEVELOPMENT_VARIABLES {
             assert_eq!(warning(name), None);
         }
     }
 
     #[test]
-    fn names_are_as_far_apart_as_they_differ() {
+    fn edit_distance_counts_insertions_deletions_and_substitutions() {
         for (one, other, expected) in
             [("", "", 0), ("abc", "abc", 0), ("abc", "ac", 1), ("abc", "axc", 1), ("", "abc", 3)]
         {
-            assert_eq!(distance(one, other), expected, "{one} {other}");
+            assert_eq!(edit_distance(one, other), expected, "{one} {other}");
         }
     }
 }

@@ -9,7 +9,7 @@ use clap::ValueEnum;
 
 use crate::access::root_setting::{RootToken, RootTokenFile};
 use crate::admission::setting::NameLimits;
-use crate::http::origin::Origins;
+use crate::http::origin::AllowedOrigins;
 use crate::listen_address::{ListenAddress, PeerListen};
 use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
@@ -42,13 +42,13 @@ impl ParseSetting for PathBuf {
 
 impl ParseSetting for String {
     fn read(raw: &OsStr) -> Result<Self, String> {
-        Ok(text(raw)?.to_owned())
+        Ok(as_utf8(raw)?.to_owned())
     }
 }
 
 impl ParseSetting for bool {
     fn read(raw: &OsStr) -> Result<Self, String> {
-        let text = text(raw)?.trim().to_ascii_lowercase();
+        let text = as_utf8(raw)?.trim().to_ascii_lowercase();
         match text.as_str() {
             "true" | "yes" | "on" | "1" => Ok(true),
             "false" | "no" | "off" | "0" => Ok(false),
@@ -60,7 +60,7 @@ impl ParseSetting for bool {
 macro_rules! whole_numbers {
     ($($type:ty)+) => { $(impl ParseSetting for $type {
         fn read(raw: &OsStr) -> Result<Self, String> {
-            let text = text(raw)?.trim();
+            let text = as_utf8(raw)?.trim();
             text.parse().map_err(|_| format!("it must be a whole number from 0 to {}", Self::MAX))
         }
     })+ };
@@ -70,7 +70,7 @@ whole_numbers!(u8 u16 u64 usize);
 macro_rules! choices {
     ($($type:ty)+) => { $(impl ParseSetting for $type {
         fn read(raw: &OsStr) -> Result<Self, String> {
-            let text = text(raw)?.trim();
+            let text = as_utf8(raw)?.trim();
             ValueEnum::from_str(text, true).map_err(|_| format!("it must be one of {}", Self::choices().join(", ")))
         }
 
@@ -85,24 +85,24 @@ choices!(DriverChoice StorageClass TierCompression AuthChoice LogFormat PeerComp
 macro_rules! parse_with_from_str {
     ($($type:ty)+) => { $(impl ParseSetting for $type {
         fn read(raw: &OsStr) -> Result<Self, String> {
-            parse(text(raw)?)
+            parse(as_utf8(raw)?)
         }
     })+ };
 }
-parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits Origins RootTokenFile);
+parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits AllowedOrigins RootTokenFile);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;
 
     fn read(raw: &OsStr) -> Result<Self, String> {
-        parse(text(raw)?)
+        parse(as_utf8(raw)?)
     }
 }
 
 fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|why: T::Err| why.to_string())
+    text.parse().map_err(|error: T::Err| error.to_string())
 }
 
-fn text(raw: &OsStr) -> Result<&str, String> {
+fn as_utf8(raw: &OsStr) -> Result<&str, String> {
     raw.to_str().ok_or_else(|| "it must be text in UTF-8".to_owned())
 }

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::json::{self, BasinResource, Resources, StreamResource};
+use api::json::{self, BasinResource, ResourceSpec, StreamResource};
 use engine::event::{BasinInfo, Provision};
 use model::{Failure, Rejected, Unavailable};
 use tokio::time::{Instant, sleep};
@@ -18,32 +18,32 @@ use crate::resource::basins::ensure_basin;
 use crate::resource::join_all;
 use crate::resource::streams::ensure_stream;
 use crate::router::Router;
-use crate::store::By;
+use crate::store::AuthorizedClient;
 
 /// A parsed and validated init file.
 #[derive(Debug)]
 pub(crate) struct InitFile {
     path: PathBuf,
-    resources: Resources,
+    resources: ResourceSpec,
 }
 
 /// The numbers of resources that applying an init file created, updated and left unchanged.
 #[derive(Debug)]
-pub(crate) struct Applied {
+pub(crate) struct InitSummary {
     path: PathBuf,
     created: usize,
     updated: usize,
     unchanged: usize,
 }
 
-impl fmt::Display for Applied {
+impl fmt::Display for InitSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { path, created, updated, unchanged } = self;
         write!(f, "init file {}: {created} created, {updated} updated, {unchanged} unchanged", path.display())
     }
 }
 
-impl Applied {
+impl InitSummary {
     fn count(&mut self, provision: Provision) {
         match provision {
             Provision::Created => self.created += 1,
@@ -71,7 +71,7 @@ impl InitFile {
             return Err(format!("the init file {} is larger than {FILE_BYTES_MAX} bytes", path.display()));
         }
         let resources = json::parse_resources(&bytes)
-            .map_err(|why| format!("the init file {} is not valid: {why}", path.display()))?;
+            .map_err(|error| format!("the init file {} is not valid: {error}", path.display()))?;
         Ok(Some(Self { path: path.to_owned(), resources }))
     }
 
@@ -80,50 +80,53 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator that names the resource that failed, and the reason.
-    pub(crate) async fn apply(self, store: By<'_>, router: &Router) -> Result<Applied, String> {
+    pub(crate) async fn apply(self, store: AuthorizedClient<'_>, router: &Router) -> Result<InitSummary, String> {
         let Self { path, resources } = self;
-        let mut applied = Applied { path, created: 0, updated: 0, unchanged: 0 };
+        let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
-            if let Err((what, why)) = apply_basin(store, router, basin, &mut applied).await {
-                return Err(format!("cannot create or update {what} from the init file {}: {why}", applied.path.display()));
+            if let Err((resource, error)) = apply_basin(store, router, basin, &mut summary).await {
+                return Err(format!(
+                    "cannot create or update {resource} from the init file {}: {error}",
+                    summary.path.display()
+                ));
             }
         }
-        Ok(applied)
+        Ok(summary)
     }
 }
 
 /// A description of the resource that could not be applied, and the failure.
-type Refused = (String, Failure);
+type ApplyError = (String, Failure);
 
 async fn apply_basin(
-    store: By<'_>,
+    store: AuthorizedClient<'_>,
     router: &Router,
     basin: BasinResource,
-    applied: &mut Applied,
-) -> Result<(), Refused> {
+    summary: &mut InitSummary,
+) -> Result<(), ApplyError> {
     let BasinResource { name, config, streams } = basin;
-    let ensured = once_deleted(|| ensure_basin(store, router, name.clone(), config.clone())).await;
-    let (basin, provision) = ensured.map_err(|why| (format!("basin `{name}`"), why))?;
-    applied.count(provision);
-    for some in streams.chunks(STREAMS_AT_ONCE_MAX) {
-        let asked = some.iter().map(|stream| Box::pin(apply_stream(store, router, &basin, stream))).collect();
-        for provision in join_all(asked).await {
-            applied.count(provision?);
+    let ensured = with_retries(|| ensure_basin(store, router, name.clone(), config.clone())).await;
+    let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
+    summary.count(provision);
+    for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
+        let requests = batch.iter().map(|stream| Box::pin(apply_stream(store, router, &basin, stream))).collect();
+        for provision in join_all(requests).await {
+            summary.count(provision?);
         }
     }
     Ok(())
 }
 
 async fn apply_stream(
-    store: By<'_>,
+    store: AuthorizedClient<'_>,
     router: &Router,
     basin: &BasinInfo,
     stream: &StreamResource,
-) -> Result<Provision, Refused> {
+) -> Result<Provision, ApplyError> {
     let StreamResource { name, config } = stream;
-    match once_deleted(|| ensure_stream(store, router, basin, name.clone(), config)).await {
+    match with_retries(|| ensure_stream(store, router, basin, name.clone(), config)).await {
         Ok((_, provision)) => Ok(provision),
-        Err(why) => Err((format!("stream `{name}` of basin `{}`", basin.name), why)),
+        Err(error) => Err((format!("stream `{name}` of basin `{}`", basin.name), error)),
     }
 }
 
@@ -132,20 +135,22 @@ async fn apply_stream(
 /// - A resource of that name is still being deleted, possibly since the previous run. These retries time out.
 /// - The group has no leader. These retries never time out, because the nodes of a starting cluster wait for each
 ///   other.
-async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
-    let until = Instant::now() + DELETION_TIME_MAX;
+async fn with_retries<T>(request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    let deadline = Instant::now() + DELETION_TIMEOUT;
     loop {
-        match ask().await {
+        match request().await {
             Err(Failure::Rejected(Rejected::BasinDeleting(_) | Rejected::StreamDeleting(..)))
-                if Instant::now() < until =>
+                if Instant::now() < deadline =>
             {
-                sleep(DELETION_LOOK).await;
+                sleep(RETRY_INTERVAL).await;
             }
-            Err(Failure::Unavailable(Unavailable::NotLeading | Unavailable::Unheard | Unavailable::Draining)) => {
+            Err(Failure::Unavailable(
+                Unavailable::NotLeader | Unavailable::LeaderUnreachable | Unavailable::Draining,
+            )) => {
                 tracing::info!("waiting for a quorum to apply the init file");
-                sleep(DELETION_LOOK).await;
+                sleep(RETRY_INTERVAL).await;
             }
-            answered => return answered,
+            result => return result,
         }
     }
 }
@@ -153,8 +158,8 @@ async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T,
 /// Maximum size of an init file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of streams that are applied concurrently.
-const STREAMS_AT_ONCE_MAX: usize = 64;
+const CONCURRENT_STREAMS_MAX: usize = 64;
 /// Time to wait for a pending deletion before the start fails.
-const DELETION_TIME_MAX: Duration = Duration::from_secs(10);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between retries.
-const DELETION_LOOK: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
 use crate::health::readiness;
-use crate::http::origin::Doorway;
+use crate::http::origin::OriginPolicy;
 use crate::route::Route;
 use crate::settings::Settings;
 use crate::{clock, metrics, process};
@@ -155,7 +155,7 @@ impl Server {
         hold_time: Duration,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
         let (parts, mut body) = request.into_parts();
-        if let Some(response) = self.respond_at_once(&parts) {
+        if let Some(response) = self.respond_immediately(&parts) {
             return Ok(response);
         }
         // Closing a socket with unread data resets the connection, which can destroy the response.
@@ -172,17 +172,17 @@ impl Server {
     }
 
     /// Returns the response to a health check, a metrics scrape, or a request from a forbidden origin.
-    fn respond_at_once(&self, parts: &Parts) -> Option<Response<Full<Bytes>>> {
+    fn respond_immediately(&self, parts: &Parts) -> Option<Response<Full<Bytes>>> {
         let settings = &self.settings;
         let is_loopback = settings.listen.ip().is_loopback();
-        let origins = Doorway::new(settings.requires_tokens(), is_loopback, false, settings.cors_origin.clone());
-        if let Err(error) = origins.admit(parts) {
+        let origins = OriginPolicy::new(settings.requires_tokens(), is_loopback, false, settings.cors_origin.clone());
+        if let Err(error) = origins.check(parts) {
             return Some(error_response(&error));
         }
         let route = Route::parse(parts.uri.path()).filter(|_| matches!(parts.method, Method::GET | Method::HEAD))?;
         if route == Route::Live {
             Some(response(StatusCode::OK, "text/plain", "OK".to_owned()))
-        } else if route == Route::Scrape {
+        } else if route == Route::Metrics {
             Some(response(StatusCode::OK, "text/plain; version=0.0.4", self.metrics()))
         } else if matches!(route, Route::Health | Route::Ready | Route::CaughtUp) {
             Some(response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", self.status() + "\n"))
@@ -200,7 +200,7 @@ impl Server {
     fn metrics(&self) -> String {
         let mut page = metrics::render_build_info();
         readiness::render(&mut page, false);
-        if self.settings.opens_metrics() {
+        if self.settings.serves_metrics_without_auth() {
             process::render(&mut page);
         }
         page

@@ -9,56 +9,56 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::init::{Applied, InitFile};
+use super::init::{InitFile, InitSummary};
 use super::listener::StartupListener;
-use super::root::{self, LogRoot};
-use super::root_out::RootOut;
-use crate::access::{Access, Gate};
+use super::root::{self, RootTokenOutcome};
+use super::root_out::RootTokenOutput;
+use crate::access::{Access, Authenticator};
 use crate::router::Router;
-use crate::store::Store;
+use crate::store::ShardClient;
 
 /// The results of the start-up tasks.
 #[derive(Default)]
-pub(crate) struct Made {
+pub(crate) struct StartupOutcome {
     /// The action taken on the stored root token.
-    pub(crate) root: LogRoot,
+    pub(crate) root: RootTokenOutcome,
     /// The result of applying the init file, if there is one.
-    pub(crate) applied: Option<Applied>,
+    pub(crate) init_summary: Option<InitSummary>,
 }
 
 /// The message to the main thread: the results of the start-up tasks, or the reason why the server cannot start.
-pub(crate) type Prepared = Result<Made, String>;
+pub(crate) type StartupResult = Result<StartupOutcome, String>;
 
 /// One worker's side of the start-up barrier.
-pub(crate) enum Ready {
+pub(crate) enum StartupBarrier {
     /// Worker 0, which runs the start-up tasks.
-    First(watch::Sender<bool>, mpsc::Sender<Prepared>, ToMake, StartupListener),
+    First(watch::Sender<bool>, mpsc::Sender<StartupResult>, StartupTasks, StartupListener),
     /// Any other worker, which waits for worker 0.
     Other(watch::Receiver<bool>),
 }
 
 /// The inputs of the start-up tasks.
-pub(crate) struct ToMake {
+pub(crate) struct StartupTasks {
     /// The basins and streams to create.
     pub(crate) init: Option<InitFile>,
     /// The destination for a root token, if one is generated.
-    pub(crate) root_out: RootOut,
+    pub(crate) root_token_output: RootTokenOutput,
     /// The file in which an earlier start may have left a root token.
-    pub(crate) root_leftover: PathBuf,
+    pub(crate) previous_root_token_file: PathBuf,
 }
 
-impl Ready {
+impl StartupBarrier {
     /// Creates the barrier for `count` workers, and the channel on which the main thread receives the result.
     #[must_use]
-    pub(crate) fn of_fronts(
+    pub(crate) fn for_workers(
         count: usize,
-        to_make: ToMake,
+        tasks: StartupTasks,
         startup: StartupListener,
-    ) -> (Vec<Self>, mpsc::Receiver<Prepared>) {
+    ) -> (Vec<Self>, mpsc::Receiver<StartupResult>) {
         let (ready, others) = watch::channel(false);
-        let (prepared, told) = mpsc::channel();
+        let (prepared, result_receiver) = mpsc::channel();
         let others = (1..count).map(|_| Self::Other(others.clone()));
-        (std::iter::once(Self::First(ready, prepared, to_make, startup)).chain(others).collect(), told)
+        (std::iter::once(Self::First(ready, prepared, tasks, startup)).chain(others).collect(), result_receiver)
     }
 
     /// Returns whether this barrier belongs to worker 0.
@@ -71,10 +71,10 @@ impl Ready {
     }
 
     /// Waits until connections may be accepted. Returns false if the start-up failed and the process is exiting.
-    pub(crate) async fn pass(self, store: &Store, gate: &Gate, router: &Router) -> bool {
+    pub(crate) async fn wait(self, store: &ShardClient, authenticator: &Authenticator, router: &Router) -> bool {
         match self {
-            Self::First(ready, prepared, to_make, startup) => {
-                let result = prepare(store, gate, router, to_make).await;
+            Self::First(ready, prepared, tasks, startup) => {
+                let result = run_tasks(store, authenticator, router, tasks).await;
                 startup.stop().await;
                 let is_ready = result.is_ok();
                 if is_ready {
@@ -90,30 +90,38 @@ impl Ready {
 }
 
 /// Waits for the result of the start-up tasks. Returns `None` if a shutdown is requested first.
-pub(crate) fn made_unless(asked: &mpsc::Receiver<()>, prepared: &mpsc::Receiver<Prepared>) -> Option<Prepared> {
+pub(crate) fn wait_for_startup(
+    shutdown: &mpsc::Receiver<()>,
+    prepared: &mpsc::Receiver<StartupResult>,
+) -> Option<StartupResult> {
     loop {
-        match prepared.recv_timeout(SIGNAL_LOOK) {
+        match prepared.recv_timeout(SHUTDOWN_POLL_INTERVAL) {
             Ok(prepared) => return Some(prepared),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
                 return Some(Err("worker 0 exited before start-up was complete".to_owned()));
             }
-            Err(mpsc::RecvTimeoutError::Timeout) if asked.try_recv().is_ok() => return None,
+            Err(mpsc::RecvTimeoutError::Timeout) if shutdown.try_recv().is_ok() => return None,
             Err(mpsc::RecvTimeoutError::Timeout) => {}
         }
     }
 }
 
-async fn prepare(store: &Store, gate: &Gate, router: &Router, to_make: ToMake) -> Prepared {
+async fn run_tasks(
+    store: &ShardClient,
+    authenticator: &Authenticator,
+    router: &Router,
+    tasks: StartupTasks,
+) -> StartupResult {
     // The root token comes first, because its first reply guarantees that the log's contents have been published.
-    let store = store.by(&Access::OURS);
-    let root = root::prepare(store, router, gate, &to_make.root_out).await?;
-    root::remove_dead(gate, &root, &to_make.root_leftover);
-    let applied = match to_make.init {
+    let store = store.authorized(&Access::INTERNAL);
+    let root = root::reconcile(store, router, authenticator, &tasks.root_token_output).await?;
+    root::remove_stale_file(authenticator, &root, &tasks.previous_root_token_file);
+    let init_summary = match tasks.init {
         Some(init) => Some(init.apply(store, router).await?),
         None => None,
     };
-    Ok(Made { root, applied })
+    Ok(StartupOutcome { root, init_summary })
 }
 
 /// Interval between checks for a shutdown request. A start-up that is faster than this always completes.
-const SIGNAL_LOOK: Duration = Duration::from_secs(2);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(2);

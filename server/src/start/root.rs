@@ -7,12 +7,12 @@ use std::sync::Arc;
 use engine::event::{LastAdministrator, Op};
 use model::{AccessToken, BasinId, Failure, NamePrefix, Scope, SecretHash, TokenId};
 
-use super::root_out::{self, Kept, RootOut};
+use super::root_out::{self, RootTokenOutput, SavedRootToken};
 use crate::access::secret::{self, Secret};
-use crate::access::{Gate, ROOT_ID};
+use crate::access::{Authenticator, ROOT_ID};
 use crate::clock::now_ms;
 use crate::router::Router;
-use crate::store::By;
+use crate::store::AuthorizedClient;
 
 /// Returns a token that has every permission and never expires.
 #[must_use]
@@ -30,18 +30,18 @@ pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken 
 
 /// Returns the root token for a secret from the settings.
 #[must_use]
-pub(crate) fn of_settings(secret: &str) -> AccessToken {
+pub(crate) fn from_settings(secret: &str) -> AccessToken {
     root_token(secret::hash(secret.as_bytes()), 0)
 }
 
 /// The action that start-up took on the root token that is stored in the log.
 #[derive(Default)]
-pub(crate) enum LogRoot {
+pub(crate) enum RootTokenOutcome {
     /// No action: a root token exists, or none is needed.
     #[default]
-    AsItWas,
+    Unchanged,
     /// There was no root token, so one was generated.
-    Made(Kept),
+    Generated(SavedRootToken),
     /// The stored token was revoked, because the settings specify a different one. A lost or leaked token is now
     /// useless.
     Revoked,
@@ -58,58 +58,71 @@ pub(crate) enum LogRoot {
 /// # Errors
 ///
 /// A message for the operator, if a new token cannot be stored durably.
-pub(crate) async fn prepare(store: By<'_>, router: &Router, gate: &Gate, out: &RootOut) -> Result<LogRoot, String> {
+pub(crate) async fn reconcile(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    authenticator: &Authenticator,
+    output: &RootTokenOutput,
+) -> Result<RootTokenOutcome, String> {
     // The shard replies only after it has published all basins and tokens in its log.
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
-    let begun = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
-    store.ask(router.metadata(), begun).await.map_err(|e| format!("cannot load the access tokens from shard 0: {e}"))?;
+    let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
+    store
+        .request(router.metadata_shard(), barrier)
+        .await
+        .map_err(|e| format!("cannot load the access tokens from shard 0: {e}"))?;
     let now_ms = now_ms();
-    if let Some(root) = gate.root() {
-        return Ok(revoke(store, router, gate, root).await);
+    if let Some(root) = authenticator.root() {
+        return Ok(revoke(store, router, authenticator, root).await);
     }
-    let has_root = gate.tokens().any(|token| token.is_administrator() && !token.is_expired(now_ms));
-    if has_root || !gate.is_required() {
-        return Ok(LogRoot::AsItWas);
+    let has_root = authenticator.tokens().any(|token| token.is_administrator() && !token.is_expired(now_ms));
+    if has_root || !authenticator.is_required() {
+        return Ok(RootTokenOutcome::Unchanged);
     }
     let secret = Secret::new().map_err(ToOwned::to_owned)?;
     let token = Arc::new(root_token(secret.hash(), now_ms));
     // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
-    let kept = out.keep(secret)?;
-    match store.ask(router.metadata(), Op::IssueToken { token, issuer: None }).await {
-        Ok(_) => Ok(LogRoot::Made(kept)),
+    let saved = output.save(secret)?;
+    match store.request(router.metadata_shard(), Op::IssueToken { token, issuer: None }).await {
+        Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
         Err(error) => {
-            kept.discard();
+            saved.discard();
             Err(format!("cannot store a root token: {error}"))
         }
     }
 }
 
 /// Removes the file of a previously generated root token that is no longer valid.
-pub(crate) fn remove_dead(gate: &Gate, root: &LogRoot, file: &Path) {
+pub(crate) fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenOutcome, file: &Path) {
     match root {
-        LogRoot::AsItWas | LogRoot::Made(_) | LogRoot::Revoked => {
-            root_out::remove_dead(file, |secret| gate.find(secret).is_some());
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) | RootTokenOutcome::Revoked => {
+            root_out::remove_stale_file(file, |secret| authenticator.find(secret).is_some());
         }
         // Keep the file, because the token becomes valid again if the settings stop specifying one.
-        LogRoot::NotRevoked(_) => {}
+        RootTokenOutcome::NotRevoked(_) => {}
     }
 }
 
-async fn revoke(store: By<'_>, router: &Router, gate: &Gate, root: &AccessToken) -> LogRoot {
-    match gate.tokens().named(&root.id) {
+async fn revoke(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    authenticator: &Authenticator,
+    root: &AccessToken,
+) -> RootTokenOutcome {
+    match authenticator.tokens().get_by_id(&root.id) {
         // If the settings have the same secret, the stored token stays valid.
-        Some(made) if made.secret != root.secret => {}
-        Some(_) | None => return LogRoot::AsItWas,
+        Some(stored) if stored.secret != root.secret => {}
+        Some(_) | None => return RootTokenOutcome::Unchanged,
     }
-    let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::MayGo };
-    match store.ask(router.metadata(), op).await {
+    let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::Revocable };
+    match store.request(router.metadata_shard(), op).await {
         Ok(_) => {
             tracing::warn!("revoked the generated root token, because the settings specify another");
-            LogRoot::Revoked
+            RootTokenOutcome::Revoked
         }
         Err(failure) => {
             tracing::error!(error = %failure, "failed to revoke the generated root token; it is rejected while the settings specify another");
-            LogRoot::NotRevoked(failure)
+            RootTokenOutcome::NotRevoked(failure)
         }
     }
 }

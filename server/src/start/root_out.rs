@@ -20,7 +20,7 @@ const STDOUT: &str = "-";
 
 /// The destination of a generated root token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RootOut {
+pub(crate) enum RootTokenOutput {
     /// The start-up banner on stdout.
     Banner,
     /// The default file in the data directory. An existing file holds an obsolete token, and is replaced.
@@ -30,26 +30,26 @@ pub(crate) enum RootOut {
 }
 
 /// A generated root token that the operator can retrieve.
-pub(crate) enum Kept {
+pub(crate) enum SavedRootToken {
     /// The banner prints the secret.
-    Shown(Secret),
+    Printed(Secret),
     /// The secret is in this file.
-    In(PathBuf),
+    InFile(PathBuf),
 }
 
-impl RootOut {
+impl RootTokenOutput {
     /// Returns the destination that the settings select.
     #[must_use]
-    pub(crate) fn of(settings: &Settings) -> Self {
-        let asked = &settings.root_token_out;
-        if asked.as_os_str() == STDOUT || (asked.as_os_str().is_empty() && io::stdout().is_terminal()) {
+    pub(crate) fn from_settings(settings: &Settings) -> Self {
+        let configured = &settings.root_token_out;
+        if configured.as_os_str() == STDOUT || (configured.as_os_str().is_empty() && io::stdout().is_terminal()) {
             return Self::Banner;
         }
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        if asked.as_os_str().is_empty() {
+        if configured.as_os_str().is_empty() {
             Self::DataDirectory(absolute(&settings.data.join(FILE)))
         } else {
-            Self::File(absolute(asked))
+            Self::File(absolute(configured))
         }
     }
 
@@ -62,13 +62,15 @@ impl RootOut {
         match self {
             Self::Banner | Self::DataDirectory(_) => Ok(()),
             Self::File(path) if path.parent().is_some_and(Path::is_dir) => Ok(()),
-            Self::File(path) => Err(format!("root-token-out is {}, but its parent directory does not exist", path.display())),
+            Self::File(path) => {
+                Err(format!("root-token-out is {}, but its parent directory does not exist", path.display()))
+            }
         }
     }
 
     /// Returns the file in the data directory where an earlier start may have left a token.
     #[must_use]
-    pub(crate) fn leftover(settings: &Settings) -> PathBuf {
+    pub(crate) fn default_file(settings: &Settings) -> PathBuf {
         settings.data.join(FILE)
     }
 
@@ -77,9 +79,9 @@ impl RootOut {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be written or must not be overwritten.
-    pub(crate) fn keep(&self, secret: Secret) -> Result<Kept, String> {
+    pub(crate) fn save(&self, secret: Secret) -> Result<SavedRootToken, String> {
         let path = match self {
-            Self::Banner => return Ok(Kept::Shown(secret)),
+            Self::Banner => return Ok(SavedRootToken::Printed(secret)),
             Self::DataDirectory(path) => {
                 // An earlier start may have crashed after writing the file and before storing the token.
                 match fs::remove_file(path) {
@@ -92,7 +94,7 @@ impl RootOut {
             Self::File(path) => path,
         };
         match write(path, secret.reveal()) {
-            Ok(()) => Ok(Kept::In(path.clone())),
+            Ok(()) => Ok(SavedRootToken::InFile(path.clone())),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(format!(
                 "cannot write the generated root token to {}: the file already exists. Move it away, or choose \
                  another file with --root-token-out",
@@ -103,12 +105,12 @@ impl RootOut {
     }
 }
 
-impl Kept {
+impl SavedRootToken {
     /// Deletes the saved secret, because its token was not activated.
     pub(crate) fn discard(self) {
         match self {
-            Self::Shown(_) => {}
-            Self::In(path) => {
+            Self::Printed(_) => {}
+            Self::InFile(path) => {
                 if let Err(error) = fs::remove_file(&path) {
                     tracing::warn!(path = %path.display(), %error, "failed to remove the file of an unused root token");
                 }
@@ -118,14 +120,14 @@ impl Kept {
 
     /// Returns the banner lines for the token.
     #[must_use]
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn banner_lines(&self) -> String {
         match self {
-            Self::Shown(secret) => format!(
+            Self::Printed(secret) => format!(
                 "# This root token is shown only once: store it safely. It has all permissions and does not expire.\n\
                  export S2_ACCESS_TOKEN={}\n",
                 secret.reveal()
             ),
-            Self::In(path) => format!(
+            Self::InFile(path) => format!(
                 "# The root token is in {}, readable only by this user. It has all permissions and does not expire.\n\
                  export S2_ACCESS_TOKEN=\"$(cat '{}')\"\n",
                 path.display(),
@@ -138,16 +140,16 @@ impl Kept {
 /// Removes a generated token file whose token is no longer valid, so that it does not mislead the operator.
 ///
 /// `is_known` returns whether a secret's hash belongs to a valid token.
-pub(crate) fn remove_dead(path: &Path, is_known: impl FnOnce(&SecretHash) -> bool) {
+pub(crate) fn remove_stale_file(path: &Path, is_known: impl FnOnce(&SecretHash) -> bool) {
     let Ok(text) = fs::read(path) else { return };
     let text = text.trim_ascii();
-    if !secret::looks_like_ours(text) || is_known(&secret::hash(text)) {
+    if !secret::has_millrace_format(text) || is_known(&secret::hash(text)) {
         return;
     }
-    let shown = path.display();
+    let display_path = path.display();
     match fs::remove_file(path) {
-        Ok(()) => tracing::warn!(path = %shown, "removed the file of a revoked root token"),
-        Err(error) => tracing::warn!(path = %shown, %error, "failed to remove the file of a revoked root token"),
+        Ok(()) => tracing::warn!(path = %display_path, "removed the file of a revoked root token"),
+        Err(error) => tracing::warn!(path = %display_path, %error, "failed to remove the file of a revoked root token"),
     }
 }
 
@@ -171,48 +173,49 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_kept_for_its_user_only_and_can_be_read_as_the_banner_says() {
+    fn secret_file_is_private_and_the_banner_command_reads_it() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("it's here");
-        let made = secret();
-        let text = made.reveal().to_owned();
-        let kept = RootOut::File(path.clone()).keep(made).expect("it is new");
+        let generated = secret();
+        let text = generated.reveal().to_owned();
+        let saved = RootTokenOutput::File(path.clone()).save(generated).expect("it is new");
         assert_eq!(fs::read_to_string(&path).expect("it is there"), format!("{text}\n"));
         assert_eq!(fs::metadata(&path).expect("it is there").permissions().mode() & 0o777, 0o600);
-        let export = kept.text().lines().last().expect("two lines").replace("export S2_ACCESS_TOKEN=", "printf %s ");
+        let export =
+            saved.banner_lines().lines().last().expect("two lines").replace("export S2_ACCESS_TOKEN=", "printf %s ");
         let read = std::process::Command::new("sh").arg("-c").arg(export).output().expect("a shell");
         assert_eq!(String::from_utf8(read.stdout), Ok(text));
-        kept.discard();
+        saved.discard();
         assert!(!path.exists());
     }
 
     #[test]
-    fn a_file_goes_only_when_it_holds_a_dead_token_of_ours() {
+    fn only_a_revoked_generated_token_file_is_removed() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join(FILE);
-        remove_dead(&path, |_| panic!("a missing file needs no look-up"));
-        let made = secret();
-        RootOut::DataDirectory(path.clone()).keep(made).map(|_| ()).expect("it is new");
+        remove_stale_file(&path, |_| panic!("a missing file needs no look-up"));
+        let generated = secret();
+        RootTokenOutput::DataDirectory(path.clone()).save(generated).map(|_| ()).expect("it is new");
         let text = fs::read_to_string(&path).expect("it is there");
         let hash = secret::hash(text.trim().as_bytes());
-        remove_dead(&path, |asked| *asked == hash);
+        remove_stale_file(&path, |candidate| *candidate == hash);
         assert!(path.exists(), "the token is valid");
-        remove_dead(&path, |_| false);
+        remove_stale_file(&path, |_| false);
         assert!(!path.exists());
         fs::write(&path, "a-root-token-of-the-operator").expect("it is written");
-        remove_dead(&path, |_| false);
+        remove_stale_file(&path, |_| false);
         assert!(path.exists(), "the server did not generate the token");
     }
 
     #[test]
-    fn only_what_is_ours_is_written_over() {
+    fn only_the_default_file_is_overwritten() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join(FILE);
         fs::write(&path, "mine").expect("it is written");
-        let why = RootOut::File(path.clone()).keep(secret()).err().expect("it is there");
-        assert!(why.contains("Move it away") && fs::read_to_string(&path).expect("it stays") == "mine", "{why}");
-        RootOut::DataDirectory(path.clone()).keep(secret()).map(|_| ()).expect("a leftover");
+        let error = RootTokenOutput::File(path.clone()).save(secret()).err().expect("it is there");
+        assert!(error.contains("Move it away") && fs::read_to_string(&path).expect("it stays") == "mine", "{error}");
+        RootTokenOutput::DataDirectory(path.clone()).save(secret()).map(|_| ()).expect("a leftover");
         assert!(fs::read_to_string(&path).expect("it is new").starts_with("mr_"));
-        assert!(RootOut::File(dir.path().join("no/where")).check().is_err());
+        assert!(RootTokenOutput::File(dir.path().join("no/where")).check().is_err());
     }
 }

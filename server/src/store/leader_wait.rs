@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     /// Returns the first of these rejections, in milliseconds, that is not retried.
-    fn gives_up_at(is_follow: bool, rejections_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
+    fn first_unretried_ms(is_follow: bool, rejections_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
         let (start, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
         rejections_ms.into_iter().find(|ms| !wait.should_retry(start + Duration::from_millis(*ms), is_follow))
     }
@@ -51,12 +51,16 @@ mod tests {
     #[test]
     fn an_idle_reader_survives_any_number_of_leader_changes() {
         let elections = (0..10).flat_map(|change| (0..500).step_by(20).map(move |ms| change * 36_000 + ms));
-        assert_eq!(gives_up_at(true, elections), None);
+        assert_eq!(first_unretried_ms(true, elections), None);
     }
 
     #[test]
     fn a_request_fails_when_no_leader_appears() {
-        assert_eq!(gives_up_at(true, (0..9000).step_by(20)), Some(3000));
-        assert_eq!(gives_up_at(false, (0..9000).step_by(1500)), Some(3000), "slow rejections do not extend the limit");
+        assert_eq!(first_unretried_ms(true, (0..9000).step_by(20)), Some(3000));
+        assert_eq!(
+            first_unretried_ms(false, (0..9000).step_by(1500)),
+            Some(3000),
+            "slow rejections do not extend the limit"
+        );
     }
 }

@@ -4,41 +4,41 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use engine::driver::Throttle;
-use tiering::bucket::{Bucket, InParts};
-use tiering::{Failure, create};
+use tiering::bucket::{Bucket, WritePacer};
+use tiering::{TierError, create};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::Threads;
+use super::TierRuntime;
 
 /// Uploads chunks on its own threads and connections, so that reads and journal writes never queue behind them.
-pub(super) struct Sender {
+pub(super) struct ChunkUploader {
     bucket: Bucket,
-    threads: Threads,
+    threads: TierRuntime,
 }
 
-impl Sender {
+impl ChunkUploader {
     /// Starts an uploader for `bucket`.
     pub(super) fn open(bucket: &Bucket) -> Result<Self, String> {
-        Ok(Self { bucket: bucket.reconnect()?, threads: Threads::start("tier-send", step_back)? })
+        Ok(Self { bucket: bucket.reconnect()?, threads: TierRuntime::start("tier-send", lower_thread_priority)? })
     }
 
     /// See [`create`].
-    pub(super) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), Failure> {
-        let parts = InParts(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
+    pub(super) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), TierError> {
+        let parts = WritePacer(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
         // Dropping the set cancels the upload if the caller stops waiting.
-        let (mut sending, bucket) = (JoinSet::new(), self.bucket.writing(parts));
+        let (mut sending, bucket) = (JoinSet::new(), self.bucket.with_write_pacer(parts));
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());
         let sent = sending.join_next().await.expect("one task was spawned");
-        sent.unwrap_or_else(|error| Err(Failure::NotNow(error.to_string())))
+        sent.unwrap_or_else(|error| Err(TierError::Unavailable(error.to_string())))
     }
 }
 
 /// Runs long work on a new low-priority thread. Returns `None` if the thread cannot be started or panics.
-pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub(super) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("tier-chunk".to_owned()).spawn(move || {
-        step_back();
+        lower_thread_priority();
         done.send(work())
     });
     thread.ok()?;
@@ -48,7 +48,7 @@ pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 /// Lowers the priority of the calling thread, if that is permitted.
 ///
 /// On Linux the nice value is per thread, and is inherited by the threads that it starts.
-fn step_back() {
+fn lower_thread_priority() {
     if let Ok(process) = rustix::process::getpriority_process(Some(rustix::process::getpid())) {
         let _ = rustix::process::setpriority_process(None, process + NICE);
     }

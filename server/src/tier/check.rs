@@ -2,7 +2,7 @@
 //!
 //! 1. Every bucket is probed for conditional writes, ranged reads and listings.
 //! 2. The tier bucket must not need more class shards than are configured. If it has no owner yet, a cluster may claim
-//!    it only after this node has compared its identity with the other nodes' ([`Trouble::confirm_place`]).
+//!    it only after this node has compared its identity with the other nodes' ([`TierHealth::confirm_bucket`]).
 //! 3. An Express bucket must carry the identity of this tier, so that two deployments never share a journal.
 //!
 //! The bucket's [`Gate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
@@ -11,37 +11,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiering::bucket::{Bucket, Unfit};
-use tiering::gate::Gate;
+use tiering::bucket::{Bucket, BucketCheckError};
+use tiering::gate::BucketGate;
 use tokio::sync::watch;
 
-use super::claim::Claim;
+use super::claim::TierClaim;
 use super::contents::class_shards_count;
 use crate::peers::identity::random;
-use crate::trouble::Trouble;
+use crate::trouble::TierHealth;
 
 /// The checks of one bucket.
 pub(super) struct BucketCheck {
     /// Bypasses the gate.
     pub(super) bucket: Bucket,
-    pub(super) gate: Gate,
+    pub(super) gate: BucketGate,
     /// The result of the latest probe, or `None` before the first one ends.
-    probed: watch::Sender<Option<Result<(), Unfit>>>,
-    trouble: Arc<Trouble>,
+    probed: watch::Sender<Option<Result<(), BucketCheckError>>>,
+    health: Arc<TierHealth>,
 }
 
 impl BucketCheck {
-    pub(super) fn new(bucket: Bucket, trouble: &Arc<Trouble>) -> Arc<Self> {
-        Arc::new(Self { bucket, gate: Gate::default(), probed: watch::Sender::new(None), trouble: Arc::clone(trouble) })
+    pub(super) fn new(bucket: Bucket, health: &Arc<TierHealth>) -> Arc<Self> {
+        Arc::new(Self {
+            bucket,
+            gate: BucketGate::default(),
+            probed: watch::Sender::new(None),
+            health: Arc::clone(health),
+        })
     }
 
     /// Returns the bucket for normal use.
     pub(super) fn gated(&self) -> Bucket {
-        self.bucket.behind(self.gate.clone())
+        self.bucket.with_gate(self.gate.clone())
     }
 
     /// Returns the result of the latest probe, or `None` before the first one ends.
-    pub(super) fn probe_result(&self) -> Option<Result<(), Unfit>> {
+    pub(super) fn probe_result(&self) -> Option<Result<(), BucketCheckError>> {
         self.probed.borrow().clone()
     }
 
@@ -55,7 +60,7 @@ impl BucketCheck {
         let check = &*self;
         let attempt = || async move {
             let result = check.probe_once(class_shards).await;
-            if let Err(Unfit::Unreachable(_)) = result {
+            if let Err(BucketCheckError::Unreachable(_)) = result {
                 check.probed.send_replace(Some(result.clone()));
             }
             result
@@ -70,7 +75,7 @@ impl BucketCheck {
         let check = &*self;
         let attempt = || async move {
             if check.bucket.owner().await.map_err(unavailable)?.is_none() {
-                check.trouble.place_confirmed().await;
+                check.health.bucket_confirmed().await;
             }
             Ok(())
         };
@@ -80,16 +85,17 @@ impl BucketCheck {
     }
 
     /// Completes the checks of an Express bucket and opens its gate. `tier` is the gated tier bucket.
-    pub(super) async fn admit_express(&self, claim: &Claim, tier: &Bucket) {
+    pub(super) async fn admit_express(&self, claim: &TierClaim, tier: &Bucket) {
         self.probe_passed().await;
         let attempt = || async move {
             // A server that was started with the wrong tier must not mark the bucket.
-            claim.hold(tier).await.map_err(unavailable)?;
-            let identity = self.trouble.place().ok_or_else(|| unavailable("the tier's identity is unknown"))?;
-            if self.bucket.place(&identity).await.map_err(unavailable)? == identity {
+            claim.check_cached(tier).await.map_err(unavailable)?;
+            let identity =
+                self.health.bucket_identity().ok_or_else(|| unavailable("the tier's identity is unknown"))?;
+            if self.bucket.location_id(&identity).await.map_err(unavailable)? == identity {
                 return Ok(());
             }
-            Err(Unfit::Lies(
+            Err(BucketCheckError::Incompatible(
                 "the Express bucket belongs to another tier. Use a separate bucket or prefix for each deployment; if \
                  the other deployment no longer exists, delete all objects under this prefix"
                     .to_owned(),
@@ -100,18 +106,18 @@ impl BucketCheck {
         }
     }
 
-    async fn probe_once(&self, class_shards: Option<u8>) -> Result<(), Unfit> {
+    async fn probe_once(&self, class_shards: Option<u8>) -> Result<(), BucketCheckError> {
         let nonce = format!("{:016x}", u64::from_le_bytes(random().map_err(unavailable)?));
         self.bucket.probe(&format!("probe/{nonce}")).await?;
         let Some(class_shards) = class_shards else { return Ok(()) };
         let used_count = class_shards_count(&self.bucket).await.map_err(unavailable)?;
         if used_count > class_shards {
-            return Err(Unfit::Lies(format!(
+            return Err(BucketCheckError::Incompatible(format!(
                 "class-shards is {class_shards}, but this tier has streams in {used_count} shards of a class. \
                  Set --class-shards to at least {used_count}"
             )));
         }
-        self.trouble.set_place(self.bucket.place(&nonce).await.map_err(unavailable)?);
+        self.health.set_bucket_identity(self.bucket.location_id(&nonce).await.map_err(unavailable)?);
         Ok(())
     }
 
@@ -120,29 +126,32 @@ impl BucketCheck {
     }
 
     /// Repeats `attempt` while the bucket is unreachable. Fails if the bucket is rejected.
-    async fn retry<F: Future<Output = Result<(), Unfit>>>(&self, attempt: impl Fn() -> F) -> Result<(), Unfit> {
-        let mut pause = RETRY_PAUSE_MIN;
+    async fn retry<F: Future<Output = Result<(), BucketCheckError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<(), BucketCheckError> {
+        let mut backoff = BACKOFF_MIN;
         loop {
             match attempt().await {
                 Ok(()) => return Ok(()),
-                Err(Unfit::Unreachable(error)) => self.gate.close(error),
-                Err(Unfit::Lies(error)) => {
+                Err(BucketCheckError::Unreachable(error)) => self.gate.close(error),
+                Err(BucketCheckError::Incompatible(error)) => {
                     let bucket = self.bucket.monitor().url();
                     tracing::error!(%bucket, %error, "bucket rejected; fix the cause and restart this node");
-                    self.trouble.reject_bucket();
+                    self.health.reject_bucket();
                     self.gate.close(error.clone());
-                    return Err(Unfit::Lies(error));
+                    return Err(BucketCheckError::Incompatible(error));
                 }
             }
-            tokio::time::sleep(pause).await;
-            pause = RETRY_PAUSE_MAX.min(2 * pause);
+            tokio::time::sleep(backoff).await;
+            backoff = BACKOFF_MAX.min(2 * backoff);
         }
     }
 }
 
-fn unavailable(error: impl ToString) -> Unfit {
-    Unfit::Unreachable(error.to_string())
+fn unavailable(error: impl ToString) -> BucketCheckError {
+    BucketCheckError::Unreachable(error.to_string())
 }
 
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(250);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(4);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(4);

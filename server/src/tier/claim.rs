@@ -11,51 +11,51 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tiering::Failure;
+use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::failures::Operation;
 
-use crate::peers::membership::Mark;
+use crate::peers::membership::MarkerFile;
 use crate::peers::whole_file;
 
 /// A server's or cluster's claim to the ownership of its tier.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct TierClaim {
     id: String,
     /// The IDs of the owners from which this claim may take the tier over.
-    before: Vec<String>,
+    predecessors: Vec<String>,
     /// Time at which ownership was last confirmed.
-    checked: Mutex<Option<Instant>>,
-    used: Mark,
+    checked_at: Mutex<Option<Instant>>,
+    used_marker: MarkerFile,
     /// True if `used_marker` exists. Cached to avoid disk access.
     is_used: AtomicBool,
 }
 
-impl Claim {
+impl TierClaim {
     /// Creates the claim for the server or cluster `id`, which succeeds `predecessors`. `data` is the data directory.
     ///
     /// # Errors
     ///
     /// If the data directory cannot be read.
-    pub(crate) fn new(id: String, mut before: Vec<String>, data: &Path) -> Result<Self, String> {
-        let path = data.join(TAKEN_FROM);
+    pub(crate) fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> Result<Self, String> {
+        let path = data.join(PREDECESSOR_FILE);
         match fs::read_to_string(&path) {
-            Ok(from) => before.push(from),
+            Ok(from) => predecessors.push(from),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
         }
-        let used = Mark::tiered(data);
-        Ok(Self { id, before, checked: Mutex::default(), is_used: used.is_there().into(), used })
+        let used_marker = MarkerFile::tier_used(data);
+        Ok(Self { id, predecessors, checked_at: Mutex::default(), is_used: used_marker.exists().into(), used_marker })
     }
 
     /// Records in a restored data directory that its tier belonged to `owner`.
-    pub(crate) fn note(data: &Path, owner: &str) -> std::io::Result<()> {
-        whole_file::put(data, TAKEN_FROM, owner)
+    pub(crate) fn record_predecessor(data: &Path, owner: &str) -> std::io::Result<()> {
+        whole_file::write_atomically(data, PREDECESSOR_FILE, owner)
     }
 
     /// Returns whether this server or cluster continues an earlier one, whose tier it may take over.
     pub(crate) const fn has_predecessor(&self) -> bool {
-        !self.before.is_empty()
+        !self.predecessors.is_empty()
     }
 
     /// Returns whether this server has records in the tier.
@@ -64,9 +64,9 @@ impl Claim {
     }
 
     /// Records that this server has records in the tier.
-    pub(crate) fn use_it(&self) {
+    pub(crate) fn mark_used(&self) {
         if !self.is_used.swap(true, Relaxed)
-            && let Err(error) = self.used.begin()
+            && let Err(error) = self.used_marker.create()
         {
             tracing::warn!(%error, "failed to record in the data directory that the tier is in use");
         }
@@ -78,7 +78,7 @@ impl Claim {
     /// # Errors
     ///
     /// If the bucket is unreachable.
-    pub(crate) async fn is_elsewhere(&self, bucket: &Bucket) -> Result<bool, Failure> {
+    pub(crate) async fn is_wrong_bucket(&self, bucket: &Bucket) -> Result<bool, TierError> {
         Ok(self.is_used() && bucket.owner().await?.is_none())
     }
 
@@ -87,14 +87,15 @@ impl Claim {
     /// # Errors
     ///
     /// If the bucket is unreachable.
-    pub(crate) async fn was_ours(&self, bucket: &Bucket) -> Result<bool, Failure> {
+    pub(crate) async fn was_owner(&self, bucket: &Bucket) -> Result<bool, TierError> {
         Ok(bucket.owners().await?.contains(&self.id))
     }
 
     /// Checks ownership, unless a recent check succeeded. A directory bucket is checked every time.
-    pub(crate) async fn hold(&self, bucket: &Bucket) -> Result<(), Failure> {
-        let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner).filter(|_| !bucket.is_directory());
-        if checked.is_some_and(|at| at.elapsed() < CHECK_PAUSE) { Ok(()) } else { self.check(bucket).await }
+    pub(crate) async fn check_cached(&self, bucket: &Bucket) -> Result<(), TierError> {
+        let checked_at =
+            self.checked_at.lock().unwrap_or_else(PoisonError::into_inner).filter(|_| !bucket.is_directory());
+        if checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) { Ok(()) } else { self.check(bucket).await }
     }
 
     /// Runs an upload, and checks ownership before and after it, because a directory can be unmounted in between.
@@ -102,85 +103,87 @@ impl Claim {
     /// # Errors
     ///
     /// If this claim does not own the tier, or the upload fails.
-    pub(crate) async fn storing<T>(
+    pub(crate) async fn guard_upload<T>(
         &self,
         bucket: &Bucket,
-        store: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        self.hold(bucket).await.inspect_err(|failure| bucket.monitor().failed(Operation::Put, failure))?;
-        let stored = store.await?;
-        self.hold(bucket).await.map(|()| stored)
+        upload: impl Future<Output = Result<T, TierError>>,
+    ) -> Result<T, TierError> {
+        self.check_cached(bucket).await.inspect_err(|failure| bucket.monitor().failed(Operation::Put, failure))?;
+        let stored = upload.await?;
+        self.check_cached(bucket).await.map(|()| stored)
     }
 
     /// Checks ownership against the bucket, and claims the tier if it is unowned or owned by a predecessor.
-    pub(crate) async fn check(&self, bucket: &Bucket) -> Result<(), Failure> {
+    pub(crate) async fn check(&self, bucket: &Bucket) -> Result<(), TierError> {
         loop {
             let number = match bucket.owner().await? {
                 Some((_, owner)) if owner == self.id => {
-                    *self.checked.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                    *self.checked_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
                     return Ok(());
                 }
-                Some((number, owner)) if self.before.contains(&owner) => number + 1,
+                Some((number, owner)) if self.predecessors.contains(&owner) => number + 1,
                 Some((_, owner)) => {
-                    return Err(Failure::Lost(format!(
+                    return Err(TierError::Lost(format!(
                         "the tier belongs to another server or cluster, {owner}. If that one was restored from \
                          this tier, this server must not run any more. Otherwise, give this server its own \
                          bucket or prefix"
                     )));
                 }
-                None if self.is_used() => return Err(Failure::NotNow(ELSEWHERE.to_owned())),
+                None if self.is_used() => return Err(TierError::Unavailable(WRONG_BUCKET_MESSAGE.to_owned())),
                 None => 1,
             };
             // If another claimant wins the race, the next iteration sees its claim.
-            bucket.own(number, &self.id).await?;
+            bucket.claim_ownership(number, &self.id).await?;
         }
     }
 }
 
-const TAKEN_FROM: &str = "tier-taken-from";
+const PREDECESSOR_FILE: &str = "tier-taken-from";
 /// The error for an empty bucket that should hold this server's records.
-const ELSEWHERE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
+const WRONG_BUCKET_MESSAGE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
  this is the right bucket. To move a tier, copy all objects before starting the server with the new location";
-const CHECK_PAUSE: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn claim(id: &str, before: &[&str], data: &Path) -> Claim {
-        Claim::new(id.to_owned(), before.iter().map(ToString::to_string).collect(), data)
+    fn claim(id: &str, predecessors: &[&str], data: &Path) -> TierClaim {
+        TierClaim::new(id.to_owned(), predecessors.iter().map(ToString::to_string).collect(), data)
             .expect("the directory is there")
     }
 
     #[tokio::test]
-    async fn a_tier_has_one_owner_and_goes_to_whoever_was_made_from_it() {
+    async fn tier_has_one_owner_and_passes_to_its_successor() {
         let dir = tempfile::tempdir().expect("a directory");
         let bucket = Bucket::open(&format!("file:{}", dir.path().join("bucket").display())).expect("made");
-        let [a, b, c] = [("a", &[][..]), ("b", &[]), ("c", &["a"])].map(|(id, before)| claim(id, before, dir.path()));
-        a.hold(&bucket).await.expect("the tier is unowned");
-        assert!(b.hold(&bucket).await.expect_err("a owns the tier").to_string().contains("another server"));
-        c.hold(&bucket).await.expect("c succeeds a");
-        a.hold(&bucket).await.expect_err("a was fenced, and a directory is checked every time");
-        assert!(a.was_ours(&bucket).await.expect("reachable") && !b.was_ours(&bucket).await.expect("reachable"));
-        Claim::note(dir.path(), "c").expect("written");
+        let [a, b, c] =
+            [("a", &[][..]), ("b", &[]), ("c", &["a"])].map(|(id, predecessors)| claim(id, predecessors, dir.path()));
+        a.check_cached(&bucket).await.expect("the tier is unowned");
+        assert!(b.check_cached(&bucket).await.expect_err("a owns the tier").to_string().contains("another server"));
+        c.check_cached(&bucket).await.expect("c succeeds a");
+        a.check_cached(&bucket).await.expect_err("a was fenced, and a directory is checked every time");
+        assert!(a.was_owner(&bucket).await.expect("reachable") && !b.was_owner(&bucket).await.expect("reachable"));
+        TierClaim::record_predecessor(dir.path(), "c").expect("written");
         claim("d", &[], dir.path()).check(&bucket).await.expect("its directory was made from c's tier");
         c.check(&bucket).await.expect_err("d owns the tier");
     }
 
     #[tokio::test]
-    async fn whoever_has_records_in_a_tier_takes_no_other_place_for_it() {
+    async fn server_with_uploaded_records_does_not_claim_an_empty_bucket() {
         let dir = tempfile::tempdir().expect("a directory");
-        let place = |name: &str| Bucket::open(&format!("file:{}", dir.path().join(name).display())).expect("made");
-        let (right, wrong) = (place("right"), place("wrong"));
+        let open_bucket =
+            |name: &str| Bucket::open(&format!("file:{}", dir.path().join(name).display())).expect("made");
+        let (right, wrong) = (open_bucket("right"), open_bucket("wrong"));
         let used = claim("a", &[], dir.path());
         used.check(&wrong).await.expect("nothing is stored yet");
         used.check(&right).await.expect("nor here");
-        used.use_it();
+        used.mark_used();
         for claim in [used, claim("a", &[], dir.path())] {
-            assert!(!claim.is_elsewhere(&right).await.expect("reachable"));
-            assert!(claim.is_elsewhere(&place("empty")).await.expect("reachable"));
-            claim.hold(&right).await.expect("it is there");
-            assert!(matches!(claim.hold(&place("empty")).await, Err(Failure::NotNow(_))));
+            assert!(!claim.is_wrong_bucket(&right).await.expect("reachable"));
+            assert!(claim.is_wrong_bucket(&open_bucket("empty")).await.expect("reachable"));
+            claim.check_cached(&right).await.expect("it is there");
+            assert!(matches!(claim.check_cached(&open_bucket("empty")).await, Err(TierError::Unavailable(_))));
         }
     }
 }

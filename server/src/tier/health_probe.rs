@@ -7,21 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::driver::TierOrder;
+use engine::driver::TierRequest;
 use engine::event::{BucketAccess, TierDone};
 use tiering::zones::Zones;
-use tiering::{Failure, progress};
+use tiering::{TierError, progress};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::Room;
+use super::TierContext;
 
 /// The start and the result of the node's last probe. The lock is held while a probe runs.
 pub(super) type LastProbe = Mutex<Option<(Instant, BucketAccess)>>;
 
-impl Room {
+impl TierContext {
     /// Probes the buckets. Shards that request a probe at about the same time share one.
-    pub(super) async fn probe_health(self: Arc<Self>, order: TierOrder) {
+    pub(super) async fn probe_health(self: Arc<Self>, request: TierRequest) {
         let requested = Instant::now();
         let mut last = self.last_probe.lock().await;
         let access = match *last {
@@ -32,12 +32,12 @@ impl Room {
                 last.insert((started, BucketAccess { tier, express })).1
             }
         };
-        order.done(TierDone::Probed(access));
+        request.complete(TierDone::Probed(access));
     }
 
     async fn probe_tier(&self) -> bool {
         // The probe passes the same checks as an upload, such as the ownership of the bucket.
-        matches!(progress::timeout(STALL_LIMIT, self.storing(probe(&self.standard))).await, Some(Ok(())))
+        matches!(progress::timeout(STALL_LIMIT, self.checked_upload(probe(&self.standard))).await, Some(Ok(())))
     }
 
     async fn probe_express(&self) -> bool {
@@ -46,7 +46,7 @@ impl Room {
     }
 }
 
-async fn probe(zones: &Zones) -> Result<(), Failure> {
+async fn probe(zones: &Zones) -> Result<(), TierError> {
     zones.create(&[("probe/health".to_owned(), Bytes::from_static(b"millrace"))]).await
 }
 

@@ -8,13 +8,13 @@ use engine::format::catalog;
 use engine::shard::RestoredStream;
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
-use tiering::Failure;
+use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::inventory::load_group;
 use tiering::journal::Journal;
 
-use super::contents::{BucketStore, told};
-use super::journal::{apply, name_of, places};
+use super::contents::{BucketStore, failure_message};
+use super::journal::{apply, file_name_of, journal_locations};
 use crate::peers::identity::random;
 
 /// Rebuilds the journal and prints a report. Each stream skips `skipped` sequence numbers.
@@ -26,20 +26,20 @@ pub(crate) async fn rebuild(
     group: GroupId,
     skipped: u32,
 ) -> Result<(), String> {
-    let place = places(tier, express, CLASS_SHARDS_MAX)
+    let place = journal_locations(tier, express, CLASS_SHARDS_MAX)
         .remove(&group)
         .ok_or("rebuilding the Express class requires its buckets. Pass them with --express")?;
-    if !place.is_begun().await.map_err(told)? {
+    if !place.is_initialized().await.map_err(failure_message)? {
         return Err("this class shard has no journal to rebuild: no stream was ever created in it".to_owned());
     }
     let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
-    let objects = load_group(&BucketStore(tier), group, catalog::summarize).await.map_err(told)?;
+    let objects = load_group(&BucketStore(tier), group, catalog::summarize).await.map_err(failure_message)?;
     let losses = objects.losses();
     let stored = async {
         let (changes, streams) = restore_class(objects, &dir, skipped)?;
-        let mut journal = Journal::anew(place, nonce).await.map_err(told)?;
-        store(&mut journal, changes).await.map_err(told).map(|()| streams)
+        let mut journal = Journal::reset(place, nonce).await.map_err(failure_message)?;
+        store(&mut journal, changes).await.map_err(failure_message).map(|()| streams)
     };
     let streams = stored.await;
     // The directory holds only copies of data that is in the buckets.
@@ -53,11 +53,11 @@ pub(crate) async fn rebuild(
     Err(format!("the rebuild is incomplete: {} missing or corrupt", count(losses.len() as u64, "object")))
 }
 
-async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Failure> {
+async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {
     for change in changes {
         if let Some(path) = apply(journal, change) {
-            let (name, uploaded) = (name_of(&path), journal.upload(path).await?);
-            journal.put(name, uploaded);
+            let (name, uploaded) = (file_name_of(&path), journal.upload(path).await?);
+            journal.put_file(name, uploaded);
         }
     }
     journal.commit().await
@@ -69,11 +69,15 @@ fn report(streams: &[RestoredStream]) -> String {
         match lost {
             0 => format!("  {name} ends at {}{cause}\n", tail.seq_num),
             _ => {
-                format!("  {name} ends at {}{cause}, and is missing {} before that\n", tail.seq_num, count(*lost, "record"))
+                format!(
+                    "  {name} ends at {}{cause}, and is missing {} before that\n",
+                    tail.seq_num,
+                    count(*lost, "record")
+                )
             }
         }
     });
-    let all = count(streams.len() as u64, "stream");
-    format!("rebuilt the journal with {all}; any acknowledged records beyond these tails are lost\n")
+    let streams_count = count(streams.len() as u64, "stream");
+    format!("rebuilt the journal with {streams_count}; any acknowledged records beyond these tails are lost\n")
         + &lines.collect::<String>()
 }

@@ -8,26 +8,26 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::Semaphore;
 
 /// A semaphore whose number of permits shrinks on failures and grows on successes.
-pub(crate) struct Turns {
-    free: Semaphore,
-    count_max: usize,
-    known: Mutex<Known>,
+pub(crate) struct ConcurrencyLimiter {
+    permits: Semaphore,
+    limit_max: usize,
+    state: Mutex<LimiterState>,
 }
 
 /// The adaptive state of the limiter.
-struct Known {
+struct LimiterState {
     /// The current concurrency limit.
-    count: usize,
+    limit: usize,
     /// Successes since the last failure or change of the limit.
-    well_count: usize,
+    success_count: usize,
 }
 
-impl Turns {
+impl ConcurrencyLimiter {
     /// Creates a limiter that starts at its maximum.
     #[must_use]
-    pub(crate) fn new(count_max: usize) -> Self {
-        let known = Mutex::new(Known { count: count_max, well_count: 0 });
-        Self { free: Semaphore::new(count_max), count_max, known }
+    pub(crate) fn new(limit_max: usize) -> Self {
+        let state = Mutex::new(LimiterState { limit: limit_max, success_count: 0 });
+        Self { permits: Semaphore::new(limit_max), limit_max, state }
     }
 
     /// Runs `work` once a permit is available, and adjusts the limit according to the result.
@@ -35,25 +35,25 @@ impl Turns {
     /// # Errors
     ///
     /// Returns the error of `work`.
-    pub(crate) async fn take<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let turn = self.free.acquire().await.expect("the semaphore is never closed");
-        let done = work.await;
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if done.is_ok() {
-            known.well_count += 1;
-            if known.well_count >= known.count && known.count < self.count_max {
-                let more = known.count.min(self.count_max - known.count);
-                self.free.add_permits(more);
-                *known = Known { count: known.count + more, well_count: 0 };
+    pub(crate) async fn run<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        let result = work.await;
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if result.is_ok() {
+            state.success_count += 1;
+            if state.success_count >= state.limit && state.limit < self.limit_max {
+                let added = state.limit.min(self.limit_max - state.limit);
+                self.permits.add_permits(added);
+                *state = LimiterState { limit: state.limit + added, success_count: 0 };
             }
         } else {
-            known.well_count = 0;
-            if known.count > 1 {
-                known.count -= 1;
-                turn.forget();
+            state.success_count = 0;
+            if state.limit > 1 {
+                state.limit -= 1;
+                permit.forget();
             }
         }
-        done
+        result
     }
 }
 
@@ -62,15 +62,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failures_take_turns_away_but_for_the_last_and_success_gives_them_back() {
-        let turns = Turns::new(6);
-        for left in [5, 4, 3, 2, 1, 1, 1] {
-            turns.take(async { Err::<(), ()>(()) }).await.expect_err("the work fails");
-            assert_eq!(turns.free.available_permits(), left);
+    async fn failures_lower_the_limit_to_one_and_successes_restore_it() {
+        let limiter = ConcurrencyLimiter::new(6);
+        for expected in [5, 4, 3, 2, 1, 1, 1] {
+            limiter.run(async { Err::<(), ()>(()) }).await.expect_err("the work fails");
+            assert_eq!(limiter.permits.available_permits(), expected);
         }
-        for there in [2, 2, 4, 4, 4, 4, 6, 6] {
-            turns.take(async { Ok::<_, ()>(()) }).await.expect("the work succeeds");
-            assert_eq!(turns.free.available_permits(), there);
+        for grown_limit in [2, 2, 4, 4, 4, 4, 6, 6] {
+            limiter.run(async { Ok::<_, ()>(()) }).await.expect("the work succeeds");
+            assert_eq!(limiter.permits.available_permits(), grown_limit);
         }
     }
 }

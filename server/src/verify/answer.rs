@@ -1,46 +1,48 @@
 //! Classifies server responses: the operation was applied, was definitely not applied, or has an unknown outcome.
 
 use serde::Deserialize;
-use sim::history::{Ack, BodyHash, Outcome, Refusal, Seen};
+use sim::history::{Ack, BodyHash, ObservedRecord, Outcome, Rejection};
 
 /// The description of a response that violates the protocol.
-pub(super) type Breach = String;
+pub(super) type ProtocolViolation = String;
 
 /// Parses the response to an append.
-pub(super) fn append(status: u16, body: &[u8]) -> Result<Outcome, Breach> {
+pub(super) fn parse_append(status: u16, body: &[u8]) -> Result<Outcome, ProtocolViolation> {
     match status {
         200 => {
-            let ack = api::proto::decode_append_ack(body).map_err(|_| breach("an ack", status, body))?;
+            let ack = api::proto::decode_append_ack(body).map_err(|_| protocol_violation("an ack", status, body))?;
             let (start, end) = (ack.start.seq_num, ack.end.seq_num);
             Ok(Outcome::Appended(Ack { start, end, tail: Some(ack.tail.seq_num) }))
         }
         412 => match serde_json::from_slice(body) {
-            Ok(ConditionFailed::SeqNumMismatch(actual)) => Ok(Outcome::Refused(Refusal::SeqNumMismatch { actual })),
+            Ok(ConditionFailed::SeqNumMismatch(actual)) => Ok(Outcome::Rejected(Rejection::SeqNumMismatch { actual })),
             Ok(ConditionFailed::FencingTokenMismatch(actual)) => {
-                Ok(Outcome::Refused(Refusal::FencingTokenMismatch { actual }))
+                Ok(Outcome::Rejected(Rejection::FencingTokenMismatch { actual }))
             }
-            Err(_) => Err(breach("a failed condition", status, body)),
+            Err(_) => Err(protocol_violation("a failed condition", status, body)),
         },
-        _ => Ok(match serde_json::from_slice::<Failed>(body) {
-            Ok(failed) if is_without_effect(&failed.code, status) => Outcome::Refused(Refusal::Other(failed.code)),
+        _ => Ok(match serde_json::from_slice::<ErrorResponse>(body) {
+            Ok(error_response) if is_without_effect(&error_response.code, status) => {
+                Outcome::Rejected(Rejection::Other(error_response.code))
+            }
             Ok(_) | Err(_) => Outcome::Unknown,
         }),
     }
 }
 
 /// Parses the response to a check-tail. Returns `None` for an error response.
-pub(super) fn tail(status: u16, body: &[u8]) -> Result<Option<u64>, Breach> {
+pub(super) fn parse_tail(status: u16, body: &[u8]) -> Result<Option<u64>, ProtocolViolation> {
     match status {
-        200 => unwritten(body).map(Some).ok_or_else(|| breach("a tail", status, body)),
+        200 => tail_from_json(body).map(Some).ok_or_else(|| protocol_violation("a tail", status, body)),
         _ => Ok(None),
     }
 }
 
 /// One page of a read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Page {
+pub(super) enum ReadPage {
     /// Some records; more may follow.
-    Records(Vec<Seen>),
+    Records(Vec<ObservedRecord>),
     /// The read reached this tail.
     End { tail: u64 },
     /// The server returned an error.
@@ -48,23 +50,23 @@ pub(super) enum Page {
 }
 
 /// Parses the response to a read.
-pub(super) fn page(status: u16, body: &[u8]) -> Result<Page, Breach> {
+pub(super) fn parse_page(status: u16, body: &[u8]) -> Result<ReadPage, ProtocolViolation> {
     match status {
         200 => {
-            let batch = api::proto::decode_read_batch(body).map_err(|_| breach("records", status, b""))?;
+            let batch = api::proto::decode_read_batch(body).map_err(|_| protocol_violation("records", status, b""))?;
             let mut records = Vec::new();
             for record in batch.records {
-                let record = record.map_err(|_| breach("records", status, b""))?;
+                let record = record.map_err(|_| protocol_violation("records", status, b""))?;
                 let (seq_num, timestamp) = (record.position.seq_num, record.position.timestamp);
-                records.push(Seen { seq_num, timestamp, body: BodyHash::of(record.body) });
+                records.push(ObservedRecord { seq_num, timestamp, body: BodyHash::of(record.body) });
             }
-            Ok(Page::Records(records))
+            Ok(ReadPage::Records(records))
         }
-        416 => match unwritten(body) {
-            Some(tail) => Ok(Page::End { tail }),
-            None => Err(breach("a tail", status, body)),
+        416 => match tail_from_json(body) {
+            Some(tail) => Ok(ReadPage::End { tail }),
+            None => Err(protocol_violation("a tail", status, body)),
         },
-        _ => Ok(Page::Failed),
+        _ => Ok(ReadPage::Failed),
     }
 }
 
@@ -90,7 +92,7 @@ fn is_without_effect(code: &str, status: u16) -> bool {
 }
 
 #[derive(Debug, Deserialize)]
-struct Failed {
+struct ErrorResponse {
     code: String,
 }
 
@@ -102,55 +104,55 @@ enum ConditionFailed {
 }
 
 #[derive(Debug, Deserialize)]
-struct Tail {
-    tail: Position,
+struct TailResponse {
+    tail: TailPosition,
 }
 
 #[derive(Debug, Deserialize)]
-struct Position {
+struct TailPosition {
     seq_num: u64,
 }
 
-fn unwritten(body: &[u8]) -> Option<u64> {
-    serde_json::from_slice::<Tail>(body).ok().map(|answer| answer.tail.seq_num)
+fn tail_from_json(body: &[u8]) -> Option<u64> {
+    serde_json::from_slice::<TailResponse>(body).ok().map(|response| response.tail.seq_num)
 }
 
-fn breach(wanted: &str, status: u16, body: &[u8]) -> Breach {
-    let shown = &body[..body.len().min(BODY_BYTES_SHOWN_MAX)];
-    format!("status {status}, but the body does not contain {wanted}: {}", String::from_utf8_lossy(shown))
+fn protocol_violation(expected: &str, status: u16, body: &[u8]) -> ProtocolViolation {
+    let excerpt = &body[..body.len().min(EXCERPT_BYTES_MAX)];
+    format!("status {status}, but the body does not contain {expected}: {}", String::from_utf8_lossy(excerpt))
 }
 
-const BODY_BYTES_SHOWN_MAX: usize = 100;
+const EXCERPT_BYTES_MAX: usize = 100;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn append_of(status: u16, body: &str) -> Outcome {
-        append(status, body.as_bytes()).expect("a valid response")
+        parse_append(status, body.as_bytes()).expect("a valid response")
     }
 
     #[test]
-    fn an_ack_says_where_the_batch_is() {
+    fn ack_gives_the_position_of_the_batch() {
         // start {seq_num: 3}, end {seq_num: 5}, tail {seq_num: 7}.
         let body = b"\x0a\x02\x08\x03\x12\x02\x08\x05\x1a\x02\x08\x07";
-        assert_eq!(append(200, body), Ok(Outcome::Appended(Ack { start: 3, end: 5, tail: Some(7) })));
-        assert!(append(200, b"\x0a\xff").is_err());
+        assert_eq!(parse_append(200, body), Ok(Outcome::Appended(Ack { start: 3, end: 5, tail: Some(7) })));
+        assert!(parse_append(200, b"\x0a\xff").is_err());
     }
 
     #[test]
     fn failed_conditions_are_definite() {
-        let mismatch = Outcome::Refused(Refusal::SeqNumMismatch { actual: 7 });
+        let mismatch = Outcome::Rejected(Rejection::SeqNumMismatch { actual: 7 });
         assert_eq!(append_of(412, r#"{"seq_num_mismatch":7}"#), mismatch);
-        let mismatch = Outcome::Refused(Refusal::FencingTokenMismatch { actual: String::new() });
+        let mismatch = Outcome::Rejected(Rejection::FencingTokenMismatch { actual: String::new() });
         assert_eq!(append_of(412, r#"{"fencing_token_mismatch":""}"#), mismatch);
-        assert!(append(412, b"{}").is_err());
+        assert!(parse_append(412, b"{}").is_err());
     }
 
     #[test]
-    fn a_code_promises_something_beside_its_own_status_only() {
+    fn error_code_is_definite_only_with_its_own_status() {
         let definite = |status, code: &str| {
-            matches!(append_of(status, &format!(r#"{{"code":"{code}","message":""}}"#)), Outcome::Refused(_))
+            matches!(append_of(status, &format!(r#"{{"code":"{code}","message":""}}"#)), Outcome::Rejected(_))
         };
         for (status, code) in
             [(503, "server_draining"), (429, "rate_limited"), (404, "stream_not_found"), (422, "invalid")]
@@ -173,14 +175,14 @@ mod tests {
 
     #[test]
     fn reads_end_at_the_tail() {
-        let page_of = |status, body: &[u8]| page(status, body).expect("a valid response");
+        let page_of = |status, body: &[u8]| parse_page(status, body).expect("a valid response");
         let record = b"\x0a\x07\x08\x02\x10\x09\x22\x01a";
-        let seen = Seen { seq_num: 2, timestamp: 9, body: BodyHash::of(b"a") };
-        assert_eq!(page_of(200, record), Page::Records(vec![seen]));
-        assert_eq!(page_of(416, br#"{"tail":{"seq_num":4,"timestamp":1}}"#), Page::End { tail: 4 });
-        assert_eq!(page_of(503, b""), Page::Failed);
-        assert!(page(416, b"{}").is_err());
-        assert_eq!(tail(200, br#"{"tail":{"seq_num":4,"timestamp":1}}"#), Ok(Some(4)));
-        assert_eq!(tail(500, b""), Ok(None));
+        let seen = ObservedRecord { seq_num: 2, timestamp: 9, body: BodyHash::of(b"a") };
+        assert_eq!(page_of(200, record), ReadPage::Records(vec![seen]));
+        assert_eq!(page_of(416, br#"{"tail":{"seq_num":4,"timestamp":1}}"#), ReadPage::End { tail: 4 });
+        assert_eq!(page_of(503, b""), ReadPage::Failed);
+        assert!(parse_page(416, b"{}").is_err());
+        assert_eq!(parse_tail(200, br#"{"tail":{"seq_num":4,"timestamp":1}}"#), Ok(Some(4)));
+        assert_eq!(parse_tail(500, b""), Ok(None));
     }
 }

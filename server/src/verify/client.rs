@@ -3,50 +3,55 @@
 use api::AppendConditions;
 use api::proto::AppendRecord;
 use model::FencingToken;
-use sim::history::{Call, Outcome, ReadAnswer, Refusal};
+use sim::history::{Call, Outcome, ReadResult, Rejection};
 
-use super::answer::{self, Breach, Page};
-use super::plan::{Batch, Plan};
-use super::wire::Wire;
+use super::answer::{self, ProtocolViolation, ReadPage};
+use super::plan::{PlannedBatch, PlannedOperation};
+use super::wire::VerifyClient;
 
 /// The outcome of an operation, and whether the server gave a definite response.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct OperationResult {
     pub(super) outcome: Outcome,
-    pub(super) was_answered: bool,
-    pub(super) breach: Option<Breach>,
+    pub(super) has_response: bool,
+    pub(super) violation: Option<ProtocolViolation>,
 }
 
-impl Done {
-    fn answered(outcome: Outcome) -> Self {
-        Self { outcome, was_answered: true, breach: None }
+impl OperationResult {
+    fn responded(outcome: Outcome) -> Self {
+        Self { outcome, has_response: true, violation: None }
     }
 
     /// Creates the result for a missing, indefinite or unparseable response.
-    fn lost(outcome: Outcome, breach: Option<Breach>) -> Self {
-        Self { outcome, was_answered: false, breach }
+    fn no_response(outcome: Outcome, violation: Option<ProtocolViolation>) -> Self {
+        Self { outcome, has_response: false, violation }
     }
 }
 
 /// Returns the operation as it is recorded in the history.
-pub(super) fn call(plan: &Plan) -> Call {
+pub(super) fn history_call(plan: &PlannedOperation) -> Call {
     match plan {
-        Plan::Append(batch) => Call::Append(batch.recorded()),
-        Plan::Read { from } => Call::Read { from: *from },
-        Plan::CheckTail => Call::CheckTail,
+        PlannedOperation::Append(batch) => Call::Append(batch.to_history()),
+        PlannedOperation::Read { from } => Call::Read { from: *from },
+        PlannedOperation::CheckTail => Call::CheckTail,
     }
 }
 
 /// Executes an operation. The client must be connected.
-pub(super) async fn carry_out(wire: &mut Wire, stream: &str, plan: &Plan, records_max: usize) -> Done {
+pub(super) async fn execute(
+    client: &mut VerifyClient,
+    stream: &str,
+    plan: &PlannedOperation,
+    records_max: usize,
+) -> OperationResult {
     match plan {
-        Plan::Append(batch) => append(wire, stream, batch).await,
-        Plan::Read { from } => read(wire, stream, *from, records_max).await,
-        Plan::CheckTail => check_tail(wire, stream).await,
+        PlannedOperation::Append(batch) => append(client, stream, batch).await,
+        PlannedOperation::Read { from } => read(client, stream, *from, records_max).await,
+        PlannedOperation::CheckTail => check_tail(client, stream).await,
     }
 }
 
-async fn append(wire: &mut Wire, stream: &str, batch: &Batch) -> Done {
+async fn append(client: &mut VerifyClient, stream: &str, batch: &PlannedBatch) -> OperationResult {
     let conditions = AppendConditions {
         match_seq_num: batch.match_seq_num,
         fencing_token: batch.fencing_token.as_deref().map(|token| {
@@ -58,74 +63,74 @@ async fn append(wire: &mut Wire, stream: &str, batch: &Batch) -> Done {
     let records: Vec<AppendRecord<'_>> =
         batch.bodies.iter().map(|body| AppendRecord { timestamp: None, headers, body }).collect();
     let body = api::proto::encode_append_input(&records, &conditions);
-    match wire.ask("POST", &format!("/v1/streams/{stream}/records"), PROTO, &body).await {
-        Ok((status, body)) => match answer::append(status, &body) {
-            Ok(Outcome::Unknown) => Done::lost(Outcome::Unknown, None),
-            Ok(outcome) => Done::answered(outcome),
-            Err(breach) if status == 412 => Done {
-                outcome: Outcome::Refused(Refusal::Other("412".to_owned())),
-                was_answered: true,
-                breach: Some(breach),
+    match client.request("POST", &format!("/v1/streams/{stream}/records"), PROTO, &body).await {
+        Ok((status, body)) => match answer::parse_append(status, &body) {
+            Ok(Outcome::Unknown) => OperationResult::no_response(Outcome::Unknown, None),
+            Ok(outcome) => OperationResult::responded(outcome),
+            Err(violation) if status == 412 => OperationResult {
+                outcome: Outcome::Rejected(Rejection::Other("412".to_owned())),
+                has_response: true,
+                violation: Some(violation),
             },
-            Err(breach) => Done::lost(Outcome::Unknown, Some(breach)),
+            Err(violation) => OperationResult::no_response(Outcome::Unknown, Some(violation)),
         },
-        Err(_) => Done::lost(Outcome::Unknown, None),
+        Err(_) => OperationResult::no_response(Outcome::Unknown, None),
     }
 }
 
-async fn check_tail(wire: &mut Wire, stream: &str) -> Done {
-    match wire.ask("GET", &format!("/v1/streams/{stream}/records/tail"), "application/json", b"").await {
-        Ok((status, body)) => match answer::tail(status, &body) {
-            Ok(Some(tail)) => Done::answered(Outcome::Tail(tail)),
-            Ok(None) => Done::lost(Outcome::Failed, None),
-            Err(breach) => Done::lost(Outcome::Failed, Some(breach)),
+async fn check_tail(client: &mut VerifyClient, stream: &str) -> OperationResult {
+    match client.request("GET", &format!("/v1/streams/{stream}/records/tail"), "application/json", b"").await {
+        Ok((status, body)) => match answer::parse_tail(status, &body) {
+            Ok(Some(tail)) => OperationResult::responded(Outcome::Tail(tail)),
+            Ok(None) => OperationResult::no_response(Outcome::Failed, None),
+            Err(violation) => OperationResult::no_response(Outcome::Failed, Some(violation)),
         },
-        Err(_) => Done::lost(Outcome::Failed, None),
+        Err(_) => OperationResult::no_response(Outcome::Failed, None),
     }
 }
 
 /// Reads page by page until the tail or `records_max` records. Records are immutable, so the pages together are
 /// equivalent to one read at the time of the last page.
-async fn read(wire: &mut Wire, stream: &str, from: u64, records_max: usize) -> Done {
-    let mut answer = ReadAnswer::default();
+async fn read(client: &mut VerifyClient, stream: &str, from: u64, records_max: usize) -> OperationResult {
+    let mut result = ReadResult::default();
     let mut next = from;
-    while answer.records.len() < records_max {
+    while result.records.len() < records_max {
         let path = format!("/v1/streams/{stream}/records?seq_num={next}&count={PAGE_RECORDS}");
-        let Ok((status, body)) = wire.ask("GET", &path, PROTO, b"").await else {
-            return Done::lost(seen(answer), None);
+        let Ok((status, body)) = client.request("GET", &path, PROTO, b"").await else {
+            return OperationResult::no_response(partial_read(result), None);
         };
-        match answer::page(status, &body) {
-            Ok(Page::Records(records)) => match records.last() {
+        match answer::parse_page(status, &body) {
+            Ok(ReadPage::Records(records)) => match records.last() {
                 // The checker reports a sequence number that does not advance. Here it only must not cause an endless
                 // loop.
                 Some(last) if last.seq_num >= next => {
                     next = last.seq_num.saturating_add(1);
-                    answer.records.extend(records);
+                    result.records.extend(records);
                 }
                 Some(_) => {
-                    answer.records.extend(records);
+                    result.records.extend(records);
                     break;
                 }
                 // An empty page implies that there are no more records, so report this position as the tail.
                 None => {
-                    answer.tail = Some(next);
+                    result.tail = Some(next);
                     break;
                 }
             },
-            Ok(Page::End { tail }) => {
-                answer.tail = Some(tail);
+            Ok(ReadPage::End { tail }) => {
+                result.tail = Some(tail);
                 break;
             }
-            Ok(Page::Failed) => return Done::lost(seen(answer), None),
-            Err(breach) => return Done::lost(seen(answer), Some(breach)),
+            Ok(ReadPage::Failed) => return OperationResult::no_response(partial_read(result), None),
+            Err(violation) => return OperationResult::no_response(partial_read(result), Some(violation)),
         }
     }
-    Done::answered(Outcome::Read(answer))
+    OperationResult::responded(Outcome::Read(result))
 }
 
 /// Returns the outcome of an interrupted read, which keeps the pages already received.
-fn seen(answer: ReadAnswer) -> Outcome {
-    if answer.records.is_empty() { Outcome::Failed } else { Outcome::Read(answer) }
+fn partial_read(result: ReadResult) -> Outcome {
+    if result.records.is_empty() { Outcome::Failed } else { Outcome::Read(result) }
 }
 
 const PROTO: &str = "application/protobuf";

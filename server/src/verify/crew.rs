@@ -5,76 +5,80 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use model::FencingToken;
-use sim::history::{Call, History, Outcome, Refusal};
+use sim::history::{Call, History, Outcome, Rejection};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::client::{self, Done};
-use super::plan::{self, Dice, Guess, Plan};
-use super::wire::{Access, Wire};
+use super::client::{self, OperationResult};
+use super::plan::{self, PlannedOperation, StreamEstimate, WorkloadRng};
+use super::wire::{VerifyClient, VerifyTarget};
 
 /// Observations that are not part of the history.
 #[derive(Debug)]
-pub(super) struct Notes {
+pub(super) struct RunObservations {
     /// The longest period in which no client received a response.
     pub(super) outage_max: Duration,
     /// The first few responses that violated the protocol.
-    pub(super) breaches: Vec<String>,
+    pub(super) violations: Vec<String>,
     /// The reason that the run ended early, if it did.
     pub(super) ended_early: Option<&'static str>,
 }
 
 /// The workload of all clients.
 #[derive(Debug)]
-pub(super) struct Crew(Rc<Shared>);
+pub(super) struct VerifyWorkload(Rc<WorkloadState>);
 
 #[derive(Debug)]
-struct Shared {
+struct WorkloadState {
     streams: Vec<String>,
     operations_max: u64,
     operations: Cell<u64>,
     records_read: Cell<usize>,
     is_over: Cell<bool>,
-    over: Notify,
+    finished: Notify,
     history: RefCell<History>,
     /// One estimate per stream.
-    guesses: RefCell<Vec<Guess>>,
-    answered_at: Cell<Instant>,
-    notes: RefCell<Notes>,
+    estimates: RefCell<Vec<StreamEstimate>>,
+    last_response_at: Cell<Instant>,
+    observations: RefCell<RunObservations>,
 }
 
-impl Crew {
+impl VerifyWorkload {
     pub(super) fn new(streams: &[String], operations_max: u64) -> Self {
         let mut history = History::default();
         for stream in streams {
             history.stream(stream);
         }
-        Self(Rc::new(Shared {
+        Self(Rc::new(WorkloadState {
             streams: streams.to_vec(),
             operations_max,
             operations: Cell::new(0),
             records_read: Cell::new(0),
             is_over: Cell::new(false),
-            over: Notify::new(),
+            finished: Notify::new(),
             history: RefCell::new(history),
-            guesses: RefCell::new(vec![Guess::default(); streams.len()]),
-            answered_at: Cell::new(Instant::now()),
-            notes: RefCell::new(Notes { outage_max: Duration::ZERO, breaches: Vec::new(), ended_early: None }),
+            estimates: RefCell::new(vec![StreamEstimate::default(); streams.len()]),
+            last_response_at: Cell::new(Instant::now()),
+            observations: RefCell::new(RunObservations {
+                outage_max: Duration::ZERO,
+                violations: Vec::new(),
+                ended_early: None,
+            }),
         }))
     }
 
     /// Runs `count` clients until the duration expires, a limit is reached or the user interrupts. A second interrupt
     /// exits the process.
-    pub(super) async fn work(&self, access: &Rc<Access>, count: u64, seed: u64, duration: Duration) {
-        self.0.answered_at.set(Instant::now());
+    pub(super) async fn run(&self, target: &Rc<VerifyTarget>, count: u64, seed: u64, duration: Duration) {
+        self.0.last_response_at.set(Instant::now());
         let mut clients = JoinSet::new();
         for client in 0..count {
-            let (shared, wire) = (Rc::clone(&self.0), Wire::new(Rc::clone(access)));
-            clients.spawn_local(work(shared, wire, Dice::new(seed, client), client));
+            let (shared, connection) = (Rc::clone(&self.0), VerifyClient::new(Rc::clone(target)));
+            clients.spawn_local(run_client(shared, connection, WorkloadRng::new(seed, client), client));
         }
         tokio::select! {
             () = tokio::time::sleep(duration) => {}
-            () = self.0.over.notified() => {}
+            () = self.0.finished.notified() => {}
             _ = tokio::signal::ctrl_c() => {
                 self.0.end_early("interrupted");
                 tokio::task::spawn_local(async {
@@ -91,22 +95,22 @@ impl Crew {
                 std::panic::resume_unwind(error.into_panic());
             }
         }
-        self.0.note_outage();
+        self.0.record_response();
     }
 
     /// Reads every stream from its first record to its tail, and records the reads under the ID `client`.
     ///
     /// # Errors
     /// Fails if a stream stays unreadable for too long.
-    pub(super) async fn read_everything(&self, access: &Rc<Access>, client: u64) -> Result<(), String> {
-        let mut wire = Wire::new(Rc::clone(access));
+    pub(super) async fn read_everything(&self, target: &Rc<VerifyTarget>, client: u64) -> Result<(), String> {
+        let mut connection = VerifyClient::new(Rc::clone(target));
         for stream in &self.0.streams {
             let deadline = Instant::now() + FINAL_READ_MAX;
-            let plan = Plan::Read { from: 0 };
+            let plan = PlannedOperation::Read { from: 0 };
             loop {
-                if wire.connect().await.is_ok() {
-                    let done = self.0.recorded(&mut wire, stream, &plan, client, usize::MAX).await;
-                    if done.was_answered && matches!(done.outcome, Outcome::Read(_)) {
+                if connection.connect().await.is_ok() {
+                    let result = self.0.execute_and_record(&mut connection, stream, &plan, client, usize::MAX).await;
+                    if result.has_response && matches!(result.outcome, Outcome::Read(_)) {
                         break;
                     }
                 }
@@ -120,37 +124,38 @@ impl Crew {
     }
 
     /// Returns the recorded history and observations.
-    pub(super) fn finish(self) -> (History, Notes) {
-        let notes = Notes {
-            outage_max: self.0.notes.borrow().outage_max,
-            breaches: self.0.notes.borrow().breaches.clone(),
-            ended_early: self.0.notes.borrow().ended_early,
+    pub(super) fn finish(self) -> (History, RunObservations) {
+        let observations = RunObservations {
+            outage_max: self.0.observations.borrow().outage_max,
+            violations: self.0.observations.borrow().violations.clone(),
+            ended_early: self.0.observations.borrow().ended_early,
         };
-        (self.0.history.take(), notes)
+        (self.0.history.take(), observations)
     }
 }
 
 /// Runs one client until the run ends.
-async fn work(shared: Rc<Shared>, mut wire: Wire, mut dice: Dice, client: u64) {
+async fn run_client(shared: Rc<WorkloadState>, mut connection: VerifyClient, mut rng: WorkloadRng, client: u64) {
     let mut pause = PAUSE_MIN;
     for number in 0.. {
         if shared.is_over.get() {
             return;
         }
-        if wire.connect().await.is_err() {
+        if connection.connect().await.is_err() {
             // No request was sent, so there is nothing to record.
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
             continue;
         }
-        let index = usize::try_from(dice.below(shared.streams.len() as u64)).expect("an index");
-        let plan = plan::draw(&mut dice, &shared.guesses.borrow()[index], client, number);
-        let done = shared.recorded(&mut wire, &shared.streams[index], &plan, client, READ_RECORDS_MAX).await;
-        if done.was_answered {
+        let index = usize::try_from(rng.below(shared.streams.len() as u64)).expect("an index");
+        let plan = plan::generate(&mut rng, &shared.estimates.borrow()[index], client, number);
+        let result =
+            shared.execute_and_record(&mut connection, &shared.streams[index], &plan, client, READ_RECORDS_MAX).await;
+        if result.has_response {
             pause = PAUSE_MIN;
-            shared.learn(index, &plan, &done.outcome);
+            shared.update_estimate(index, &plan, &result.outcome);
         }
-        if matches!(done.outcome, Outcome::Unknown | Outcome::Failed | Outcome::Refused(Refusal::Other(_))) {
+        if matches!(result.outcome, Outcome::Unknown | Outcome::Failed | Outcome::Rejected(Rejection::Other(_))) {
             tokio::time::sleep(pause).await;
         }
         shared.operations.set(shared.operations.get() + 1);
@@ -163,65 +168,74 @@ async fn work(shared: Rc<Shared>, mut wire: Wire, mut dice: Dice, client: u64) {
     }
 }
 
-impl Shared {
+impl WorkloadState {
     /// Executes an operation and records its start and finish in the history.
-    async fn recorded(&self, wire: &mut Wire, stream: &str, plan: &Plan, client: u64, records_max: usize) -> Done {
-        let call: Call = client::call(plan);
+    async fn execute_and_record(
+        &self,
+        connection: &mut VerifyClient,
+        stream: &str,
+        plan: &PlannedOperation,
+        client: u64,
+        records_max: usize,
+    ) -> OperationResult {
+        let call: Call = client::history_call(plan);
         let op = self.history.borrow_mut().stream(stream).start(client, call);
-        let done = client::carry_out(wire, stream, plan, records_max).await;
-        self.history.borrow_mut().stream(stream).finish(op, done.outcome.clone());
-        if done.was_answered {
-            self.note_outage();
+        let result = client::execute(connection, stream, plan, records_max).await;
+        self.history.borrow_mut().stream(stream).finish(op, result.outcome.clone());
+        if result.has_response {
+            self.record_response();
         }
-        if let Outcome::Read(answer) = &done.outcome {
-            self.records_read.set(self.records_read.get() + answer.records.len());
+        if let Outcome::Read(read) = &result.outcome {
+            self.records_read.set(self.records_read.get() + read.records.len());
         }
-        if let Some(breach) = &done.breach {
-            let breaches = &mut self.notes.borrow_mut().breaches;
-            if breaches.len() < BREACHES_MAX {
-                breaches.push(format!("stream {stream}: {breach}"));
+        if let Some(violation) = &result.violation {
+            let violations = &mut self.observations.borrow_mut().violations;
+            if violations.len() < VIOLATIONS_MAX {
+                violations.push(format!("stream {stream}: {violation}"));
             }
         }
-        done
+        result
     }
 
     /// Records a response, which ends the current outage, if any.
-    fn note_outage(&self) {
+    fn record_response(&self) {
         let now = Instant::now();
-        let outage = now - self.answered_at.replace(now);
-        let longest = &mut self.notes.borrow_mut().outage_max;
+        let outage = now - self.last_response_at.replace(now);
+        let longest = &mut self.observations.borrow_mut().outage_max;
         *longest = outage.max(*longest);
     }
 
     /// Updates the estimated tail and fencing token from an outcome. A wrong estimate causes a failed condition, which
     /// is also worth testing.
-    fn learn(&self, index: usize, plan: &Plan, outcome: &Outcome) {
-        let guess = &mut self.guesses.borrow_mut()[index];
+    fn update_estimate(&self, index: usize, plan: &PlannedOperation, outcome: &Outcome) {
+        let estimate = &mut self.estimates.borrow_mut()[index];
         match outcome {
             Outcome::Appended(ack) => {
-                guess.tail = ack.tail.unwrap_or(ack.end);
-                if let Plan::Append(batch) = plan
-                    && let Some(token) = batch.recorded().sets_fencing_token
+                estimate.tail = ack.tail.unwrap_or(ack.end);
+                if let PlannedOperation::Append(batch) = plan
+                    && let Some(token) = batch.to_history().sets_fencing_token
                 {
-                    guess.token = token;
+                    estimate.token = token;
                 }
             }
-            Outcome::Tail(tail) => guess.tail = *tail,
-            Outcome::Read(answer) => guess.tail = answer.tail.unwrap_or(guess.tail),
-            Outcome::Refused(Refusal::SeqNumMismatch { actual }) => guess.tail = *actual,
-            Outcome::Refused(Refusal::FencingTokenMismatch { actual }) if FencingToken::try_from(&**actual).is_ok() => {
-                guess.token.clone_from(actual);
+            Outcome::Tail(tail) => estimate.tail = *tail,
+            Outcome::Read(read) => estimate.tail = read.tail.unwrap_or(estimate.tail),
+            Outcome::Rejected(Rejection::SeqNumMismatch { actual }) => estimate.tail = *actual,
+            Outcome::Rejected(Rejection::FencingTokenMismatch { actual })
+                if FencingToken::try_from(&**actual).is_ok() =>
+            {
+                estimate.token.clone_from(actual);
             }
             // Ignore a token that no client could have set.
-            Outcome::Refused(Refusal::FencingTokenMismatch { .. }) => {}
-            Outcome::Refused(Refusal::Other(_)) | Outcome::Unknown | Outcome::Failed => {}
+            Outcome::Rejected(Rejection::FencingTokenMismatch { .. }) => {}
+            Outcome::Rejected(Rejection::Other(_)) | Outcome::Unknown | Outcome::Failed => {}
         }
     }
 
-    fn end_early(&self, why: &'static str) {
-        self.notes.borrow_mut().ended_early.get_or_insert(why);
+    fn end_early(&self, reason: &'static str) {
+        self.observations.borrow_mut().ended_early.get_or_insert(reason);
         self.is_over.set(true);
-        self.over.notify_one();
+        self.finished.notify_one();
     }
 }
 
@@ -236,6 +250,6 @@ const READ_RECORDS_MAX: usize = 10_000;
 /// Maximum records of all reads together, at 24 bytes each. The run ends early at this limit.
 const RECORDS_READ_MAX: usize = 16_000_000;
 /// Maximum protocol violations that are retained. One is enough for the verdict.
-const BREACHES_MAX: usize = 5;
+const VIOLATIONS_MAX: usize = 5;
 /// The exit status that shells use for SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;

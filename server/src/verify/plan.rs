@@ -4,14 +4,14 @@ use sim::history::{Append, BodyHash};
 
 /// A seeded pseudo-random number generator (SplitMix64).
 #[derive(Debug)]
-pub(super) struct Dice(u64);
+pub(super) struct WorkloadRng(u64);
 
-impl Dice {
+impl WorkloadRng {
     /// Creates the generator of one client. Each client gets a different sequence.
     pub(super) fn new(seed: u64, client: u64) -> Self {
-        let mut dice = Self(seed ^ client.wrapping_mul(0xd1b5_4a32_d192_ed03));
-        dice.next();
-        dice
+        let mut rng = Self(seed ^ client.wrapping_mul(0xd1b5_4a32_d192_ed03));
+        rng.next();
+        rng
     }
 
     fn next(&mut self) -> u64 {
@@ -34,15 +34,15 @@ impl Dice {
 
 /// The clients' estimate of a stream's state, from the latest response about it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Guess {
+pub(super) struct StreamEstimate {
     pub(super) tail: u64,
     pub(super) token: String,
 }
 
 /// An operation that a client is about to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Plan {
-    Append(Batch),
+pub(super) enum PlannedOperation {
+    Append(PlannedBatch),
     /// Read from this sequence number to the tail.
     Read {
         from: u64,
@@ -52,7 +52,7 @@ pub(super) enum Plan {
 
 /// The contents and conditions of a planned append.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Batch {
+pub(super) struct PlannedBatch {
     pub(super) bodies: Vec<Vec<u8>>,
     pub(super) match_seq_num: Option<u64>,
     pub(super) fencing_token: Option<String>,
@@ -60,9 +60,9 @@ pub(super) struct Batch {
     pub(super) is_fence: bool,
 }
 
-impl Batch {
+impl PlannedBatch {
     /// Returns the batch as it is recorded in the history.
-    pub(super) fn recorded(&self) -> Append {
+    pub(super) fn to_history(&self) -> Append {
         let token = self.is_fence.then(|| self.bodies.first().map(|body| String::from_utf8_lossy(body).into_owned()));
         Append {
             bodies: self.bodies.iter().map(|body| BodyHash::of(body)).collect(),
@@ -75,48 +75,53 @@ impl Batch {
 }
 
 /// Generates operation `number` of `client`. Bodies and tokens are unique across all operations.
-pub(super) fn draw(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Plan {
-    match dice.below(20) {
-        0..5 => Plan::CheckTail,
-        5 if guess.tail <= WHOLE_READ_RECORDS_MAX => Plan::Read { from: 0 },
+pub(super) fn generate(rng: &mut WorkloadRng, estimate: &StreamEstimate, client: u64, number: u64) -> PlannedOperation {
+    match rng.below(20) {
+        0..5 => PlannedOperation::CheckTail,
+        5 if estimate.tail <= WHOLE_READ_RECORDS_MAX => PlannedOperation::Read { from: 0 },
         // Start at most one record beyond the tail.
-        5..11 => Plan::Read { from: guess.tail.saturating_add(2).saturating_sub(1 + dice.below(READ_BACK_RECORDS)) },
-        11 => Plan::Append(fence(dice, guess, client, number)),
-        _ => Plan::Append(batch(dice, guess, client, number)),
+        5..11 => PlannedOperation::Read {
+            from: estimate.tail.saturating_add(2).saturating_sub(1 + rng.below(READ_BACK_RECORDS)),
+        },
+        11 => PlannedOperation::Append(random_fence(rng, estimate, client, number)),
+        _ => PlannedOperation::Append(random_batch(rng, estimate, client, number)),
     }
 }
 
-fn batch(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Batch {
-    let count = match dice.below(32) {
+fn random_batch(rng: &mut WorkloadRng, estimate: &StreamEstimate, client: u64, number: u64) -> PlannedBatch {
+    let count = match rng.below(32) {
         0 => 50,
-        1..10 => 2 + dice.below(4),
+        1..10 => 2 + rng.below(4),
         _ => 1,
     };
     let bodies = (0..count).map(|record| {
         let mut body = format!("record {record} of {number} of {client} ").into_bytes();
-        let padding = dice.below(120);
-        body.extend((0..padding).map(|_| dice.next().to_le_bytes()[0]));
+        let padding = rng.below(120);
+        body.extend((0..padding).map(|_| rng.next().to_le_bytes()[0]));
         body
     });
     let bodies = bodies.collect();
-    let mut batch = Batch { bodies, ..Batch::default() };
-    match dice.below(4) {
-        0 => batch.match_seq_num = Some(guess.tail),
-        1 => batch.fencing_token = Some(demanded_token(dice, guess)),
+    let mut batch = PlannedBatch { bodies, ..PlannedBatch::default() };
+    match rng.below(4) {
+        0 => batch.match_seq_num = Some(estimate.tail),
+        1 => batch.fencing_token = Some(condition_token(rng, estimate)),
         _ => {}
     }
-    if dice.one_in(16) {
-        batch.match_seq_num = Some(guess.tail);
+    if rng.one_in(16) {
+        batch.match_seq_num = Some(estimate.tail);
     }
     batch
 }
 
-fn fence(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Batch {
-    let mut batch =
-        Batch { bodies: vec![format!("token {number} of {client}").into_bytes()], is_fence: true, ..Batch::default() };
-    match dice.below(3) {
-        0 => batch.match_seq_num = Some(guess.tail),
-        1 => batch.fencing_token = Some(demanded_token(dice, guess)),
+fn random_fence(rng: &mut WorkloadRng, estimate: &StreamEstimate, client: u64, number: u64) -> PlannedBatch {
+    let mut batch = PlannedBatch {
+        bodies: vec![format!("token {number} of {client}").into_bytes()],
+        is_fence: true,
+        ..PlannedBatch::default()
+    };
+    match rng.below(3) {
+        0 => batch.match_seq_num = Some(estimate.tail),
+        1 => batch.fencing_token = Some(condition_token(rng, estimate)),
         _ => {}
     }
     batch
@@ -124,8 +129,8 @@ fn fence(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Batch {
 
 /// Returns the estimated fencing token, or occasionally one that was never set. Never returns the empty token, which
 /// the s2-porcupine model does not support.
-fn demanded_token(dice: &mut Dice, guess: &Guess) -> String {
-    if guess.token.is_empty() || dice.one_in(8) { "never set".to_owned() } else { guess.token.clone() }
+fn condition_token(rng: &mut WorkloadRng, estimate: &StreamEstimate) -> String {
+    if estimate.token.is_empty() || rng.one_in(8) { "never set".to_owned() } else { estimate.token.clone() }
 }
 
 /// Streams longer than this are read from the start only in the final read.
@@ -139,32 +144,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_follows_from_its_seed() {
-        let draw_all = |seed| {
-            let mut dice = Dice::new(seed, 1);
-            let guess = Guess { tail: 100, token: "t".to_owned() };
-            (0..200).map(|number| draw(&mut dice, &guess, 1, number)).collect::<Vec<_>>()
+    fn operations_are_determined_by_the_seed() {
+        let generate_all = |seed| {
+            let mut rng = WorkloadRng::new(seed, 1);
+            let estimate = StreamEstimate { tail: 100, token: "t".to_owned() };
+            (0..200).map(|number| generate(&mut rng, &estimate, 1, number)).collect::<Vec<_>>()
         };
-        assert_eq!(draw_all(7), draw_all(7));
-        assert_ne!(draw_all(7), draw_all(8));
+        assert_eq!(generate_all(7), generate_all(7));
+        assert_ne!(generate_all(7), generate_all(8));
     }
 
     #[test]
-    fn all_kinds_of_operations_are_drawn_and_no_body_twice() {
+    fn all_kinds_of_operations_occur_and_bodies_are_unique() {
         let mut bodies = std::collections::BTreeSet::new();
         let (mut count, mut kinds) = (0, [0; 6]);
         for client in 0..3 {
-            let mut dice = Dice::new(1, client);
-            let guess = Guess { tail: 100, token: "t".to_owned() };
+            let mut rng = WorkloadRng::new(1, client);
+            let estimate = StreamEstimate { tail: 100, token: "t".to_owned() };
             for number in 0..400 {
-                match draw(&mut dice, &guess, client, number) {
-                    Plan::CheckTail => kinds[0] += 1,
-                    Plan::Read { from: 0 } => kinds[1] += 1,
-                    Plan::Read { from } => {
+                match generate(&mut rng, &estimate, client, number) {
+                    PlannedOperation::CheckTail => kinds[0] += 1,
+                    PlannedOperation::Read { from: 0 } => kinds[1] += 1,
+                    PlannedOperation::Read { from } => {
                         kinds[2] += 1;
                         assert!((71..=101).contains(&from), "{from}");
                     }
-                    Plan::Append(batch) => {
+                    PlannedOperation::Append(batch) => {
                         kinds[3] += usize::from(batch.is_fence);
                         kinds[4] += usize::from(batch.match_seq_num.is_some());
                         kinds[5] += usize::from(batch.fencing_token.is_some());

@@ -4,32 +4,32 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use sim::history::{Append, Call, History, Op, Outcome, Refusal, Summary, Violation};
+use sim::history::{Append, Call, History, HistorySummary, HistoryViolation, Op, Outcome, Rejection};
 
-use super::crew::Notes;
+use super::crew::RunObservations;
 
 /// Formats the operation counts by kind and outcome, the observations and the verdict.
 pub(super) fn report(
     history: &History,
-    notes: &Notes,
-    verdict: &Result<Summary, (String, Box<Violation>)>,
-    ran: Duration,
+    observations: &RunObservations,
+    verdict: &Result<HistorySummary, (String, Box<HistoryViolation>)>,
+    elapsed: Duration,
 ) -> String {
     let mut out = String::new();
-    write_report(&mut out, history, notes, verdict, ran).expect("writing to a String cannot fail");
+    write_report(&mut out, history, observations, verdict, elapsed).expect("writing to a String cannot fail");
     out
 }
 
 fn write_report(
     out: &mut String,
     history: &History,
-    notes: &Notes,
-    verdict: &Result<Summary, (String, Box<Violation>)>,
-    ran: Duration,
+    observations: &RunObservations,
+    verdict: &Result<HistorySummary, (String, Box<HistoryViolation>)>,
+    elapsed: Duration,
 ) -> std::fmt::Result {
-    let mut kinds: BTreeMap<Kind, [u64; OUTCOMES.len()]> = BTreeMap::new();
+    let mut kinds: BTreeMap<OperationKind, [u64; OUTCOMES.len()]> = BTreeMap::new();
     for op in history.streams().flat_map(|(_, stream)| stream.ops()) {
-        kinds.entry(Kind::of(op.call())).or_default()[column(op)] += 1;
+        kinds.entry(OperationKind::of(op.call())).or_default()[column(op)] += 1;
     }
     write!(out, "{:<22}", "operation")?;
     for name in OUTCOMES {
@@ -47,14 +47,14 @@ fn write_report(
     writeln!(
         out,
         "{operations} operations in {:.1} s; longest time without a response {:.2} s",
-        ran.as_secs_f64(),
-        notes.outage_max.as_secs_f64()
+        elapsed.as_secs_f64(),
+        observations.outage_max.as_secs_f64()
     )?;
-    if let Some(why) = notes.ended_early {
-        writeln!(out, "ended early: {why}")?;
+    if let Some(reason) = observations.ended_early {
+        writeln!(out, "ended early: {reason}")?;
     }
-    for breach in &notes.breaches {
-        writeln!(out, "PROTOCOL VIOLATION: {breach}")?;
+    for description in &observations.violations {
+        writeln!(out, "PROTOCOL VIOLATION: {description}")?;
     }
     match verdict {
         Ok(summary) => {
@@ -68,15 +68,16 @@ fn write_report(
                 summary.records_read,
                 found + unseen
             )?;
-            let sound = if notes.breaches.is_empty() { "consistent" } else { "NOT CONSISTENT: protocol violations" };
-            writeln!(out, "verdict: {sound}")
+            let verdict_text =
+                if observations.violations.is_empty() { "consistent" } else { "NOT CONSISTENT: protocol violations" };
+            writeln!(out, "verdict: {verdict_text}")
         }
         Err((stream, violation)) => writeln!(out, "verdict: NOT CONSISTENT: stream {stream}\n{violation}"),
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum OperationKind {
     Append,
     AppendMatching,
     AppendFenced,
@@ -85,7 +86,7 @@ enum Kind {
     CheckTail,
 }
 
-impl Kind {
+impl OperationKind {
     fn of(call: &Call) -> Self {
         match call {
             Call::Append(Append { sets_fencing_token: Some(_), .. }) => Self::Fence,
@@ -116,8 +117,8 @@ const OUTCOMES: [&str; 4] = ["ok", "condition", "rejected", "unknown"];
 fn column(op: &Op) -> usize {
     match op.outcome() {
         Some(Outcome::Appended(_) | Outcome::Read(_) | Outcome::Tail(_)) => 0,
-        Some(Outcome::Refused(Refusal::SeqNumMismatch { .. } | Refusal::FencingTokenMismatch { .. })) => 1,
-        Some(Outcome::Refused(Refusal::Other(_)) | Outcome::Failed) => 2,
+        Some(Outcome::Rejected(Rejection::SeqNumMismatch { .. } | Rejection::FencingTokenMismatch { .. })) => 1,
+        Some(Outcome::Rejected(Rejection::Other(_)) | Outcome::Failed) => 2,
         Some(Outcome::Unknown) | None => 3,
     }
 }
@@ -137,33 +138,36 @@ mod tests {
         history
     }
 
-    fn notes(breaches: &[&str]) -> Notes {
-        let breaches = breaches.iter().map(|breach| (*breach).to_owned()).collect();
-        Notes { outage_max: Duration::from_millis(1250), breaches, ended_early: None }
+    fn new_observations(violations: &[&str]) -> RunObservations {
+        let violations = violations.iter().map(|description| (*description).to_owned()).collect();
+        RunObservations { outage_max: Duration::from_millis(1250), violations, ended_early: None }
     }
 
-    fn printed(history: &History, notes: &Notes) -> String {
-        report(history, notes, &history.check(), Duration::from_secs(2))
+    fn printed(history: &History, observations: &RunObservations) -> String {
+        report(history, observations, &history.check(), Duration::from_secs(2))
     }
 
     #[test]
     fn a_report_counts_by_kind_and_outcome() {
-        let text = printed(&history(), &notes(&[]));
+        let text = printed(&history(), &new_observations(&[]));
         let row = text.lines().nth(1).expect("a row").split_whitespace().collect::<Vec<_>>();
         assert_eq!(row, ["append", "1", "0", "0", "1"]);
         assert!(text.contains("2 operations in 2.0 s; longest time without a response 1.25 s"), "{text}");
-        assert!(text.contains("1 records in 1 streams, 0 read; of 1 appends with an unknown outcome, 0 were applied"), "{text}");
+        assert!(
+            text.contains("1 records in 1 streams, 0 read; of 1 appends with an unknown outcome, 0 were applied"),
+            "{text}"
+        );
         assert!(text.ends_with("verdict: consistent\n"), "{text}");
     }
 
     #[test]
-    fn what_is_wrong_ends_the_report() {
-        let text = printed(&history(), &notes(&["status 200, but the body does not contain an ack"]));
+    fn report_ends_with_the_violation() {
+        let text = printed(&history(), &new_observations(&["status 200, but the body does not contain an ack"]));
         assert!(text.ends_with("verdict: NOT CONSISTENT: protocol violations\n"), "{text}");
-        let mut lied = history();
-        let op = lied.stream("s").start(2, Call::CheckTail);
-        lied.stream("s").finish(op, Outcome::Tail(0));
-        let text = printed(&lied, &notes(&[]));
+        let mut inconsistent = history();
+        let op = inconsistent.stream("s").start(2, Call::CheckTail);
+        inconsistent.stream("s").finish(op, Outcome::Tail(0));
+        let text = printed(&inconsistent, &new_observations(&[]));
         assert!(text.contains("verdict: NOT CONSISTENT: stream s\ntail-not-below: "), "{text}");
         assert_eq!(text.lines().filter(|line| line.starts_with("  op ")).count(), 2, "{text}");
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 /// The server to verify, with the basin and credentials to use.
 #[derive(Debug)]
-pub(super) struct Access {
+pub(super) struct VerifyTarget {
     pub(super) endpoint: Endpoint,
     pub(super) basin: String,
     pub(super) token: Option<String>,
@@ -16,24 +16,24 @@ pub(super) struct Access {
 
 /// One client's connection. It sends one request at a time.
 #[derive(Debug)]
-pub(super) struct Wire {
-    access: Rc<Access>,
+pub(super) struct VerifyClient {
+    target: Rc<VerifyTarget>,
     /// `None` after a failure, because the old connection may still deliver a late response.
     connection: Option<Connection>,
 }
 
 /// The status and body of a response.
-pub(super) type Answer = (u16, Bytes);
+pub(super) type RawResponse = (u16, Bytes);
 
-impl Wire {
-    pub(super) fn new(access: Rc<Access>) -> Self {
-        Self { access, connection: None }
+impl VerifyClient {
+    pub(super) fn new(target: Rc<VerifyTarget>) -> Self {
+        Self { target, connection: None }
     }
 
     /// Connects unless already connected. If this fails, no request has been sent.
     pub(super) async fn connect(&mut self) -> Result<(), ClientError> {
         if self.connection.is_none() {
-            let opened = tokio::time::timeout(ANSWER_MAX, Connection::open(&self.access.endpoint)).await;
+            let opened = tokio::time::timeout(RESPONSE_TIMEOUT, Connection::open(&self.target.endpoint)).await;
             self.connection = Some(opened.map_err(|_| timed_out())??);
         }
         Ok(())
@@ -43,16 +43,16 @@ impl Wire {
     ///
     /// After an error the outcome is unknown, unless the connection attempt failed. To distinguish the two, call
     /// [`Self::connect`] first.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &mut self,
         method: &str,
         path: &str,
         content_type: &str,
         body: &[u8],
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<RawResponse, ClientError> {
         self.connect().await?;
         let Some(mut connection) = self.connection.take() else { return Err(ClientError::Closed) };
-        let Access { endpoint, basin, token } = &*self.access;
+        let VerifyTarget { endpoint, basin, token } = &*self.target;
         let mut request = format!(
             "{method} {path} HTTP/1.1\r\nhost: {}\r\ns2-basin: {basin}\r\naccept: {content_type}\r\n",
             endpoint.authority
@@ -67,7 +67,7 @@ impl Wire {
         let mut request = request.into_bytes();
         request.extend_from_slice(body);
         let exchange = connection.exchange(&request);
-        let (status, body) = tokio::time::timeout(ANSWER_MAX, exchange).await.map_err(|_| timed_out())??;
+        let (status, body) = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| timed_out())??;
         // Servers close the connection after some errors.
         if matches!(status, 200..=299 | 412 | 416) {
             self.connection = Some(connection);
@@ -81,4 +81,4 @@ fn timed_out() -> ClientError {
 }
 
 /// A response that takes longer than this counts as lost.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,29 +5,29 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use engine::class::{Asked, Told};
+use engine::class::{ClassResponse, InFlightRequests};
 use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierJob};
 use engine::shard::{Shard, ShardConfig};
 use model::{GroupId, Routes, Unavailable};
 
-use super::{Broken, Classes, NAMES, NODES, What};
+use super::{ClassEvent, ClassSim, ClassViolation, NAME_SHARD, NODES};
 use crate::cluster::{SEGMENT_BYTES, small_shard};
-use crate::disk::{Disk, Work, WorkId};
+use crate::disk::{Disk, DiskJob, DiskJobId};
 
 /// Identifies one node's instance of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SeatId {
+pub(super) struct SimOwnerId {
     pub(super) group: GroupId,
     pub(super) node: u64,
 }
 
-impl fmt::Display for SeatId {
+impl fmt::Display for SimOwnerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} on n{}", self.group.class_name().unwrap_or("names"), self.node)
     }
 }
 
-pub(super) struct Journal {
+pub(super) struct SimJournal {
     /// The node that should own the shard.
     pub(super) owner: u64,
     /// Epoch of the owner that opened the journal last.
@@ -36,48 +36,48 @@ pub(super) struct Journal {
     files: Disk,
 }
 
-pub(super) struct Seat {
+pub(super) struct SimOwner {
     /// Tracker of in-flight requests. It outlives a shard, but not the process.
-    asked: Asked,
+    in_flight: InFlightRequests,
     /// Received requests, in order.
     lane: VecDeque<Request>,
-    life: Option<Life>,
+    incarnation: Option<OwnerIncarnation>,
     paused_until_us: u64,
 }
 
 /// One incarnation of a shard, from recovery until it closes.
-struct Life {
+struct OwnerIncarnation {
     epoch: u64,
     shard: Shard,
     /// Local copy of the journal's files.
     disk: Disk,
     is_ready: bool,
     /// Writes for the next journal object.
-    writes: Vec<(WorkId, Work)>,
+    writes: Vec<(DiskJobId, DiskJob)>,
     /// Whole-file uploads, which are committed with some later object.
-    puts: Vec<(WorkId, Work)>,
+    puts: Vec<(DiskJobId, DiskJob)>,
     wants_confirmation: bool,
     is_committing: bool,
     timer_us: Option<u64>,
 }
 
 /// An event at one owner.
-pub(super) enum Happening {
+pub(super) enum OwnerEvent {
     /// The owner polls its request queue.
-    Look,
+    Poll,
     /// The owner takes over the journal if the shard is assigned to it.
     Open,
     Message(GroupId, GroupMessage),
     /// An event for the incarnation with this epoch.
-    Own(u64, Own),
+    Incarnation(u64, IncarnationEvent),
 }
 
-pub(super) enum Own {
+pub(super) enum IncarnationEvent {
     /// A journal object reaches the buckets, unless the owner has been fenced.
-    Commit(Vec<(WorkId, Work)>, Confirms),
+    Commit(Vec<(DiskJobId, DiskJob)>, Confirms),
     /// The owner learns that the object was committed.
-    Committed(Vec<WorkId>, Confirms),
-    DiskEnd(WorkId),
+    Committed(Vec<DiskJobId>, Confirms),
+    IoComplete(DiskJobId),
     Timer(u64),
     Resumed,
     /// The owner learns that the shard is assigned to another node.
@@ -87,125 +87,141 @@ pub(super) enum Own {
 /// True if replies are waiting for this round to confirm ownership.
 type Confirms = bool;
 
-impl Journal {
+impl SimJournal {
     pub(super) fn new() -> Self {
         Self { owner: 0, epoch: 0, files: Disk::new(SEGMENT_BYTES) }
     }
 }
 
-impl Seat {
-    pub(super) fn new(id: SeatId) -> Self {
-        Self { asked: Asked::new(id == NAMES), lane: VecDeque::new(), life: None, paused_until_us: 0 }
+impl SimOwner {
+    pub(super) fn new(id: SimOwnerId) -> Self {
+        Self {
+            in_flight: InFlightRequests::new(id == NAME_SHARD),
+            lane: VecDeque::new(),
+            incarnation: None,
+            paused_until_us: 0,
+        }
     }
 }
 
-impl Classes {
+impl ClassSim {
     /// Returns the owner to which a shard is assigned.
-    pub(super) fn owner_of(&self, group: GroupId) -> SeatId {
-        if group.is_of_class() { SeatId { group, node: self.journals[&group].owner } } else { NAMES }
+    pub(super) fn owner_of(&self, group: GroupId) -> SimOwnerId {
+        if group.is_class_group() { SimOwnerId { group, node: self.journals[&group].owner } } else { NAME_SHARD }
     }
 
     /// Returns the shard that runs at the assigned owner.
-    pub(super) fn shard_of(&self, group: GroupId) -> Result<&Shard, Broken> {
+    pub(super) fn shard_of(&self, group: GroupId) -> Result<&Shard, ClassViolation> {
         let id = self.owner_of(group);
-        self.seats[&id].life.as_ref().map(|life| &life.shard).ok_or_else(|| format!("{id} did not restart"))
+        self.owners[&id]
+            .incarnation
+            .as_ref()
+            .map(|incarnation| &incarnation.shard)
+            .ok_or_else(|| format!("{id} did not restart"))
     }
 
     /// Restarts every shard from its journal alone.
-    pub(super) fn open_all(&mut self) -> Result<(), Broken> {
-        for id in self.seats.keys().copied().collect::<Vec<_>>() {
-            self.end_life(id);
+    pub(super) fn open_all(&mut self) -> Result<(), ClassViolation> {
+        for id in self.owners.keys().copied().collect::<Vec<_>>() {
+            self.close_shard(id);
         }
-        self.go_on(2 * OPEN_US)
+        self.run_for(2 * OPEN_US)
     }
 
-    pub(super) fn deliver(&mut self, id: SeatId, request: Request) {
-        self.seat(id).lane.push_back(request);
+    pub(super) fn deliver(&mut self, id: SimOwnerId, request: Request) {
+        self.sim_owner(id).lane.push_back(request);
         let after_us = self.rng.between(5, 900);
-        self.soon(after_us, What::At(id, Happening::Look));
+        self.schedule(after_us, ClassEvent::Owner(id, OwnerEvent::Poll));
     }
 
-    pub(super) fn disturb(&mut self) {
+    pub(super) fn inject_fault(&mut self) {
         let groups: Vec<_> = self.journals.keys().copied().collect();
         let (group, node, for_us) = (self.rng.pick(&groups), self.rng.below(NODES), self.rng.below(PAUSE_US));
         let id = self.owner_of(group);
         match self.rng.below(6) {
             0 => self.kill(id),
-            1 => self.seat(id).paused_until_us = self.now_us + for_us,
+            1 => self.sim_owner(id).paused_until_us = self.now_us + for_us,
             // The owner loses access to its buckets.
-            2 => self.end_life(id),
-            _ if id != NAMES && node != id.node => {
-                if let Some(epoch) = self.seat(id).life.as_ref().map(|life| life.epoch) {
-                    self.soon(for_us, What::At(id, Happening::Own(epoch, Own::Deposed)));
+            2 => self.close_shard(id),
+            _ if id != NAME_SHARD && node != id.node => {
+                if let Some(epoch) = self.sim_owner(id).incarnation.as_ref().map(|incarnation| incarnation.epoch) {
+                    self.schedule(
+                        for_us,
+                        ClassEvent::Owner(id, OwnerEvent::Incarnation(epoch, IncarnationEvent::Deposed)),
+                    );
                 }
                 self.journal(id).owner = node;
-                self.end_life(SeatId { group, node });
+                self.close_shard(SimOwnerId { group, node });
             }
             _ => {}
         }
     }
 
-    fn seat(&mut self, id: SeatId) -> &mut Seat {
-        self.seats.get_mut(&id).expect("every node has an entry for every shard")
+    fn sim_owner(&mut self, id: SimOwnerId) -> &mut SimOwner {
+        self.owners.get_mut(&id).expect("every node has an entry for every shard")
     }
 
-    fn journal(&mut self, id: SeatId) -> &mut Journal {
+    fn journal(&mut self, id: SimOwnerId) -> &mut SimJournal {
         self.journals.get_mut(&id.group).expect("every shard has a journal")
     }
 
-    fn life(&mut self, id: SeatId) -> &mut Life {
-        self.seat(id).life.as_mut().expect("the shard is open")
+    fn incarnation(&mut self, id: SimOwnerId) -> &mut OwnerIncarnation {
+        self.sim_owner(id).incarnation.as_mut().expect("the shard is open")
     }
 
-    fn kill(&mut self, id: SeatId) {
+    fn kill(&mut self, id: SimOwnerId) {
         self.trace(id, "dies", &());
-        *self.seat(id) = Seat::new(id);
-        self.lose_links(id);
-        self.end_life(id);
+        *self.sim_owner(id) = SimOwner::new(id);
+        self.fail_requests_to(id);
+        self.close_shard(id);
     }
 
     /// Closes the shard and fails its outstanding requests. The node reopens the journal if it is still the owner.
-    fn end_life(&mut self, id: SeatId) {
+    fn close_shard(&mut self, id: SimOwnerId) {
         self.trace(id, "closes", &());
-        let seat = self.seat(id);
-        seat.life = None;
-        seat.asked.give_up(&Unavailable::TierAway, &Unavailable::TierLate);
-        self.tell_fronts(id);
-        let after_us = self.rng.after(OPEN_US / 8);
-        self.soon(after_us, What::At(id, Happening::Open));
+        let sim_owner = self.sim_owner(id);
+        sim_owner.incarnation = None;
+        sim_owner.in_flight.fail_all(&Unavailable::TierUnreachable, &Unavailable::TierTimeout);
+        self.flush_replies(id);
+        let after_us = self.rng.delay_us(OPEN_US / 8);
+        self.schedule(after_us, ClassEvent::Owner(id, OwnerEvent::Open));
     }
 
-    pub(super) fn happen(&mut self, id: SeatId, happening: Happening) -> Result<(), Broken> {
-        let left_us = self.seats[&id].paused_until_us.saturating_sub(self.now_us);
+    pub(super) fn handle_owner_event(&mut self, id: SimOwnerId, owner_event: OwnerEvent) -> Result<(), ClassViolation> {
+        let left_us = self.owners[&id].paused_until_us.saturating_sub(self.now_us);
         if left_us > 0 {
-            self.soon(left_us, What::At(id, happening));
+            self.schedule(left_us, ClassEvent::Owner(id, owner_event));
             return Ok(());
         }
         let mut effects = Effects::default();
-        let life = self.seats[&id].life.as_ref();
-        match happening {
-            Happening::Open if life.is_none() && self.owner_of(id.group) == id => self.open(id, &mut effects)?,
-            Happening::Message(to, message) if life.is_some_and(|life| life.is_ready) => {
+        let incarnation = self.owners[&id].incarnation.as_ref();
+        match owner_event {
+            OwnerEvent::Open if incarnation.is_none() && self.owner_of(id.group) == id => {
+                self.open(id, &mut effects)?
+            }
+            OwnerEvent::Message(to, message) if incarnation.is_some_and(|incarnation| incarnation.is_ready) => {
                 self.step(id, Event::Group { to, message }, &mut effects);
             }
-            Happening::Own(epoch, own) if life.is_some_and(|life| life.epoch == epoch) => {
-                self.hear(id, own, &mut effects)
+            OwnerEvent::Incarnation(epoch, incarnation_event)
+                if incarnation.is_some_and(|incarnation| incarnation.epoch == epoch) =>
+            {
+                self.handle_incarnation_event(id, incarnation_event, &mut effects)
             }
-            Happening::Look | Happening::Open | Happening::Message(..) | Happening::Own(..) => {}
+            OwnerEvent::Poll | OwnerEvent::Open | OwnerEvent::Message(..) | OwnerEvent::Incarnation(..) => {}
         }
         self.take_requests(id, &mut effects);
-        if self.seats[&id].life.is_some() {
+        if self.owners[&id].incarnation.is_some() {
             self.step(id, Event::BurstEnd, &mut effects);
-            self.life(id).shard.check();
-            effects.drain().for_each(|effect| self.carry(id, effect));
+            self.incarnation(id).shard.check_invariants();
+            effects.drain().for_each(|effect| self.execute(id, effect));
             self.begin_commit(id);
         }
-        self.tell_fronts(id);
+        self.flush_replies(id);
         Ok(())
     }
 
-    fn open(&mut self, id: SeatId, effects: &mut Effects) -> Result<(), Broken> {
-        let routes = if id == NAMES { self.routes.clone() } else { Routes::of_class(id.group) };
+    fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ClassViolation> {
+        let routes = if id == NAME_SHARD { self.routes.clone() } else { Routes::for_class(id.group) };
         let config = ShardConfig {
             directory_id: id.group.0.into(),
             in_flight_max: 8,
@@ -215,11 +231,11 @@ impl Classes {
         let (now, journal) = (self.now(id.node), self.journal(id));
         journal.epoch += 1;
         // An incomplete file upload leaves nothing behind.
-        journal.files.forget();
+        journal.files.discard_volatile_state();
         let (mut shard, recovered) = Shard::recover(config, &journal.files).map_err(|error| error.text)?;
         journal.files.keep_tables(None, &recovered.tables);
         shard.start(now, effects);
-        let life = Life {
+        let incarnation = OwnerIncarnation {
             epoch: journal.epoch,
             shard,
             disk: journal.files.clone(),
@@ -230,86 +246,105 @@ impl Classes {
             is_committing: false,
             timer_us: None,
         };
-        self.seat(id).life = Some(life);
+        self.sim_owner(id).incarnation = Some(incarnation);
         self.counts.takeovers += 1;
         Ok(())
     }
 
-    fn hear(&mut self, id: SeatId, own: Own, effects: &mut Effects) {
-        match own {
-            Own::Commit(works, confirms) => self.commit(id, works, confirms),
-            Own::Committed(works, confirms) => {
-                self.life(id).is_committing = false;
-                works.into_iter().for_each(|work| self.end_work(id, work, effects));
+    fn handle_incarnation_event(&mut self, id: SimOwnerId, incarnation_event: IncarnationEvent, effects: &mut Effects) {
+        match incarnation_event {
+            IncarnationEvent::Commit(works, confirms) => self.commit(id, works, confirms),
+            IncarnationEvent::Committed(works, confirms) => {
+                self.incarnation(id).is_committing = false;
+                works.into_iter().for_each(|work| self.complete_io(id, work, effects));
                 if confirms {
-                    self.seat(id).asked.confirmed();
+                    self.sim_owner(id).in_flight.on_ownership_confirmed();
                 }
             }
-            Own::DiskEnd(work) => self.end_work(id, work, effects),
-            Own::Timer(at_us) => {
-                if self.life(id).timer_us.take_if(|set_us| *set_us == at_us).is_some() {
+            IncarnationEvent::IoComplete(work) => self.complete_io(id, work, effects),
+            IncarnationEvent::Timer(at_us) => {
+                if self.incarnation(id).timer_us.take_if(|set_us| *set_us == at_us).is_some() {
                     self.step(id, Event::Timer, effects);
                 }
             }
-            Own::Resumed => self.step(id, Event::Resumed, effects),
-            Own::Deposed => self.end_life(id),
+            IncarnationEvent::Resumed => self.step(id, Event::Resumed, effects),
+            IncarnationEvent::Deposed => self.close_shard(id),
         }
     }
 
-    fn take_requests(&mut self, id: SeatId, effects: &mut Effects) {
+    fn take_requests(&mut self, id: SimOwnerId, effects: &mut Effects) {
         let (is_owner, epoch) = (self.owner_of(id.group) == id, self.journal(id).epoch);
-        let life = self.seats[&id].life.as_ref().map(|life| (life.is_ready, life.epoch));
-        if life.map_or(is_owner, |(is_ready, _)| !is_ready) {
+        let incarnation =
+            self.owners[&id].incarnation.as_ref().map(|incarnation| (incarnation.is_ready, incarnation.epoch));
+        if incarnation.map_or(is_owner, |(is_ready, _)| !is_ready) {
             return;
         }
-        while let Some(request) = self.seat(id).lane.pop_front() {
-            if life.is_none() {
-                self.seat(id).asked.refuse(request, Unavailable::NotLeading);
-            } else if let Some(request) = self.seat(id).asked.admit(request) {
-                self.counts.fenced_asks += u64::from(life != Some((true, epoch)));
+        while let Some(request) = self.sim_owner(id).lane.pop_front() {
+            if incarnation.is_none() {
+                self.sim_owner(id).in_flight.reject(request, Unavailable::NotLeader);
+            } else if let Some(request) = self.sim_owner(id).in_flight.admit(request) {
+                self.counts.fenced_requests += u64::from(incarnation != Some((true, epoch)));
                 self.step(id, Event::Request(request), effects);
             }
         }
     }
 
-    fn step(&mut self, id: SeatId, event: Event, effects: &mut Effects) {
+    fn step(&mut self, id: SimOwnerId, event: Event, effects: &mut Effects) {
         if !matches!(event, Event::BurstEnd) {
             self.trace(id, "receives", &event);
         }
-        let (now, life) = (self.now(id.node), self.life(id));
-        life.is_ready |= matches!(event, Event::ExtentDurable { .. });
-        life.shard.step(now, event, effects);
+        let (now, incarnation) = (self.now(id.node), self.incarnation(id));
+        incarnation.is_ready |= matches!(event, Event::ExtentDurable { .. });
+        incarnation.shard.step(now, event, effects);
     }
 
-    fn end_work(&mut self, id: SeatId, work: WorkId, effects: &mut Effects) {
-        let mishap = (self.has_faults && self.rng.one_in(20)).then(|| self.rng.percent(50));
-        let disk = &mut self.seats.get_mut(&id).and_then(|seat| seat.life.as_mut()).expect("the shard is open").disk;
-        if let Some(event) = disk.finish(work).and_then(|ended| disk.told(ended, &mut self.tier, mishap)) {
+    fn complete_io(&mut self, id: SimOwnerId, work: DiskJobId, effects: &mut Effects) {
+        let fault = (self.has_faults && self.rng.one_in(20)).then(|| self.rng.percent(50));
+        let disk = &mut self
+            .owners
+            .get_mut(&id)
+            .and_then(|sim_owner| sim_owner.incarnation.as_mut())
+            .expect("the shard is open")
+            .disk;
+        if let Some(event) = disk.finish(work).and_then(|ended| disk.completion_event(ended, &mut self.tier, fault)) {
             self.step(id, event, effects);
         }
     }
 
-    fn own(&mut self, id: SeatId, after_us: u64, own: Own) {
-        let epoch = self.life(id).epoch;
-        self.soon(after_us, What::At(id, Happening::Own(epoch, own)));
+    fn schedule_incarnation_event(
+        &mut self,
+        id: SimOwnerId,
+        after_us: u64,
+        schedule_incarnation_event: IncarnationEvent,
+    ) {
+        let epoch = self.incarnation(id).epoch;
+        self.schedule(after_us, ClassEvent::Owner(id, OwnerEvent::Incarnation(epoch, schedule_incarnation_event)));
     }
 
-    fn carry(&mut self, id: SeatId, effect: Effect) {
+    fn execute(&mut self, id: SimOwnerId, effect: Effect) {
         self.trace(id, "emits", &effect);
-        match Work::of(effect) {
-            Ok(Work::Tier(TierJob::Know(group, change))) => self.life(id).disk.known.apply(group, change),
-            Ok(work) => self.begin(id, work),
-            Err(Effect::Reply { to, reply }) => self.seat(id).asked.answer(to, reply),
-            Err(Effect::Pause) => self.own(id, 10, Own::Resumed),
+        match DiskJob::from_effect(effect) {
+            Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => {
+                self.incarnation(id).disk.known_chunks.apply(group, change)
+            }
+            Ok(work) => self.start_io(id, work),
+            Err(Effect::Reply { to, reply }) => self.sim_owner(id).in_flight.on_reply(to, reply),
+            Err(Effect::Pause) => self.schedule_incarnation_event(id, 10, IncarnationEvent::Resumed),
             Err(Effect::SetTimer { at_us }) => {
-                self.life(id).timer_us = Some(at_us);
-                self.own(id, at_us.saturating_sub(self.now(id.node).mono_us), Own::Timer(at_us));
+                self.incarnation(id).timer_us = Some(at_us);
+                self.schedule_incarnation_event(
+                    id,
+                    at_us.saturating_sub(self.now(id.node).mono_us),
+                    IncarnationEvent::Timer(at_us),
+                );
             }
             Err(Effect::SendGroup { to, message }) => {
                 let group = self.owner_of(to).group;
-                for seat in self.seats.keys().copied().filter(|seat| seat.group == group).collect::<Vec<_>>() {
+                for sim_owner in
+                    self.owners.keys().copied().filter(|sim_owner| sim_owner.group == group).collect::<Vec<_>>()
+                {
                     let after_us = self.rng.between(10, 900);
-                    self.soon(after_us, What::At(seat, Happening::Message(to, message.clone())));
+                    self.schedule(after_us, ClassEvent::Owner(sim_owner, OwnerEvent::Message(to, message.clone())));
                 }
             }
             // Simulated workers do not use published basins.
@@ -317,53 +352,57 @@ impl Classes {
         }
     }
 
-    fn begin(&mut self, id: SeatId, work: Work) {
-        let (after_us, life) = (self.rng.after(ROUND_US), self.life(id));
-        let begun = life.disk.begin(work.clone());
+    fn start_io(&mut self, id: SimOwnerId, work: DiskJob) {
+        let (after_us, incarnation) = (self.rng.delay_us(ROUND_US), self.incarnation(id));
+        let work_id = incarnation.disk.submit(work.clone());
         match work {
-            Work::Write { .. } | Work::Prepare { .. } => life.writes.push((begun, work)),
-            Work::Checkpoint(_) | Work::Table(_) => life.puts.push((begun, work)),
-            Work::Read { .. } | Work::ReadTable { .. } | Work::Tier(_) => self.own(id, after_us, Own::DiskEnd(begun)),
+            DiskJob::Write { .. } | DiskJob::Prepare { .. } => incarnation.writes.push((work_id, work)),
+            DiskJob::Checkpoint(_) | DiskJob::Table(_) => incarnation.puts.push((work_id, work)),
+            DiskJob::Read { .. } | DiskJob::ReadTable { .. } | DiskJob::Tier(_) => {
+                self.schedule_incarnation_event(id, after_us, IncarnationEvent::IoComplete(work_id))
+            }
         }
     }
 
     /// Starts a journal commit unless one is in flight.
-    fn begin_commit(&mut self, id: SeatId) {
-        let (after_us, are_put) = (self.rng.after(ROUND_US), self.rng.one_in(3));
-        let Seat { asked, life: Some(life), .. } = self.seat(id) else { return };
-        life.wants_confirmation |= asked.begin_round();
-        if life.is_committing || (life.writes.is_empty() && life.puts.is_empty() && !life.wants_confirmation) {
+    fn begin_commit(&mut self, id: SimOwnerId) {
+        let (after_us, includes_puts) = (self.rng.delay_us(ROUND_US), self.rng.one_in(3));
+        let SimOwner { in_flight, incarnation: Some(incarnation), .. } = self.sim_owner(id) else { return };
+        incarnation.wants_confirmation |= in_flight.begin_ownership_check();
+        if incarnation.is_committing
+            || (incarnation.writes.is_empty() && incarnation.puts.is_empty() && !incarnation.wants_confirmation)
+        {
             return;
         }
-        let mut works = std::mem::take(&mut life.writes);
-        if are_put {
-            works.append(&mut life.puts);
+        let mut works = std::mem::take(&mut incarnation.writes);
+        if includes_puts {
+            works.append(&mut incarnation.puts);
         }
-        life.is_committing = true;
-        let confirms = std::mem::take(&mut life.wants_confirmation);
-        self.own(id, after_us, Own::Commit(works, confirms));
+        incarnation.is_committing = true;
+        let confirms = std::mem::take(&mut incarnation.wants_confirmation);
+        self.schedule_incarnation_event(id, after_us, IncarnationEvent::Commit(works, confirms));
     }
 
-    fn commit(&mut self, id: SeatId, works: Vec<(WorkId, Work)>, confirms: Confirms) {
-        if self.life(id).epoch != self.journal(id).epoch {
-            return self.end_life(id);
+    fn commit(&mut self, id: SimOwnerId, works: Vec<(DiskJobId, DiskJob)>, confirms: Confirms) {
+        if self.incarnation(id).epoch != self.journal(id).epoch {
+            return self.close_shard(id);
         }
         let ids = works.iter().map(|(id, _)| *id).collect();
         works.into_iter().for_each(|(_, work)| self.journal(id).files.perform(work));
-        let after_us = self.rng.after(ROUND_US);
-        self.own(id, after_us, Own::Committed(ids, confirms));
+        let after_us = self.rng.delay_us(ROUND_US);
+        self.schedule_incarnation_event(id, after_us, IncarnationEvent::Committed(ids, confirms));
     }
 
-    fn tell_fronts(&mut self, id: SeatId) {
-        for (to, told) in self.seat(id).asked.told().collect::<Vec<_>>() {
-            let Told::Reply(reply) = told else { unreachable!("this simulation has no follow requests") };
-            self.answer_soon(to.token, reply);
+    fn flush_replies(&mut self, id: SimOwnerId) {
+        for (to, output) in self.sim_owner(id).in_flight.drain_responses().collect::<Vec<_>>() {
+            let ClassResponse::Reply(reply) = output else { unreachable!("this simulation has no follow requests") };
+            self.schedule_reply(to.token, reply);
         }
     }
 
     /// Schedules a reply. Replies arrive in the order in which they are sent.
-    pub(super) fn answer_soon(&mut self, token: u64, reply: Reply) {
-        self.soon(100, What::Answer(token, Box::new(reply)));
+    pub(super) fn schedule_reply(&mut self, token: u64, reply: Reply) {
+        self.schedule(100, ClassEvent::Reply(token, Box::new(reply)));
     }
 }
 

@@ -6,47 +6,49 @@ use engine::event::ReadReply;
 use model::stored::StoredRecords;
 use model::{GroupId, StreamId};
 
-use super::Broken;
+use super::ClassViolation;
 use crate::payload::{self, Attempt};
 
 /// A group, a stream and a sequence number.
-type Place = (GroupId, StreamId, u64);
+type RecordPosition = (GroupId, StreamId, u64);
 
 #[derive(Default)]
-pub(super) struct Records {
-    by_place: BTreeMap<Place, Attempt>,
-    places: BTreeMap<Attempt, Place>,
-    refused: BTreeSet<Attempt>,
+pub(super) struct RecordPositions {
+    by_position: BTreeMap<RecordPosition, Attempt>,
+    positions: BTreeMap<Attempt, RecordPosition>,
+    rejected: BTreeSet<Attempt>,
 }
 
-impl Records {
-    pub(super) fn found(&mut self, attempt: Attempt, place: Place) -> Result<(), Broken> {
-        let (there, its) =
-            (*self.by_place.entry(place).or_insert(attempt), *self.places.entry(attempt).or_insert(place));
-        if (there, its) != (attempt, place) {
-            return Err(format!("record {attempt} is at {place:?}, but that position held {there} and the record was previously at \
-             {its:?}"));
+impl RecordPositions {
+    pub(super) fn record_position(&mut self, attempt: Attempt, position: RecordPosition) -> Result<(), ClassViolation> {
+        let (known_attempt, known_position) =
+            (*self.by_position.entry(position).or_insert(attempt), *self.positions.entry(attempt).or_insert(position));
+        if (known_attempt, known_position) != (attempt, position) {
+            return Err(format!(
+                "record {attempt} is at {position:?}, but that position held {known_attempt} and the record was previously at \
+             {known_position:?}"
+            ));
         }
-        self.is_not_both(attempt)
+        self.check_not_rejected(attempt)
     }
 
-    pub(super) fn refused(&mut self, attempt: Attempt) -> Result<(), Broken> {
-        self.refused.insert(attempt);
-        self.is_not_both(attempt)
+    pub(super) fn record_rejected(&mut self, attempt: Attempt) -> Result<(), ClassViolation> {
+        self.rejected.insert(attempt);
+        self.check_not_rejected(attempt)
     }
 
-    pub(super) fn read(&mut self, group: GroupId, read: &ReadReply) -> Result<(), Broken> {
+    pub(super) fn read(&mut self, group: GroupId, read: &ReadReply) -> Result<(), ClassViolation> {
         for record in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
             let record = record.map_err(|error| format!("{group:?} returned a malformed record: {error:?}"))?;
-            let (attempt, _) =
-                payload::whose(&record, None).ok_or_else(|| format!("{group:?} returned a record that no client sent"))?;
-            self.found(attempt, (group, read.stream, record.position.seq_num))?;
+            let (attempt, _) = payload::identify(&record, None)
+                .ok_or_else(|| format!("{group:?} returned a record that no client sent"))?;
+            self.record_position(attempt, (group, read.stream, record.position.seq_num))?;
         }
         Ok(())
     }
 
-    fn is_not_both(&self, attempt: Attempt) -> Result<(), Broken> {
-        let place = self.places.get(&attempt).filter(|_| self.refused.contains(&attempt));
-        place.map_or(Ok(()), |place| Err(format!("record {attempt} was rejected but is at {place:?}")))
+    fn check_not_rejected(&self, attempt: Attempt) -> Result<(), ClassViolation> {
+        let position = self.positions.get(&attempt).filter(|_| self.rejected.contains(&attempt));
+        position.map_or(Ok(()), |position| Err(format!("record {attempt} was rejected but is at {position:?}")))
     }
 }

@@ -5,8 +5,8 @@
 //! receives their messages until it has restarted as non-voting, and must not commit the stale entries meanwhile.
 
 use super::clients::STREAMS;
-use super::holds::Holds;
-use super::{Cluster, What};
+use super::holds::DurableLog;
+use super::{Cluster, ClusterEvent};
 use crate::disk::Disk;
 
 /// The progress of one backup and restore. The numbers are node positions.
@@ -15,7 +15,7 @@ pub(super) enum BackupStep {
     /// The node is about to be stopped and backed up.
     Chosen(usize),
     /// The node continues, and the backup ages.
-    Taken(usize, Box<(Disk, Holds)>),
+    Taken(usize, Box<(Disk, DurableLog)>),
     /// The node runs on the backup.
     Restored(usize),
 }
@@ -26,7 +26,7 @@ impl Cluster {
         match step {
             BackupStep::Restored(node) => {
                 self.stop_if_running(node);
-                self.nodes[node].config.voters.has_lost = true;
+                self.nodes[node].config.voters.has_lost_state = true;
                 (BackupStep::Idle, POLL_US)
             }
             BackupStep::Idle | BackupStep::Chosen(_) | BackupStep::Taken(..) if !self.has_faults => {
@@ -35,7 +35,7 @@ impl Cluster {
             BackupStep::Idle => self.choose_backup_node(),
             BackupStep::Chosen(node) => {
                 self.stop_if_running(node);
-                let backup = Box::new((self.nodes[node].disk.clone(), self.nodes[node].holds.clone()));
+                let backup = Box::new((self.nodes[node].disk.clone(), self.nodes[node].durable_log.clone()));
                 (BackupStep::Taken(node, backup), self.rng.between(2_000_000, 8_000_000))
             }
             BackupStep::Taken(node, backup) if self.can_lose(node) => {
@@ -47,27 +47,27 @@ impl Cluster {
     }
 
     fn choose_backup_node(&mut self) -> (BackupStep, u64) {
-        let stream = self.rng.at(STREAMS);
-        let node = self.whom_to_ask(stream);
+        let stream = self.rng.index(STREAMS);
+        let node = self.presumed_leader(stream);
         if !self.can_lose(node) {
             return (BackupStep::Idle, POLL_US);
         }
         // Long enough for the others to elect a leader, which overwrites what this node appends from now on.
         let until_us = self.now_us + 1_500_000;
         for peer in 0..self.nodes.len() {
-            self.cuts.extend([((node, peer), until_us), ((peer, node), until_us)]);
+            self.partitions.extend([((node, peer), until_us), ((peer, node), until_us)]);
         }
         (BackupStep::Chosen(node), self.rng.between(1_000, 400_000))
     }
 
-    fn restore_backup(&mut self, at: usize, (disk, holds): (Disk, Holds)) {
+    fn restore_backup(&mut self, at: usize, (disk, holds): (Disk, DurableLog)) {
         self.stop_if_running(at);
         self.counts.backups_restored += 1;
         let node = &mut self.nodes[at];
         node.disk = disk;
-        node.lost = Some((node.config.voters.me, std::mem::replace(&mut node.holds, holds)));
+        node.lost_disk = Some((node.config.voters.local_id, std::mem::replace(&mut node.durable_log, holds)));
         let after_us = self.rng.between(1_000, 300_000);
-        self.soon(after_us, at, What::Restart);
+        self.schedule(after_us, at, ClusterEvent::Restart);
     }
 
     fn stop_if_running(&mut self, node: usize) {

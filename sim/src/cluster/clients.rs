@@ -11,12 +11,12 @@ use engine::shard::Shard;
 use model::config::{BasinConfig, ResolvedStreamConfig};
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConfig, StreamName, Unavailable};
 
-use super::{Asked, Broken, Cluster, What, Who, small};
-use crate::payload::{self, Attempt, BODY_BYTES_MIN, Part};
+use super::{Actor, Cluster, ClusterEvent, ClusterViolation, PendingClusterRequest, to_usize};
+use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
 
 /// The client's knowledge at the time that it sent a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct RequestContext {
     /// Index of the client, session, lease client or reader.
     pub(super) client: usize,
     pub(super) stream: usize,
@@ -26,140 +26,143 @@ pub(super) struct Sent {
 
 /// The outcome of an append, as reported to its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum AppendOutcome {
     Appended,
-    Refused(Failure),
+    Rejected(Failure),
     /// The batch may or may not have been appended.
-    Open,
+    Unknown,
 }
 
 /// A session number and the index of an input in that session.
-pub(super) type Place = (u64, u64);
+pub(super) type SessionInputId = (u64, u64);
 
 /// The latest lease of a stream known to any client: its generation, and whether it was released.
-pub(super) type Told = (u64, bool);
+pub(super) type KnownLease = (u64, bool);
 
 /// The outcomes of all appends to one stream.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct StreamOutcomes {
     /// Acknowledged attempts, by first sequence number.
     pub(super) acked: BTreeMap<u64, Attempt>,
     pub(super) acked_end: u64,
-    pub(super) refused: BTreeSet<Attempt>,
+    pub(super) rejected: BTreeSet<Attempt>,
     /// Attempts that readers received, by first sequence number.
     pub(super) read: BTreeMap<u64, Attempt>,
     /// Highest trim point that any client requested.
     pub(super) trimmed: u64,
     /// Attempts that are session inputs.
-    pub(super) inputs: BTreeMap<Attempt, Place>,
+    pub(super) inputs: BTreeMap<Attempt, SessionInputId>,
     /// Attempts sent with a fencing token, which must be current wherever they are stored.
     pub(super) fenced: BTreeMap<Attempt, FencingToken>,
     /// The latest lease known to any client.
-    pub(super) lease: Told,
+    pub(super) lease: KnownLease,
     /// Generations of all leases granted to clients.
     pub(super) leases: BTreeSet<u64>,
 }
 
 impl Cluster {
-    pub(super) fn begin_clients(&mut self) {
+    pub(super) fn start_clients(&mut self) {
         self.sessions = (0..SESSIONS).map(|_| self.new_session()).collect();
         self.readers = (0..READERS).map(|at| self.new_reader(at)).collect();
-        self.workers = (0..WORKERS).map(|at| self.new_worker(at)).collect();
-        let clients = (0..CLIENTS).map(Who::Client).chain((0..SESSIONS).map(Who::Session));
-        let clients = clients.chain((0..WORKERS).map(Who::Worker)).chain((0..READERS).map(Who::Reader));
-        clients.chain([Who::Issuer, Who::Mayor, Who::Flood]).for_each(|who| self.act_again(who, 1_000));
+        self.lease_clients = (0..LEASE_CLIENTS).map(|at| self.new_lease_client(at)).collect();
+        let clients = (0..CLIENTS).map(Actor::Client).chain((0..SESSIONS).map(Actor::Session));
+        let clients = clients.chain((0..LEASE_CLIENTS).map(Actor::LeaseClient)).chain((0..READERS).map(Actor::Reader));
+        clients
+            .chain([Actor::TokenIssuer, Actor::StreamChurner, Actor::LogFiller])
+            .for_each(|actor| self.schedule_actor(actor, 1_000));
     }
 
-    pub(super) fn act(&mut self, who: Who) {
-        match who {
-            Who::Client(at) => self.drive_client(at),
-            Who::Session(at) => self.drive_session(at),
-            Who::Worker(at) => self.drive_worker(at),
-            Who::Reader(at) => self.drive_reader(at),
-            Who::Issuer => self.drive_tokens(),
-            Who::Mayor => self.drive_mayor(),
-            Who::Flood => self.drive_flood(),
+    pub(super) fn act(&mut self, actor: Actor) {
+        match actor {
+            Actor::Client(at) => self.drive_client(at),
+            Actor::Session(at) => self.drive_session(at),
+            Actor::LeaseClient(at) => self.drive_lease_client(at),
+            Actor::Reader(at) => self.drive_reader(at),
+            Actor::TokenIssuer => self.drive_tokens(),
+            Actor::StreamChurner => self.drive_churner(),
+            Actor::LogFiller => self.drive_log_filler(),
         }
     }
 
-    pub(super) fn act_again(&mut self, who: Who, after_us: u64) {
-        self.soon(after_us, 0, What::Act(who));
+    pub(super) fn schedule_actor(&mut self, actor: Actor, after_us: u64) {
+        self.schedule(after_us, 0, ClusterEvent::Act(actor));
     }
 
     fn drive_client(&mut self, client: usize) {
-        let after_us = self.rng.after(THINK_US);
-        self.act_again(Who::Client(client), after_us);
-        let is_own = |asked: &&Asked| match asked {
-            Asked::Append(sent) | Asked::Tail(sent) => sent.client == client,
-            Asked::Input(_)
-            | Asked::Passed(..)
-            | Asked::Fenced(..)
-            | Asked::Lease(_)
-            | Asked::Records(_)
-            | Asked::Token(_) => false,
+        let after_us = self.rng.delay_us(THINK_US);
+        self.schedule_actor(Actor::Client(client), after_us);
+        let is_own = |pending_request: &&PendingClusterRequest| match pending_request {
+            PendingClusterRequest::Append(context) | PendingClusterRequest::Tail(context) => context.client == client,
+            PendingClusterRequest::Input(_)
+            | PendingClusterRequest::OutcomeQuery(..)
+            | PendingClusterRequest::Fenced(..)
+            | PendingClusterRequest::Lease(_)
+            | PendingClusterRequest::Read(_)
+            | PendingClusterRequest::Token(_) => false,
         };
         if !self.has_faults || self.pending.values().filter(is_own).count() >= IN_FLIGHT_MAX {
             return;
         }
         if self.rng.one_in(100) {
-            self.break_link_of(client);
+            self.break_connection(client);
         }
-        let (node, stream) = (self.clients[client], self.rng.at(STREAMS));
+        let (node, stream) = (self.clients[client], self.rng.index(STREAMS));
         if self.nodes[node].shard.is_none() {
-            self.turn_to_another(client);
+            self.switch_node(client);
             return;
         }
-        let (attempt, sent) = (self.token(node), self.sent(client, stream));
+        let (attempt, context) = (self.next_token(node), self.request_context(client, stream));
         if self.rng.one_in(8) {
-            self.pending.insert(attempt, Asked::Tail(sent));
-            self.ask(node, attempt, Op::CheckTail { target: self.target(stream), create: None });
+            self.pending.insert(attempt, PendingClusterRequest::Tail(context));
+            self.send_request(node, attempt, Op::CheckTail { target: self.target(stream), create: None });
         } else {
-            let (mut append, through) = (self.batch(attempt, stream), self.somebody());
-            self.pass(through, attempt, &mut append);
-            if self.rng.one_in(30) && self.recall(attempt, sent, false) {
+            let (mut append, entry_node) = (self.batch(attempt, stream), self.choose_forwarder());
+            self.mark_forwarded(entry_node, attempt, &mut append);
+            if self.rng.one_in(30) && self.query_outcome(attempt, context, false) {
                 // The connection broke with the request in flight. It still arrives, possibly after a leader change.
                 let node = self.shard_with(node, append.target.group);
                 let request = self.request(node, attempt, Op::Append(append));
-                let after_us = self.rng.after(LATE_US);
-                self.soon(after_us, node, What::Event(Box::new(Event::Request(request))));
+                let after_us = self.rng.delay_us(LATE_US);
+                self.schedule(after_us, node, ClusterEvent::Event(Box::new(Event::Request(request))));
                 return;
             }
-            self.pending.insert(attempt, Asked::Append(sent));
-            self.ask(node, attempt, Op::Append(append));
+            self.pending.insert(attempt, PendingClusterRequest::Append(context));
+            self.send_request(node, attempt, Op::Append(append));
         }
     }
 
     /// Breaks the connection that carried a forwarded append, while both nodes keep running.
-    fn break_link_of(&mut self, client: usize) {
-        let is_passed = |(token, asked): (&u64, &Asked)| {
-            let Asked::Append(sent) = asked else { return None };
-            (sent.client == client && self.passed.contains_key(token)).then_some((*token, *sent))
+    fn break_connection(&mut self, client: usize) {
+        let is_forwarded = |(token, pending_request): (&u64, &PendingClusterRequest)| {
+            let PendingClusterRequest::Append(context) = pending_request else { return None };
+            (context.client == client && self.forwarded.contains_key(token)).then_some((*token, *context))
         };
-        if let Some((attempt, sent)) = self.pending.iter().find_map(is_passed)
-            && self.recall(attempt, sent, false)
+        if let Some((attempt, context)) = self.pending.iter().find_map(is_forwarded)
+            && self.query_outcome(attempt, context, false)
         {
             self.pending.remove(&attempt);
         }
     }
 
-    pub(super) fn sent(&self, client: usize, stream: usize) -> Sent {
-        Sent { client, stream, acked_before: self.streams[stream].acked_end }
+    pub(super) fn request_context(&self, client: usize, stream: usize) -> RequestContext {
+        RequestContext { client, stream, acked_before: self.streams[stream].acked_end }
     }
 
     /// Builds an append of a few records, sometimes followed by a trim.
     pub(super) fn batch(&mut self, attempt: Attempt, stream: usize) -> Append {
-        let mut parts = vec![Part::Data(BODY_BYTES_MIN + self.rng.skewed(4_000, 2), None); 1 + self.rng.skewed(6, 1)];
+        let mut parts =
+            vec![RecordSpec::Data(BODY_BYTES_MIN + self.rng.skewed(4_000, 2), None); 1 + self.rng.skewed(6, 1)];
         if self.rng.one_in(60) {
-            let written = &mut self.streams[stream];
-            let kept = if stream == LONG_STREAM { LONG_KEPT } else { 0 };
-            let up_to = written.acked_end.saturating_sub(kept + self.rng.below(40));
-            parts.push(Part::Trim(up_to));
-            written.trimmed = written.trimmed.max(up_to);
+            let history = &mut self.streams[stream];
+            let retained = if stream == LONG_STREAM { LONG_STREAM_RETAINED } else { 0 };
+            let up_to = history.acked_end.saturating_sub(retained + self.rng.below(40));
+            parts.push(RecordSpec::Trim(up_to));
+            history.trimmed = history.trimmed.max(up_to);
         }
-        self.append_of(attempt, stream, &parts)
+        self.build_append(attempt, stream, &parts)
     }
 
-    pub(super) fn append_of(&self, attempt: Attempt, stream: usize, parts: &[Part<'_>]) -> Append {
+    pub(super) fn build_append(&self, attempt: Attempt, stream: usize, parts: &[RecordSpec<'_>]) -> Append {
         Append {
             target: self.target(stream),
             batch: payload::batch(attempt, parts, None),
@@ -172,30 +175,35 @@ impl Cluster {
     }
 
     /// Returns true for write-through streams: every second stream, if there is a tier.
-    pub(super) fn is_through(&self, stream: usize) -> bool {
+    pub(super) fn is_write_through(&self, stream: usize) -> bool {
         self.nodes[0].config.has_tier && stream % 2 == 1
     }
 
     fn config_of(&self, stream: usize) -> Arc<ResolvedStreamConfig> {
         let storage_class =
-            self.is_through(stream).then(|| if stream % 4 == 1 { "standard" } else { "express" }.into());
+            self.is_write_through(stream).then(|| if stream % 4 == 1 { "standard" } else { "express" }.into());
         Arc::new(StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 
     /// Sends a request. Requests arrive in order, as they do on the queue from a worker to a shard.
-    pub(super) fn ask(&mut self, node: usize, token: u64, op: Op) {
+    pub(super) fn send_request(&mut self, node: usize, token: u64, op: Op) {
         for shard in self.route(node, &op) {
             let request = self.request(shard, token, op.clone());
             let after_us = self.rng.between(5, 300);
             self.nodes[shard].lane.push_back(request);
-            self.soon(after_us, shard, What::Request);
+            self.schedule(after_us, shard, ClusterEvent::Request);
         }
     }
 
     fn request(&self, node: usize, token: u64, op: Op) -> Request {
         // Clients switch to another entry node every few seconds, and all groups follow them.
-        let through = Some(self.nodes[small(self.now_us / 7_000_000) % self.nodes.len()].config.voters.me);
-        Request { reply_to: ReplyTo { front: 0, token }, arrived_us: self.now(node).mono_us, through, op }
+        let entry_node = Some(self.nodes[to_usize(self.now_us / 7_000_000) % self.nodes.len()].config.voters.local_id);
+        Request {
+            reply_to: ReplyTo { worker: 0, token },
+            arrived_us: self.now(node).mono_us,
+            forwarded_by: entry_node,
+            op,
+        }
     }
 
     pub(super) fn leads(&self, node: usize, stream: usize) -> bool {
@@ -208,118 +216,132 @@ impl Cluster {
     }
 
     /// Returns the stream's leader most of the time, as leader hints would, and a random node otherwise.
-    pub(super) fn whom_to_ask(&mut self, stream: usize) -> usize {
+    pub(super) fn presumed_leader(&mut self, stream: usize) -> usize {
         let leader = (0..self.nodes.len()).find(|node| self.leads(*node, stream));
-        leader.filter(|_| !self.rng.one_in(4)).unwrap_or_else(|| self.rng.at(self.nodes.len()))
+        leader.filter(|_| !self.rng.one_in(4)).unwrap_or_else(|| self.rng.index(self.nodes.len()))
     }
 
-    pub(super) fn turn_to_another(&mut self, client: usize) {
-        self.clients[client] = self.rng.at(self.nodes.len());
+    pub(super) fn switch_node(&mut self, client: usize) {
+        self.clients[client] = self.rng.index(self.nodes.len());
     }
 
-    pub(super) fn reply(&mut self, node: usize, to: ReplyTo, reply: Reply) -> Result<(), Broken> {
-        self.passed.remove(&to.token);
-        let Some(asked) = self.pending.remove(&to.token) else {
-            self.answers.insert(to.token, reply);
+    pub(super) fn on_reply(&mut self, node: usize, to: ReplyTo, on_reply: Reply) -> Result<(), ClusterViolation> {
+        self.forwarded.remove(&to.token);
+        let Some(pending_request) = self.pending.remove(&to.token) else {
+            self.replies.insert(to.token, on_reply);
             return Ok(());
         };
-        match asked {
-            Asked::Passed(sent, attempt, is_input) => {
-                self.counts.known +=
-                    u64::from(!matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::Unheard))));
-                let fate = self.settle(node, attempt, sent, reply)?;
-                if is_input { self.input_answered(sent.client, attempt, fate) } else { Ok(()) }
+        match pending_request {
+            PendingClusterRequest::OutcomeQuery(context, attempt, is_input) => {
+                self.counts.outcomes_resolved +=
+                    u64::from(!matches!(on_reply, Reply::Failed(Failure::Unavailable(Unavailable::LeaderUnreachable))));
+                let outcome = self.settle(node, attempt, context, on_reply)?;
+                if is_input { self.on_input_reply(context.client, attempt, outcome) } else { Ok(()) }
             }
-            Asked::Append(sent) => {
-                if self.settle(node, to.token, sent, reply)? != Fate::Appended {
-                    self.turn_to_another(sent.client);
+            PendingClusterRequest::Append(context) => {
+                if self.settle(node, to.token, context, on_reply)? != AppendOutcome::Appended {
+                    self.switch_node(context.client);
                 }
                 Ok(())
             }
-            Asked::Input(sent) => {
-                let fate = self.settle(node, to.token, sent, reply)?;
-                self.input_answered(sent.client, to.token, fate)
+            PendingClusterRequest::Input(context) => {
+                let outcome = self.settle(node, to.token, context, on_reply)?;
+                self.on_input_reply(context.client, to.token, outcome)
             }
-            Asked::Fenced(sent, fence) => {
-                let fate = self.settle(node, to.token, sent, reply)?;
-                self.fenced_answered(sent, fence, &fate)
+            PendingClusterRequest::Fenced(context, fence) => {
+                let outcome = self.settle(node, to.token, context, on_reply)?;
+                self.on_fenced_append_reply(context, fence, &outcome)
             }
-            Asked::Lease(wish) => self.lease_answered(wish, reply),
-            Asked::Records(sent) => self.records_came(sent, reply),
-            Asked::Token(wish) => self.tokens_answered(node, wish, reply),
-            Asked::Tail(sent) => self.tail_told(node, sent, &reply),
+            PendingClusterRequest::Lease(lease_or_token_op) => self.on_lease_reply(lease_or_token_op, on_reply),
+            PendingClusterRequest::Read(context) => self.on_read_reply(context, on_reply),
+            PendingClusterRequest::Token(lease_or_token_op) => self.on_token_reply(node, lease_or_token_op, on_reply),
+            PendingClusterRequest::Tail(context) => self.on_tail_reply(node, context, &on_reply),
         }
     }
 
     /// Handles the death of a node: the outcomes of its outstanding requests are unknown.
-    pub(super) fn lose_asked(&mut self, node: usize) {
-        let is_lost = |token: &u64, _: &mut Asked| small(token >> 48) == node;
-        for (token, asked) in self.pending.extract_if(.., is_lost).collect::<Vec<_>>() {
-            match asked {
-                Asked::Append(sent) => {
-                    self.recall(token, sent, false);
-                    self.turn_to_another(sent.client);
+    pub(super) fn fail_requests_to(&mut self, node: usize) {
+        let is_lost = |token: &u64, _: &mut PendingClusterRequest| to_usize(token >> 48) == node;
+        for (token, pending_request) in self.pending.extract_if(.., is_lost).collect::<Vec<_>>() {
+            match pending_request {
+                PendingClusterRequest::Append(context) => {
+                    self.query_outcome(token, context, false);
+                    self.switch_node(context.client);
                 }
-                Asked::Tail(sent) => self.turn_to_another(sent.client),
-                Asked::Input(sent) if self.recall(token, sent, true) => {}
-                Asked::Input(sent) => self.input_lost(sent.client, token),
-                Asked::Passed(sent, attempt, true) => self.input_lost(sent.client, attempt),
-                Asked::Passed(..) => {}
-                Asked::Fenced(..) => {}
-                Asked::Lease(wish) => self.lease_unheard(&wish),
-                Asked::Records(sent) => self.read_elsewhere(sent.client),
-                Asked::Token(_) => self.tokens_unheard(),
+                PendingClusterRequest::Tail(context) => self.switch_node(context.client),
+                PendingClusterRequest::Input(context) if self.query_outcome(token, context, true) => {}
+                PendingClusterRequest::Input(context) => self.on_input_lost(context.client, token),
+                PendingClusterRequest::OutcomeQuery(context, attempt, true) => {
+                    self.on_input_lost(context.client, attempt)
+                }
+                PendingClusterRequest::OutcomeQuery(..) => {}
+                PendingClusterRequest::Fenced(..) => {}
+                PendingClusterRequest::Lease(lease_or_token_op) => self.on_lease_reply_lost(&lease_or_token_op),
+                PendingClusterRequest::Read(context) => self.reconnect_reader(context.client),
+                PendingClusterRequest::Token(_) => self.on_token_reply_lost(),
             }
         }
     }
 
-    fn tail_told(&mut self, node: usize, sent: Sent, reply: &Reply) -> Result<(), Broken> {
-        let Sent { client, stream, acked_before } = sent;
+    fn on_tail_reply(&mut self, node: usize, context: RequestContext, reply: &Reply) -> Result<(), ClusterViolation> {
+        let RequestContext { client, stream, acked_before } = context;
         if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
-            self.turn_to_another(client);
+            self.switch_node(client);
             return Ok(());
         }
         // A missing stream counts as empty.
         let tail = if let Reply::Tail(tail) = reply { tail.seq_num } else { 0 };
         if tail < acked_before {
-            return Err(format!("node {node} reports tail {tail} for s{stream}, but records up to {acked_before} were acknowledged"));
+            return Err(format!(
+                "node {node} reports tail {tail} for s{stream}, but records up to {acked_before} were acknowledged"
+            ));
         }
         Ok(())
     }
 
     /// Records the outcome of a batch. For an acknowledged batch, verifies its position and its durability on a quorum.
-    fn settle(&mut self, node: usize, attempt: Attempt, sent: Sent, reply: Reply) -> Result<Fate, Broken> {
-        let Sent { stream, acked_before, .. } = sent;
+    fn settle(
+        &mut self,
+        node: usize,
+        attempt: Attempt,
+        context: RequestContext,
+        reply: Reply,
+    ) -> Result<AppendOutcome, ClusterViolation> {
+        let RequestContext { stream, acked_before, .. } = context;
         if let Reply::Failed(failure) = reply {
-            self.counts.refusals += 1;
-            if matches!(failure, Failure::Unavailable(Unavailable::Unheard | Unavailable::TierLate)) {
-                return Ok(Fate::Open);
+            self.counts.rejections += 1;
+            if matches!(failure, Failure::Unavailable(Unavailable::LeaderUnreachable | Unavailable::TierTimeout)) {
+                return Ok(AppendOutcome::Unknown);
             }
-            self.streams[stream].refused.insert(attempt);
-            return Ok(Fate::Refused(failure));
+            self.streams[stream].rejected.insert(attempt);
+            return Ok(AppendOutcome::Rejected(failure));
         }
         let Reply::Appended(appended) = reply else { return Err(format!("unexpected reply to an append: {reply:?}")) };
         self.counts.acks += 1;
         let first = appended.start.seq_num;
         if first < acked_before {
-            return Err(format!("s{stream} assigned {first} to an append sent after records up to {acked_before} were acknowledged"));
+            return Err(format!(
+                "s{stream} assigned {first} to an append sent after records up to {acked_before} were acknowledged"
+            ));
         }
         // During a membership change, the committing leader may have used another configuration than this node.
-        if !self.nodes.iter().any(|node| self.is_on_majority(&node.runs_with, attempt, first)) {
+        if !self.nodes.iter().any(|node| self.is_on_majority(&node.active_voters, attempt, first)) {
             return Err(format!(
                 "node {node} acknowledged attempt {attempt} at {first} of s{stream}, but it is not durable on a \
                  quorum"
             ));
         }
-        let written = &mut self.streams[stream];
-        if written.refused.contains(&attempt) {
-            return Err(format!("attempt {attempt} was acknowledged after an earlier input of its session was rejected"));
+        let history = &mut self.streams[stream];
+        if history.rejected.contains(&attempt) {
+            return Err(format!(
+                "attempt {attempt} was acknowledged after an earlier input of its session was rejected"
+            ));
         }
-        if let Some(other) = written.acked.insert(first, attempt) {
+        if let Some(other) = history.acked.insert(first, attempt) {
             return Err(format!("s{stream} assigned sequence number {first} to both {other} and {attempt}"));
         }
-        written.acked_end = written.acked_end.max(appended.end.seq_num);
-        Ok(Fate::Appended)
+        history.acked_end = history.acked_end.max(appended.end.seq_num);
+        Ok(AppendOutcome::Appended)
     }
 
     pub(super) fn target(&self, stream: usize) -> Target {
@@ -332,41 +354,41 @@ impl Cluster {
             basin,
             stream,
             incarnation: None,
-            ticket: model::claim::Ticket::default(),
+            create_token: model::claim::CreateToken::default(),
         }
     }
 
-    pub(super) fn token(&mut self, node: usize) -> u64 {
+    pub(super) fn next_token(&mut self, node: usize) -> u64 {
         self.last_token += 1;
         (node as u64) << 48 | self.last_token
     }
 
     /// Tries each node in turn until one serves the request.
-    pub(super) fn insist(&mut self, op: &Op) -> Result<Reply, Broken> {
-        self.try_hard(op)?
+    pub(super) fn send_with_retries(&mut self, op: &Op) -> Result<Reply, ClusterViolation> {
+        self.try_send_with_retries(op)?
     }
 
     /// Like `send_with_retries`, but separates the errors. The inner error means that no node served the request, and
     /// the outer error that an invariant was violated meanwhile.
-    pub(super) fn try_hard(&mut self, op: &Op) -> Result<Result<Reply, String>, Broken> {
-        let mut refusals = vec![None; self.nodes.len()];
+    pub(super) fn try_send_with_retries(&mut self, op: &Op) -> Result<Result<Reply, String>, ClusterViolation> {
+        let mut errors = vec![None; self.nodes.len()];
         for attempt in 0..200 {
             let node = attempt % self.nodes.len();
-            let token = self.token(node);
-            self.ask(node, token, op.clone());
-            self.go_on(50_000)?;
-            match self.answers.remove(&token) {
-                None => refusals[node] = None,
-                Some(Reply::Failed(Failure::Unavailable(why))) => refusals[node] = Some(why),
+            let token = self.next_token(node);
+            self.send_request(node, token, op.clone());
+            self.run_for(50_000)?;
+            match self.replies.remove(&token) {
+                None => errors[node] = None,
+                Some(Reply::Failed(Failure::Unavailable(cause))) => errors[node] = Some(cause),
                 Some(reply) => return Ok(Ok(reply)),
             }
         }
-        Ok(Err(format!("no node served {op:?} within ten seconds: {refusals:?}\n{}", self.doing())))
+        Ok(Err(format!("no node served {op:?} within ten seconds: {errors:?}\n{}", self.debug_state())))
     }
 
-    pub(super) fn make_basin(&mut self) -> Result<(), Broken> {
+    pub(super) fn create_basin(&mut self) -> Result<(), ClusterViolation> {
         let config = BasinConfig::default();
-        let reply = self.insist(&Op::EnsureBasin { basin: basin_name(), config })?;
+        let reply = self.send_with_retries(&Op::EnsureBasin { basin: basin_name(), config })?;
         let Reply::Basin(info, _) = reply else { return Err(format!("unexpected reply to EnsureBasin: {reply:?}")) };
         self.basin = Some(info.id);
         Ok(())
@@ -379,13 +401,13 @@ fn basin_name() -> BasinName {
 
 pub(super) const CLIENTS: usize = 4;
 const SESSIONS: usize = 6;
-const WORKERS: usize = 4;
+const LEASE_CLIENTS: usize = 4;
 const READERS: usize = 3;
 const IN_FLIGHT_MAX: usize = 8;
 pub(super) const STREAMS: usize = 6;
 /// The stream whose trims always retain `LONG_STREAM_RETAINED` records.
 const LONG_STREAM: usize = STREAMS - 1;
-const LONG_KEPT: u64 = 20_000;
+const LONG_STREAM_RETAINED: u64 = 20_000;
 pub(super) const THINK_US: u64 = 20_000;
 /// Mean delivery delay of a request on a broken connection.
 const LATE_US: u64 = 500_000;

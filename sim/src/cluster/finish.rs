@@ -3,79 +3,82 @@
 
 use std::collections::BTreeMap;
 
-use engine::event::{LeadOrder, Op, Read, ReadLimits, ReadStart, Reply};
+use engine::event::{LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
 use engine::shard::{ShardConfig, noted_basins, restore};
 use model::ShardId;
 use model::record::Command;
 use model::stored::StoredRecords;
-use replication::Voters;
+use replication::ReplicaConfig;
 
-use super::clients::{STREAMS, Written};
-use super::{Asked, Broken, Cluster, Node};
+use super::clients::{STREAMS, StreamOutcomes};
+use super::{Cluster, ClusterNode, ClusterViolation, PendingClusterRequest};
 use crate::disk::Disk;
 use crate::payload::{self, Attempt};
-use crate::scratch::Scratch;
+use crate::scratch::RecoveredShard;
 
 impl Cluster {
     /// Ends all faults and verifies that groups serve, replicas converge and acknowledged records are readable. Then
     /// restarts all nodes and verifies the same from their disks alone.
-    pub(super) fn heal(&mut self) -> Result<(), Broken> {
+    pub(super) fn heal_and_verify(&mut self) -> Result<(), ClusterViolation> {
         self.has_faults = false;
-        self.cuts.clear();
+        self.partitions.clear();
         for node in &mut self.nodes {
             (node.paused_until_us, node.slow_until_us, node.full_until_us) = (0, 0, 0);
         }
-        self.end_flood()?;
+        self.stop_log_filler()?;
         self.finish_growing()?;
         self.finish_operating()?;
         self.finish_resizing()?;
         // Leave time for requests that wait for the tier to get their replies.
-        self.go_on(if self.nodes[0].config.has_tier { 3 * HEALS_US } else { HEALS_US })?;
-        self.look_at_all()?;
-        self.let_leases_run_out()?;
+        self.run_for(if self.nodes[0].config.has_tier { 3 * HEAL_US } else { HEAL_US })?;
+        self.verify_cluster()?;
+        self.verify_leases_expire()?;
         for node in self.members() {
             self.kill(node);
         }
-        self.go_on(HEALS_US)?;
-        self.look_at_all()?;
-        self.look_at_each_replica()?;
-        self.look_at_restored()
+        self.run_for(HEAL_US)?;
+        self.verify_cluster()?;
+        self.verify_each_replica()?;
+        self.verify_restore()
     }
 
     /// Makes each replica the leader in turn, and verifies that it serves all records without read repair once the bit
     /// flips are reverted.
-    fn look_at_each_replica(&mut self) -> Result<(), Broken> {
-        let misses = |node: &Node| node.shard.as_ref().map_or(0, |shard| shard.stats().damaged_reads_total);
-        self.nodes.iter_mut().for_each(Node::unflip);
+    fn verify_each_replica(&mut self) -> Result<(), ClusterViolation> {
+        let misses = |node: &ClusterNode| node.shard.as_ref().map_or(0, |shard| shard.stats().corrupt_reads_total);
+        self.nodes.iter_mut().for_each(ClusterNode::revert_bit_flips);
         for node in self.members() {
-            let excused = if self.counts.damaged > 0 { misses(&self.nodes[node]) } else { 0 };
+            let excused = if self.counts.corruptions > 0 { misses(&self.nodes[node]) } else { 0 };
             for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
-                let me = self.nodes[node].config.voters.me;
-                self.insist(&Op::Lead(LeadOrder::Move(group, me)))?;
+                let me = self.nodes[node].config.voters.local_id;
+                self.send_with_retries(&Op::Leadership(LeadershipCommand::Transfer(group, me)))?;
             }
-            self.go_on(HEALS_US / 5)?;
+            self.run_for(HEAL_US / 5)?;
             if let Some(stream) = (0..STREAMS).find(|stream| !self.leads(node, *stream)) {
-                return Err(format!("node {node} did not become the leader of s{stream}\n{}", self.doing()));
+                return Err(format!("node {node} did not become the leader of s{stream}\n{}", self.debug_state()));
             }
-            (0..STREAMS).try_for_each(|stream| self.look_at(stream))?;
-            let asked_others = misses(&self.nodes[node]) - excused;
-            if asked_others > 0 {
-                return Err(format!("node {node} failed {asked_others} reads of records that it should have locally"));
+            (0..STREAMS).try_for_each(|stream| self.verify_stream(stream))?;
+            let failed_reads = misses(&self.nodes[node]) - excused;
+            if failed_reads > 0 {
+                return Err(format!("node {node} failed {failed_reads} reads of records that it should have locally"));
             }
         }
         Ok(())
     }
 
-    fn look_at_all(&mut self) -> Result<(), Broken> {
+    fn verify_cluster(&mut self) -> Result<(), ClusterViolation> {
         self.check_readers()?;
         // Readers legitimately wait at the tail.
-        let mut open = self.pending.iter().filter(|(_, asked)| !matches!(asked, Asked::Records(_)));
-        if let Some((token, asked)) = open.next() {
-            return Err(format!("request {token} ({asked:?}) never got a reply"));
+        let mut open = self
+            .pending
+            .iter()
+            .filter(|(_, pending_request)| !matches!(pending_request, PendingClusterRequest::Read(_)));
+        if let Some((token, pending_request)) = open.next() {
+            return Err(format!("request {token} ({pending_request:?}) never got a reply"));
         }
         for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
             let members: Vec<_> = self.members().into_iter().filter(|node| self.nodes[*node].hosts(group)).collect();
-            let applied = |nodes: &[Node]| {
+            let applied = |nodes: &[ClusterNode]| {
                 members.iter().map(|node| nodes[*node].applied.get(&group).copied()).collect::<Vec<_>>()
             };
             // Leaders keep proposing entries, for a transfer to the home node and for each unused chunk. So only
@@ -83,24 +86,26 @@ impl Cluster {
             let last = applied(&self.nodes).into_iter().max().flatten();
             for _ in 0..5 {
                 if applied(&self.nodes).iter().any(|index| *index < last) {
-                    self.go_on(HEALS_US / 50)?;
+                    self.run_for(HEAL_US / 50)?;
                 }
             }
             let applied = applied(&self.nodes);
             if applied.iter().any(|index| *index < last) {
-                return Err(format!("replicas of {group:?} have not caught up: {applied:?}\n{}", self.doing()));
+                return Err(format!("replicas of {group:?} have not caught up: {applied:?}\n{}", self.debug_state()));
             }
         }
-        self.look_at_tier()?;
-        (0..STREAMS).try_for_each(|stream| self.look_at(stream))
+        self.verify_chunk_lists()?;
+        (0..STREAMS).try_for_each(|stream| self.verify_stream(stream))
     }
 
     /// Verifies that every chunk in a replica's chunk list exists in the bucket.
-    fn look_at_tier(&self) -> Result<(), Broken> {
+    fn verify_chunk_lists(&self) -> Result<(), ClusterViolation> {
         for node in self.members() {
-            let known = &self.nodes[node].disk.known;
+            let known = &self.nodes[node].disk.known_chunks;
             for group in self.routes.groups_of(ShardId(0)) {
-                if let Some(chunk) = known.of(group).iter().find(|chunk| !self.tier.chunks.has(group, chunk.id)) {
+                if let Some(chunk) =
+                    known.chunks(group).iter().find(|chunk| !self.tier.chunks.contains(group, chunk.id))
+                {
                     return Err(format!("node {node} lists chunk {:?} of {group:?}, which was deleted", chunk.id));
                 }
             }
@@ -110,38 +115,42 @@ impl Cluster {
 
     /// Simulates the loss of all disks, and verifies that the tier has every acknowledged record of the write-through
     /// streams.
-    fn look_at_restored(&mut self) -> Result<(), Broken> {
-        let config =
-            ShardConfig { voters: Voters::sole(), routes: self.routes.clone(), ..self.nodes[0].config.clone() };
+    fn verify_restore(&mut self) -> Result<(), ClusterViolation> {
+        let config = ShardConfig {
+            voters: ReplicaConfig::single_node(),
+            routes: self.routes.clone(),
+            ..self.nodes[0].config.clone()
+        };
         if !config.has_tier {
             return Ok(());
         }
-        let tier = self.tier.without_zone(self.last);
+        let tier = self.tier.without_zone(self.last_event_id);
         let groups: Vec<_> = self.routes.groups_of(ShardId(0)).map(|id| tier.group(id)).collect();
         let (log, _) = noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0))?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
-        let mut scratch = Scratch::recover(config, &disk, self.now(0)).map_err(|error| error.text)?;
-        for stream in (0..STREAMS).filter(|stream| self.is_through(*stream)).collect::<Vec<_>>() {
-            let ask = |_: &mut Self, op| scratch.ask(&disk, op).ok_or_else(|| "a read is blocked on a write".to_owned());
-            let found = self.read_all(stream, ask)?.unwrap_or_default();
-            let written = &self.streams[stream];
-            if let Some(lost) = written.lost(&written.acked, &found) {
+        let mut scratch = RecoveredShard::recover(config, &disk, self.now(0)).map_err(|error| error.text)?;
+        for stream in (0..STREAMS).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
+            let send =
+                |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| "a read is blocked on a write".to_owned());
+            let found = self.read_all(stream, send)?.unwrap_or_default();
+            let history = &self.streams[stream];
+            if let Some(lost) = history.find_lost(&history.acked, &found) {
                 return Err(format!("an acknowledged append to s{stream} is missing from the tier: {lost}"));
             }
         }
         Ok(())
     }
 
-    pub(super) fn look_at(&mut self, stream: usize) -> Result<(), Broken> {
-        let Some(found) = self.read_all(stream, |cluster, op| cluster.insist(&op))? else { return Ok(()) };
+    pub(super) fn verify_stream(&mut self, stream: usize) -> Result<(), ClusterViolation> {
+        let Some(found) = self.read_all(stream, |cluster, op| cluster.send_with_retries(&op))? else { return Ok(()) };
         self.streams[stream].check_sessions(&found)?;
-        let written @ Written { acked, refused, read, .. } = &self.streams[stream];
-        for (how, told) in [("acknowledged", acked), ("read", read)] {
-            if let Some(lost) = written.lost(told, &found) {
+        let history @ StreamOutcomes { acked, rejected, read, .. } = &self.streams[stream];
+        for (how, reported) in [("acknowledged", acked), ("read", read)] {
+            if let Some(lost) = history.find_lost(reported, &found) {
                 return Err(format!("an append that was {how} is missing from s{stream}: {lost}"));
             }
         }
-        match refused.iter().find(|attempt| found.contains_key(attempt)) {
+        match rejected.iter().find(|attempt| found.contains_key(attempt)) {
             Some(attempt) => Err(format!("attempt {attempt} was rejected but is in s{stream}")),
             None => Ok(()),
         }
@@ -152,9 +161,9 @@ impl Cluster {
     fn read_all(
         &mut self,
         stream: usize,
-        mut ask: impl FnMut(&mut Self, Op) -> Result<Reply, Broken>,
-    ) -> Result<Option<BTreeMap<Attempt, u64>>, Broken> {
-        let (mut found, mut from, mut in_force, mut next) = (BTreeMap::new(), 0, None, None);
+        mut send: impl FnMut(&mut Self, Op) -> Result<Reply, ClusterViolation>,
+    ) -> Result<Option<BTreeMap<Attempt, u64>>, ClusterViolation> {
+        let (mut found, mut from, mut current_token, mut next) = (BTreeMap::new(), 0, None, None);
         loop {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Read {
@@ -163,14 +172,16 @@ impl Cluster {
                 start: ReadStart::SeqNum(from),
                 clamp: true,
                 may_follow: true,
-                goes_on: false,
+                is_continuation: false,
                 limits,
             };
-            let reply = ask(self, Op::Read(read))?;
+            let reply = send(self, Op::Read(read))?;
             if matches!(reply, Reply::Failed(_)) && self.streams[stream].acked.is_empty() {
                 return Ok(None);
             }
-            let Reply::Read(read) = reply else { return Err(format!("unexpected reply to a read of s{stream}: {reply:?}")) };
+            let Reply::Read(read) = reply else {
+                return Err(format!("unexpected reply to a read of s{stream}: {reply:?}"));
+            };
             for run in read.batches.iter().flat_map(|batch| &batch.runs) {
                 for record in StoredRecords::new(run) {
                     let record = record.map_err(|error| format!("s{stream}: {error:?}"))?;
@@ -180,18 +191,21 @@ impl Cluster {
                     }
                     if let Some(command) = record.command() {
                         if let Command::Fence(token) = command {
-                            in_force = Some(token);
+                            current_token = Some(token);
                         }
                         continue;
                     }
-                    let whose = payload::whose(&record, None);
-                    let (attempt, place) = whose.ok_or_else(|| format!("s{stream} has a record that no client sent"))?;
+                    let origin = payload::identify(&record, None);
+                    let (attempt, index_in_batch) =
+                        origin.ok_or_else(|| format!("s{stream} has a record that no client sent"))?;
                     let wanted = self.streams[stream].fenced.get(&attempt);
-                    if wanted.is_some() && in_force.is_some() && wanted != in_force.as_ref() {
-                        return Err(format!("s{stream} stored attempt {attempt} under fencing token {in_force:?} instead of \
-                         {wanted:?}"));
+                    if wanted.is_some() && current_token.is_some() && wanted != current_token.as_ref() {
+                        return Err(format!(
+                            "s{stream} stored attempt {attempt} under fencing token {current_token:?} instead of \
+                         {wanted:?}"
+                        ));
                     }
-                    if place == 0 && found.insert(attempt, record.position.seq_num).is_some() {
+                    if index_in_batch == 0 && found.insert(attempt, record.position.seq_num).is_some() {
                         return Err(format!("s{stream} has attempt {attempt} twice"));
                     }
                 }
@@ -204,14 +218,14 @@ impl Cluster {
     }
 }
 
-impl Written {
+impl StreamOutcomes {
     /// Describes the first untrimmed attempt that is not at the position reported to a client.
-    fn lost(&self, told: &BTreeMap<u64, Attempt>, found: &BTreeMap<Attempt, u64>) -> Option<String> {
-        let mut told = told.range(self.trimmed..);
-        let (first, attempt) = told.find(|(first, attempt)| found.get(attempt) != Some(first))?;
+    fn find_lost(&self, reported: &BTreeMap<u64, Attempt>, found: &BTreeMap<Attempt, u64>) -> Option<String> {
+        let mut reported = reported.range(self.trimmed..);
+        let (first, attempt) = reported.find(|(first, attempt)| found.get(attempt) != Some(first))?;
         Some(format!("attempt {attempt} was reported at {first} but found at {:?}", found.get(attempt)))
     }
 }
 
 /// Time allowed for recovery after the last fault.
-const HEALS_US: u64 = 5_000_000;
+const HEAL_US: u64 = 5_000_000;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use engine::format::entry::EntryPayload;
-use engine::format::extent::{ExtentHeader, ProvedFrame, prove_frames};
+use engine::format::extent::{ExtentHeader, VerifiedFrame, verify_frames};
 use engine::format::frame::FrameKind;
 use engine::log::recovery::scan;
 use engine::log::writer::LogEnd;
@@ -19,92 +19,92 @@ use crate::rng::Rng;
 
 /// The appends that are durable on one disk.
 #[derive(Debug, Clone)]
-pub(super) struct Holds {
+pub(super) struct DurableLog {
     geometry: Geometry,
     end: LogEnd,
     /// Durable extents whose predecessor is not yet durable.
-    ahead: BTreeMap<Lsn, Vec<u8>>,
+    out_of_order: BTreeMap<Lsn, Vec<u8>>,
     /// Appends and their first sequence numbers, by the Raft entry that covers them.
     entries: BTreeMap<(GroupId, u64), Vec<(Attempt, u64)>>,
     appends: BTreeMap<Attempt, u64>,
     /// Positions of the most recent extents.
-    places: VecDeque<Lsn>,
+    recent_extents: VecDeque<Lsn>,
 }
 
-impl Holds {
+impl DurableLog {
     pub(super) fn new(geometry: Geometry) -> Self {
         let end = LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
         Self {
             geometry,
             end,
-            ahead: BTreeMap::new(),
+            out_of_order: BTreeMap::new(),
             entries: BTreeMap::new(),
             appends: BTreeMap::new(),
-            places: VecDeque::new(),
+            recent_extents: VecDeque::new(),
         }
     }
 
     /// Returns the first sequence number of an append if it is durable on this disk.
-    pub(super) fn first_of(&self, attempt: Attempt) -> Option<u64> {
+    pub(super) fn first_seq_num(&self, attempt: Attempt) -> Option<u64> {
         self.appends.get(&attempt).copied()
     }
 
     /// Records that an extent is durable.
-    pub(super) fn written(&mut self, lsn: Lsn, bytes: &[u8]) {
-        self.ahead.insert(lsn, bytes.to_vec());
-        while let Some(first) = self.ahead.first_entry() {
+    pub(super) fn on_extent_durable(&mut self, lsn: Lsn, bytes: &[u8]) {
+        self.out_of_order.insert(lsn, bytes.to_vec());
+        while let Some(first) = self.out_of_order.first_entry() {
             let Some((header, crc)) = ExtentHeader::decode(first.get()) else { return };
             if (header.prev_lsn, header.prev_header_crc) != (self.end.prev_lsn, self.end.prev_header_crc) {
                 return;
             }
             let bytes = first.remove();
-            let frames = prove_frames(&header, &bytes).expect("the extent was written completely");
-            self.take(&frames);
+            let frames = verify_frames(&header, &bytes).expect("the extent was written completely");
+            self.apply_frames(&frames);
             self.end = header.log_end(crc);
-            self.note_place(header.lsn);
+            self.remember_extent(header.lsn);
         }
     }
 
     /// Handles a crash: adds any further extents that survived and that recovery would accept.
-    pub(super) fn crashed(&mut self, disk: &dyn LogImage) {
-        self.ahead.clear();
-        let (mut found, mut places, mut epoch) = (Vec::new(), Vec::new(), self.end.epoch);
+    pub(super) fn on_crash(&mut self, disk: &dyn LogImage) {
+        self.out_of_order.clear();
+        let (mut found, mut lsns, mut epoch) = (Vec::new(), Vec::new(), self.end.epoch);
         // Ignore scan errors here, because recovery reports the corruption.
         let end = scan(disk, self.geometry, self.end, Lsn(0), |extent| {
             epoch = extent.header.epoch;
-            places.push(extent.header.lsn);
+            lsns.push(extent.header.lsn);
             found.push(extent.frames);
         });
-        found.iter().for_each(|frames| self.take(frames));
-        places.into_iter().for_each(|lsn| self.note_place(lsn));
+        found.iter().for_each(|frames| self.apply_frames(frames));
+        lsns.into_iter().for_each(|lsn| self.remember_extent(lsn));
         if let Ok(end) = end {
             // The next incarnation derives its epoch from the extents that it finds, not from the number of restarts.
             self.end = LogEnd { epoch, ..end.log };
         }
     }
 
-    fn note_place(&mut self, lsn: Lsn) {
-        self.places.push_back(lsn);
-        if self.places.len() > PLACES_MAX {
-            self.places.pop_front();
+    fn remember_extent(&mut self, lsn: Lsn) {
+        self.recent_extents.push_back(lsn);
+        if self.recent_extents.len() > RECENT_EXTENTS_MAX {
+            self.recent_extents.pop_front();
         }
     }
 
     /// Returns the position of a random extent other than the last.
-    pub(super) fn one_of(&self, rng: &mut Rng) -> Option<Lsn> {
-        let count = self.places.len().checked_sub(2)?;
-        self.places.get(rng.at(count + 1)).copied()
+    pub(super) fn random_inner_extent(&self, rng: &mut Rng) -> Option<Lsn> {
+        let count = self.recent_extents.len().checked_sub(2)?;
+        self.recent_extents.get(rng.index(count + 1)).copied()
     }
 
-    fn take(&mut self, frames: &[ProvedFrame<'_>]) {
+    fn apply_frames(&mut self, frames: &[VerifiedFrame<'_>]) {
         let mut open: BTreeMap<GroupId, VecDeque<Option<(Attempt, u64)>>> = BTreeMap::new();
         for (frame, payload, _) in frames {
             let open = open.entry(frame.group).or_default();
             match frame.kind {
                 FrameKind::Batch => {
                     let first = StoredRecords::new(payload).next().and_then(Result::ok);
-                    let whose = first.and_then(|record| payload::whose(&record, None));
-                    open.push_back(whose.map(|(attempt, _)| (attempt, frame.first_seq_num)));
+                    let origin = first.and_then(|record| payload::identify(&record, None));
+                    open.push_back(origin.map(|(attempt, _)| (attempt, frame.first_seq_num)));
                 }
                 FrameKind::Control => open.push_back(None),
                 FrameKind::Entry => {
@@ -131,4 +131,4 @@ impl Holds {
 }
 
 /// More extents than recovery replays.
-const PLACES_MAX: usize = 2000;
+const RECENT_EXTENTS_MAX: usize = 2000;

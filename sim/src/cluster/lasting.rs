@@ -19,12 +19,12 @@ use model::config::MeteredClass;
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 
-use super::clients::Written;
-use super::seeds::Lived;
-use super::{Asked, Broken, Cluster, Seeds, What, small};
+use super::clients::StreamOutcomes;
+use super::seeds::ClusterRunResult;
+use super::{Cluster, ClusterEvent, ClusterViolation, PendingClusterRequest, SeedRange, to_usize};
 use crate::bucket::SLOW_DOWN;
-use crate::disk::Work;
-use crate::payload::Part;
+use crate::disk::DiskJob;
+use crate::payload::RecordSpec;
 use crate::run::catch;
 
 /// One node's loss of bucket access.
@@ -38,7 +38,7 @@ pub(super) struct Outage {
 
 /// The kinds of lasting fault. Consecutive seeds take them in turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum LastingFault {
     /// All nodes lose the bucket.
     SharedOutage,
     /// One node loses the bucket.
@@ -68,9 +68,9 @@ struct Writer {
 }
 
 /// One run.
-struct Scenario {
+struct LastingScenario {
     cluster: Cluster,
-    fault: Fault,
+    fault: LastingFault,
     writers: Vec<Writer>,
     /// The node through which all clients connect, which attracts their groups. `None` spreads the clients.
     entry_node: Option<usize>,
@@ -79,28 +79,31 @@ struct Scenario {
 }
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, nodes_count: u16, trace: Option<File>) -> Lived {
+pub(crate) fn run(seed: u64, nodes_count: u16, trace: Option<File>) -> ClusterRunResult {
     let cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, true) };
-    let mut scenario = Scenario::new(cluster, FAULTS[small(seed % FAULTS.len() as u64)]);
-    let broken = catch(|| scenario.run()).err().map(|what| format!("{:?}: {what}", scenario.fault));
+    let mut scenario = LastingScenario::new(cluster, FAULTS[to_usize(seed % FAULTS.len() as u64)]);
+    let violation = catch(|| scenario.run()).err().map(|message| format!("{:?}: {message}", scenario.fault));
     let Cluster { now_us: simulated_us, counts, digests, .. } = scenario.cluster;
-    Lived { simulated_us, broken, counts, digests }
+    ClusterRunResult { simulated_us, violation, counts, digests }
 }
 
-/// Runs many seeds, with at least three nodes; see [`Seeds::each`].
-pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+/// Runs many seeds, with at least three nodes; see [`SeedRange::for_each`].
+pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let (nodes, runs, acks) = (all.nodes.max(3), AtomicU64::new(0), AtomicU64::new(0));
-    let code = all.each(trace, begin, |seed, trace| {
-        let lived = run(seed, nodes, trace);
-        let differs = || all.twice && run(seed, nodes, None).digests != lived.digests;
-        let broken = lived.broken.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
-        if let Some(what) = &broken {
-            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", lived.simulated_us / 1000);
+    let code = all.for_each(trace, init_thread, |seed, trace| {
+        let result = run(seed, nodes, trace);
+        let differs = || all.twice && run(seed, nodes, None).digests != result.digests;
+        let violation = result.violation.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
+        if let Some(message) = &violation {
+            println!(
+                "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
+                result.simulated_us / 1000
+            );
             println!("\nto reproduce:\n  millrace sim --lasting --nodes {nodes} --seed {seed}\n");
         }
         runs.fetch_add(1, Ordering::Relaxed);
-        acks.fetch_add(lived.counts.acks, Ordering::Relaxed);
-        broken.is_none()
+        acks.fetch_add(result.counts.acks, Ordering::Relaxed);
+        violation.is_none()
     });
     println!("{} lasting faults on {nodes} nodes, {} appends acknowledged", runs.into_inner(), acks.into_inner());
     code
@@ -108,8 +111,8 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
 
 impl Cluster {
     /// Fails a tier job if the node's bucket is unavailable. Returns false if the job is unaffected.
-    pub(super) fn fail_in_outage(&mut self, node: usize, work: &Work) -> bool {
-        let (Work::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
+    pub(super) fn fail_in_outage(&mut self, node: usize, work: &DiskJob) -> bool {
+        let (DiskJob::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
             return false;
         };
         let error = || SLOW_DOWN.to_owned();
@@ -122,24 +125,24 @@ impl Cluster {
                 TierDone::WrittenThrough(job.group, job.id, Err(error()))
             }
             _ if access.tier => return false,
-            TierJob::Store(cut) => TierDone::Stored(cut.group, Err(error())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(tiering::Failure::NotNow(error()))),
-            TierJob::Look(..) => TierDone::Looked(Err(error())),
-            TierJob::List(_) => TierDone::Listed(Err(error())),
-            TierJob::Catalog(_) => TierDone::Written(Err(error())),
+            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(error())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(tiering::TierError::Unavailable(error()))),
+            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(error())),
+            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error())),
+            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
             TierJob::Merge(_) => TierDone::Merged(Err(error())),
-            TierJob::Know(..) | TierJob::Delete(..) => return true,
+            TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
         };
-        self.soon(delay_us, node, What::Event(Box::new(Event::Tier(done))));
+        self.schedule(delay_us, node, ClusterEvent::Event(Box::new(Event::Tier(done))));
         true
     }
 }
 
-impl Scenario {
-    fn new(mut cluster: Cluster, fault: Fault) -> Self {
+impl LastingScenario {
+    fn new(mut cluster: Cluster, fault: LastingFault) -> Self {
         // Each node is the home of one data group.
         let groups_count = cluster.nodes.len().try_into().expect("a cluster has few nodes");
-        cluster.routes = Routes::of_one_node(Placement { groups_count, shards_count: 1 });
+        cluster.routes = Routes::for_single_node(Placement { groups_count, shards_count: 1 });
         for node in &mut cluster.nodes {
             node.config.routes = cluster.routes.clone();
             node.config.segments_max = SEGMENTS_MAX;
@@ -148,21 +151,21 @@ impl Scenario {
         Self { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() }
     }
 
-    fn run(&mut self) -> Result<(), Broken> {
+    fn run(&mut self) -> Result<(), ClusterViolation> {
         for node in 0..self.cluster.nodes.len() {
-            self.cluster.soon(1, node, What::Restart);
+            self.cluster.schedule(1, node, ClusterEvent::Restart);
         }
-        self.cluster.go_on(2_000_000)?;
-        self.cluster.make_basin()?;
+        self.cluster.run_for(2_000_000)?;
+        self.cluster.create_basin()?;
         self.add_writers();
         let warm_up_us = self.cluster.rng.between(10_000_000, 20_000_000);
         self.apply_load(warm_up_us, Load::Light)?;
         let homes = self.leaders();
         // The fault must find entries in flight, whose commit a follower then never learns of.
         (0..self.writers.len()).for_each(|at| self.append(at, Load::Bulk));
-        self.cluster.go_on(2_000)?;
+        self.cluster.run_for(2_000)?;
         self.inject();
-        if self.fault == Fault::SharedOutage {
+        if self.fault == LastingFault::SharedOutage {
             self.run_shared_outage()?;
         } else {
             self.run_partial_fault()?;
@@ -180,7 +183,7 @@ impl Scenario {
                 let mut numbers = (remainder..10_000).step_by(4);
                 let stream = numbers.find(|at| self.cluster.target(*at).group == group).expect("names hash evenly");
                 let count = self.cluster.streams.len().max(stream + 1);
-                self.cluster.streams.resize_with(count, Written::default);
+                self.cluster.streams.resize_with(count, StreamOutcomes::default);
                 let acked_us = self.cluster.now_us;
                 self.writers.push(Writer { stream, body_bytes, attempt: None, acked_end: 0, acked_us });
             }
@@ -188,32 +191,32 @@ impl Scenario {
     }
 
     fn inject(&mut self) {
-        let Cluster { rng, nodes, cuts, outages, .. } = &mut self.cluster;
+        let Cluster { rng, nodes, partitions: cuts, outages, .. } = &mut self.cluster;
         let count = nodes.len();
-        let victim = rng.at(count);
-        let other = (victim + 1 + rng.at(count - 1)) % count;
+        let victim = rng.index(count);
+        let other = (victim + 1 + rng.index(count - 1)) % count;
         let mut outage = |access| Outage { access, delay_us: rng.pick(&[2_000, 300_000, 5_000_000]) };
         match self.fault {
-            Fault::SharedOutage => outages.extend((0..count).map(|node| (node, outage(BucketAccess::NONE)))),
-            Fault::LostBucket | Fault::LostExpress => {
-                let access = BucketAccess { tier: self.fault == Fault::LostExpress, express: false };
+            LastingFault::SharedOutage => outages.extend((0..count).map(|node| (node, outage(BucketAccess::NONE)))),
+            LastingFault::LostBucket | LastingFault::LostExpress => {
+                let access = BucketAccess { tier: self.fault == LastingFault::LostExpress, express: false };
                 outages.insert(victim, outage(access));
                 self.unhealthy.insert(victim);
                 self.entry_node = rng.one_in(2).then_some(victim);
             }
-            Fault::BrokenLink | Fault::OneWayLink => {
+            LastingFault::BrokenLink | LastingFault::OneWayLink => {
                 cuts.insert((victim, other), u64::MAX);
-                if self.fault == Fault::BrokenLink {
+                if self.fault == LastingFault::BrokenLink {
                     cuts.insert((other, victim), u64::MAX);
                 }
                 self.unhealthy.extend([victim, other]);
             }
-            Fault::RivalLeaders => {
+            LastingFault::RivalLeaders => {
                 for (a, b) in [(0, 1), (2, 4), (3, 4)].into_iter().filter(|(_, b)| *b < count) {
                     cuts.extend([((a, b), u64::MAX), ((b, a), u64::MAX)]);
                 }
             }
-            Fault::PartialPartition => {
+            LastingFault::PartialPartition => {
                 let is_in_majority = |node: usize| (node + count - victim) % count <= count / 2;
                 for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
                     if from != to && !(is_in_majority(from) && is_in_majority(to)) && rng.one_in(3) {
@@ -225,7 +228,7 @@ impl Scenario {
     }
 
     /// Checks liveness under bulk load first, because the placement rules only exist to preserve it.
-    fn run_partial_fault(&mut self) -> Result<(), Broken> {
+    fn run_partial_fault(&mut self) -> Result<(), ClusterViolation> {
         self.apply_load(DETECTION_US, Load::Bulk)?;
         let (evacuated, terms_before) = (self.leaders(), self.terms());
         self.apply_load(SETTLING_US, Load::Bulk)?;
@@ -240,7 +243,7 @@ impl Scenario {
     }
 
     /// The load is light because no log can release segments: full logs would be a reason to move.
-    fn run_shared_outage(&mut self) -> Result<(), Broken> {
+    fn run_shared_outage(&mut self) -> Result<(), ClusterViolation> {
         let terms = self.terms();
         self.apply_load(DETECTION_US + STEADY_US, Load::Light)?;
         self.cluster.outages.clear();
@@ -248,41 +251,42 @@ impl Scenario {
         self.check_no_leader_change(&terms)
     }
 
-    fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), Broken> {
+    fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), ClusterViolation> {
         let changes: Vec<_> = self.cluster.leaders.iter().filter(|(term, _)| !before.contains(*term)).collect();
         if changes.is_empty() { Ok(()) } else { Err(format!("leadership changed without need: {changes:?}")) }
     }
 
-    fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), Broken> {
-        self.cluster.cuts.clear();
+    fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), ClusterViolation> {
+        self.cluster.partitions.clear();
         self.cluster.outages.clear();
         self.entry_node = None;
         let deadline_us = self.cluster.now_us + RECOVERY_US_MAX;
         while self.leaders() != homes {
             if self.cluster.now_us > deadline_us {
-                let (leaders, state) = (self.leaders(), self.cluster.doing());
+                let (leaders, state) = (self.leaders(), self.cluster.debug_state());
                 return Err(format!("leaders are {leaders:?} after the fault, not {homes:?}\n{state}"));
             }
             self.apply_load(1_000_000, Load::Light)?;
         }
-        self.writers.iter().try_for_each(|writer| self.cluster.look_at(writer.stream))
+        self.writers.iter().try_for_each(|writer| self.cluster.verify_stream(writer.stream))
     }
 
     /// Appends to every stream, and fails when one makes no progress for too long.
-    fn apply_load(&mut self, duration_us: u64, load: Load) -> Result<(), Broken> {
+    fn apply_load(&mut self, duration_us: u64, load: Load) -> Result<(), ClusterViolation> {
         for _ in 0..duration_us / ROUND_US {
             (0..self.writers.len()).for_each(|at| self.append(at, load));
-            self.cluster.go_on(ROUND_US)?;
+            self.cluster.run_for(ROUND_US)?;
             let is_bucket_down = self.cluster.outages.len() == self.cluster.nodes.len();
             for writer in &mut self.writers {
                 let (end, now_us) = (self.cluster.streams[writer.stream].acked_end, self.cluster.now_us);
-                let needs_bucket = self.cluster.is_through(writer.stream);
+                let needs_bucket = self.cluster.is_write_through(writer.stream);
                 if std::mem::replace(&mut writer.acked_end, end) < end || (needs_bucket && is_bucket_down) {
                     writer.acked_us = now_us;
                 }
                 let stall_us_max = if needs_bucket { DETECTION_US } else { NATIVE_STALL_US_MAX };
                 if now_us - writer.acked_us > stall_us_max {
-                    let (stream, seconds, state) = (writer.stream, stall_us_max / 1_000_000, self.cluster.doing());
+                    let (stream, seconds, state) =
+                        (writer.stream, stall_us_max / 1_000_000, self.cluster.debug_state());
                     return Err(format!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
                 }
             }
@@ -293,19 +297,19 @@ impl Scenario {
     fn append(&mut self, at: usize, load: Load) {
         let (cluster, writer) = (&mut self.cluster, &mut self.writers[at]);
         let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
-        let is_bulk = load == Load::Bulk && !cluster.is_through(writer.stream);
+        let is_bulk = load == Load::Bulk && !cluster.is_write_through(writer.stream);
         if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
             return;
         }
         let Some(leader) = (0..cluster.nodes.len()).find(|node| cluster.leads(*node, writer.stream)) else { return };
-        let (attempt, sent) = (cluster.token(leader), cluster.sent(0, writer.stream));
-        let body = Part::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
-        cluster.pending.insert(attempt, Asked::Append(sent));
-        cluster.ask(leader, attempt, Op::Append(cluster.append_of(attempt, writer.stream, &[body])));
+        let (attempt, context) = (cluster.next_token(leader), cluster.request_context(0, writer.stream));
+        let body = RecordSpec::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
+        cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
+        cluster.send_request(leader, attempt, Op::Append(cluster.build_append(attempt, writer.stream, &[body])));
         // Clients that are spread take the nodes in turn, so that no node attracts a group by chance.
-        let entry_node = self.entry_node.unwrap_or(small(writer.acked_end) % cluster.nodes.len());
-        let through = Some(cluster.nodes[entry_node].config.voters.me);
-        cluster.nodes[leader].lane.back_mut().expect("the request is queued").through = through;
+        let entry_node = self.entry_node.unwrap_or(to_usize(writer.acked_end) % cluster.nodes.len());
+        let through = Some(cluster.nodes[entry_node].config.voters.local_id);
+        cluster.nodes[leader].lane.back_mut().expect("the request is queued").forwarded_by = through;
         writer.attempt = Some(attempt);
     }
 
@@ -329,14 +333,14 @@ enum Load {
     Bulk,
 }
 
-const FAULTS: [Fault; 7] = [
-    Fault::PartialPartition,
-    Fault::LostBucket,
-    Fault::BrokenLink,
-    Fault::SharedOutage,
-    Fault::OneWayLink,
-    Fault::RivalLeaders,
-    Fault::LostExpress,
+const FAULTS: [LastingFault; 7] = [
+    LastingFault::PartialPartition,
+    LastingFault::LostBucket,
+    LastingFault::BrokenLink,
+    LastingFault::SharedOutage,
+    LastingFault::OneWayLink,
+    LastingFault::RivalLeaders,
+    LastingFault::LostExpress,
 ];
 /// A log of 56 MiB, of which appends can fill 44 MiB.
 const SEGMENTS_MAX: u64 = 14;

@@ -10,21 +10,21 @@ use engine::event::{LeaseInfo, LeaseRequest, Op, Reply};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::{Failure, FencingToken, Rejected};
 
-use super::clients::{Fate, Sent, THINK_US, Told, Written};
-use super::{Asked, Broken, Cluster, Who};
+use super::clients::{AppendOutcome, KnownLease, RequestContext, StreamOutcomes, THINK_US};
+use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
 
 /// A client that competes for the lease of one stream.
-pub(super) struct Worker {
+pub(super) struct LeaseClient {
     stream: usize,
     node: usize,
     /// True while a lease request is in flight.
-    is_asking: bool,
-    hold: Option<Hold>,
+    is_request_in_flight: bool,
+    held: Option<HeldLease>,
 }
 
 /// A lease from its holder's point of view.
 #[derive(Debug, Clone)]
-struct Hold {
+struct HeldLease {
     generation: u64,
     token: FencingToken,
     /// Time at which the grant was received.
@@ -35,44 +35,49 @@ struct Hold {
 
 /// An in-flight lease request and the state known when it was sent.
 #[derive(Debug, Clone)]
-pub(super) struct Wish {
-    worker: usize,
+pub(super) struct PendingLeaseOp {
+    client: usize,
     request: LeaseRequest,
     sent_us: u64,
-    told: Told,
+    known_lease: KnownLease,
     acked_before: u64,
 }
 
 /// The lease under which a batch was sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fence {
+pub(super) struct FenceContext {
     generation: u64,
     /// True if some client already knew that this lease had ended.
-    is_over: bool,
+    has_ended: bool,
 }
 
 impl Cluster {
-    pub(super) fn new_worker(&mut self, at: usize) -> Worker {
-        Worker { stream: at % LEASES, node: self.rng.at(self.nodes.len()), is_asking: false, hold: None }
+    pub(super) fn new_lease_client(&mut self, at: usize) -> LeaseClient {
+        LeaseClient {
+            stream: at % LEASES,
+            node: self.rng.index(self.nodes.len()),
+            is_request_in_flight: false,
+            held: None,
+        }
     }
 
-    pub(super) fn drive_worker(&mut self, at: usize) {
-        let after_us = self.rng.after(3 * THINK_US);
-        self.act_again(Who::Worker(at), after_us);
-        let Worker { stream, node, is_asking, .. } = self.workers[at];
+    pub(super) fn drive_lease_client(&mut self, at: usize) {
+        let after_us = self.rng.delay_us(3 * THINK_US);
+        self.schedule_actor(Actor::LeaseClient(at), after_us);
+        let LeaseClient { stream, node, is_request_in_flight, .. } = self.lease_clients[at];
         if !self.has_faults {
             return;
         }
         if self.nodes[node].shard.is_none() {
-            self.workers[at].node = self.whom_to_ask(stream);
+            self.lease_clients[at].node = self.presumed_leader(stream);
             return;
         }
         // A client that lost its lease does not always notice or stop.
-        let is_bold = self.rng.one_in(3);
-        let hold = self.workers[at].hold.clone().filter(|hold| hold.until_us > self.now_us || is_bold);
-        match hold {
-            Some(hold) if is_asking || self.rng.percent(60) => self.append_fenced(at, hold),
-            Some(Hold { token, .. }) => {
+        let ignores_expiry = self.rng.one_in(3);
+        let held = self.lease_clients[at].held.clone().filter(|held| held.until_us > self.now_us || ignores_expiry);
+        match held {
+            Some(held) if is_request_in_flight || self.rng.percent(60) => self.append_fenced(at, held),
+            Some(HeldLease { token, .. }) => {
                 let request = match self.rng.below(20) {
                     0 => LeaseRequest::Release { token },
                     1..4 => LeaseRequest::Inspect,
@@ -81,12 +86,12 @@ impl Cluster {
                     // Sometimes let the lease expire.
                     _ => return,
                 };
-                self.ask_lease(at, request);
+                self.send_lease_request(at, request);
             }
-            None if is_asking => {}
+            None if is_request_in_flight => {}
             None => {
                 let request = self.acquisition();
-                self.ask_lease(at, request);
+                self.send_lease_request(at, request);
             }
         }
     }
@@ -105,153 +110,190 @@ impl Cluster {
         }
     }
 
-    fn append_fenced(&mut self, at: usize, hold: Hold) {
-        let Worker { stream, node, .. } = self.workers[at];
-        let (attempt, sent) = (self.token(node), self.sent(at, stream));
+    fn append_fenced(&mut self, at: usize, held: HeldLease) {
+        let LeaseClient { stream, node, .. } = self.lease_clients[at];
+        let (attempt, context) = (self.next_token(node), self.request_context(at, stream));
         let mut append = self.batch(attempt, stream);
-        append.fencing_token = Some(hold.token.clone());
-        let fence =
-            Fence { generation: hold.generation, is_over: self.streams[stream].lease > (hold.generation, false) };
-        self.streams[stream].fenced.insert(attempt, hold.token);
-        self.pending.insert(attempt, Asked::Fenced(sent, fence));
-        self.ask(node, attempt, Op::Append(append));
+        append.fencing_token = Some(held.token.clone());
+        let fence = FenceContext {
+            generation: held.generation,
+            has_ended: self.streams[stream].lease > (held.generation, false),
+        };
+        self.streams[stream].fenced.insert(attempt, held.token);
+        self.pending.insert(attempt, PendingClusterRequest::Fenced(context, fence));
+        self.send_request(node, attempt, Op::Append(append));
     }
 
     /// Checks the outcome of a batch that was sent with a fencing token.
-    pub(super) fn fenced_answered(&mut self, sent: Sent, fence: Fence, fate: &Fate) -> Result<(), Broken> {
-        let Worker { stream, ref hold, .. } = self.workers[sent.client];
-        let Fence { generation, is_over } = fence;
-        let is_fenced_out = match fate {
-            Fate::Appended if is_over => {
-                return Err(format!("s{stream} accepted a batch under lease {generation}, which was known to have ended"));
+    pub(super) fn on_fenced_append_reply(
+        &mut self,
+        context: RequestContext,
+        fence: FenceContext,
+        outcome: &AppendOutcome,
+    ) -> Result<(), ClusterViolation> {
+        let LeaseClient { stream, ref held, .. } = self.lease_clients[context.client];
+        let FenceContext { generation, has_ended } = fence;
+        let is_fenced_out = match outcome {
+            AppendOutcome::Appended if has_ended => {
+                return Err(format!(
+                    "s{stream} accepted a batch under lease {generation}, which was known to have ended"
+                ));
             }
-            Fate::Refused(Failure::Rejected(Rejected::FencingTokenMismatch(_))) => true,
-            Fate::Appended | Fate::Open => return Ok(()),
-            Fate::Refused(_) => false,
+            AppendOutcome::Rejected(Failure::Rejected(Rejected::FencingTokenMismatch(_))) => true,
+            AppendOutcome::Appended | AppendOutcome::Unknown => return Ok(()),
+            AppendOutcome::Rejected(_) => false,
         };
         if !is_fenced_out {
-            self.workers[sent.client].node = self.whom_to_ask(stream);
+            self.lease_clients[context.client].node = self.presumed_leader(stream);
             return Ok(());
         }
-        match hold.as_ref().filter(|hold| hold.generation == generation && hold.until_us > self.now_us) {
-            Some(hold) => Err(format!("s{stream} rejected the token of the valid lease {hold:?}")),
+        match held.as_ref().filter(|held| held.generation == generation && held.until_us > self.now_us) {
+            Some(held) => Err(format!("s{stream} rejected the token of the valid lease {held:?}")),
             None => Ok(()),
         }
     }
 
-    fn ask_lease(&mut self, at: usize, request: LeaseRequest) {
-        let worker = &mut self.workers[at];
-        worker.is_asking = true;
-        if let Some(hold) = &mut worker.hold {
+    fn send_lease_request(&mut self, at: usize, request: LeaseRequest) {
+        let client = &mut self.lease_clients[at];
+        client.is_request_in_flight = true;
+        if let Some(held) = &mut client.held {
             // The request may take effect even if its reply is lost.
-            let sure_us = match &request {
+            let guaranteed_until_us = match &request {
                 LeaseRequest::Release { .. } => 0,
-                LeaseRequest::Renew { duration: Some(duration), .. } => self.now_us + us(*duration),
+                LeaseRequest::Renew { duration: Some(duration), .. } => self.now_us + duration_us(*duration),
                 LeaseRequest::Renew { duration: None, .. } | LeaseRequest::Acquire { .. } | LeaseRequest::Inspect => {
-                    hold.until_us
+                    held.until_us
                 }
             };
-            hold.until_us = hold.until_us.min(sure_us);
+            held.until_us = held.until_us.min(guaranteed_until_us);
         }
-        let Worker { stream, node, .. } = *worker;
-        let Written { lease: told, acked_end: acked_before, .. } = self.streams[stream];
-        let wish = Wish { worker: at, request: request.clone(), sent_us: self.now_us, told, acked_before };
-        let token = self.token(node);
-        self.pending.insert(token, Asked::Lease(wish));
-        self.ask(node, token, Op::Lease { target: self.target(stream), request });
+        let LeaseClient { stream, node, .. } = *client;
+        let StreamOutcomes { lease: known_lease, acked_end: acked_before, .. } = self.streams[stream];
+        let pending_op =
+            PendingLeaseOp { client: at, request: request.clone(), sent_us: self.now_us, known_lease, acked_before };
+        let token = self.next_token(node);
+        self.pending.insert(token, PendingClusterRequest::Lease(pending_op));
+        self.send_request(node, token, Op::Lease { target: self.target(stream), request });
     }
 
     /// Handles a lost reply.
-    pub(super) fn lease_unheard(&mut self, wish: &Wish) {
-        self.workers[wish.worker].is_asking = false;
+    pub(super) fn on_lease_reply_lost(&mut self, pending_op: &PendingLeaseOp) {
+        self.lease_clients[pending_op.client].is_request_in_flight = false;
     }
 
-    pub(super) fn lease_answered(&mut self, wish: Wish, reply: Reply) -> Result<(), Broken> {
-        let Wish { worker: at, request, sent_us, told, acked_before } = wish;
-        self.workers[at].is_asking = false;
-        let stream = self.workers[at].stream;
+    pub(super) fn on_lease_reply(&mut self, pending_op: PendingLeaseOp, reply: Reply) -> Result<(), ClusterViolation> {
+        let PendingLeaseOp { client: at, request, sent_us, known_lease, acked_before } = pending_op;
+        self.lease_clients[at].is_request_in_flight = false;
+        let stream = self.lease_clients[at].stream;
         match (request, reply) {
             (_, Reply::Failed(Failure::Unavailable(_))) => {
-                self.workers[at].node = self.whom_to_ask(stream);
+                self.lease_clients[at].node = self.presumed_leader(stream);
                 Ok(())
             }
             // The stream has not been created yet.
             (_, Reply::Failed(Failure::Rejected(Rejected::StreamNotFound(..)))) if acked_before == 0 => Ok(()),
             (LeaseRequest::Acquire { token, .. }, Reply::Lease(Some(info))) => {
-                let (generation, until_us) = (info.generation, sent_us + us(info.duration));
-                self.given(stream, told, &info, until_us)?;
-                self.workers[at].hold = Some(Hold { generation, token, since_us: self.now_us, until_us });
+                let (generation, until_us) = (info.generation, sent_us + duration_us(info.duration));
+                self.check_grant(stream, known_lease, &info, until_us)?;
+                self.lease_clients[at].held = Some(HeldLease { generation, token, since_us: self.now_us, until_us });
                 Ok(())
             }
             (LeaseRequest::Renew { .. }, Reply::Lease(Some(info))) => {
-                let hold = self.workers[at].hold.as_mut().expect("only a holder renews");
-                hold.until_us = sent_us + us(info.duration);
-                if hold.generation == info.generation {
+                let held = self.lease_clients[at].held.as_mut().expect("only a holder renews");
+                held.until_us = sent_us + duration_us(info.duration);
+                if held.generation == info.generation {
                     Ok(())
                 } else {
-                    Err(format!("renewal of {hold:?} returned another generation: {info:?}"))
+                    Err(format!("renewal of {held:?} returned another generation: {info:?}"))
                 }
             }
             (LeaseRequest::Renew { .. } | LeaseRequest::Release { .. }, Reply::LeaseLost) => {
-                let hold = self.workers[at].hold.take().filter(|hold| hold.until_us > self.now_us);
-                hold.map_or(Ok(()), |hold| Err(format!("s{stream} reported the valid lease {hold:?} as lost")))
+                let held = self.lease_clients[at].held.take().filter(|held| held.until_us > self.now_us);
+                held.map_or(Ok(()), |held| Err(format!("s{stream} reported the valid lease {held:?} as lost")))
             }
             (LeaseRequest::Release { .. }, Reply::Done) => {
-                let hold = self.workers[at].hold.take().expect("only a holder releases");
+                let held = self.lease_clients[at].held.take().expect("only a holder releases");
                 let lease = &mut self.streams[stream].lease;
-                *lease = (*lease).max((hold.generation, true));
+                *lease = (*lease).max((held.generation, true));
                 Ok(())
             }
-            (LeaseRequest::Acquire { .. }, Reply::LeaseHeld(info)) => self.held_by(stream, sent_us, told, Some(&info)),
-            (LeaseRequest::Inspect, Reply::Lease(info)) => self.held_by(stream, sent_us, told, info.as_ref()),
+            (LeaseRequest::Acquire { .. }, Reply::LeaseHeld(info)) => {
+                self.check_reported_holder(stream, sent_us, known_lease, Some(&info))
+            }
+            (LeaseRequest::Inspect, Reply::Lease(info)) => {
+                self.check_reported_holder(stream, sent_us, known_lease, info.as_ref())
+            }
             (request, reply) => Err(format!("unexpected reply to {request:?} on s{stream}: {reply:?}")),
         }
     }
 
     /// Verifies that a granted lease has a new generation and overlaps no other lease.
-    fn given(&mut self, stream: usize, told: Told, info: &LeaseInfo, until_us: u64) -> Result<(), Broken> {
+    fn check_grant(
+        &mut self,
+        stream: usize,
+        known_lease: KnownLease,
+        info: &LeaseInfo,
+        until_us: u64,
+    ) -> Result<(), ClusterViolation> {
         let (generation, now_us) = (info.generation, self.now_us);
-        let written = &mut self.streams[stream];
-        if generation <= told.0 || !written.leases.insert(generation) {
-            return Err(format!("s{stream} granted lease generation {generation} again; the known lease was {told:?}"));
+        let history = &mut self.streams[stream];
+        if generation <= known_lease.0 || !history.leases.insert(generation) {
+            return Err(format!(
+                "s{stream} granted lease generation {generation} again; the known lease was {known_lease:?}"
+            ));
         }
-        written.lease = written.lease.max((generation, false));
+        history.lease = history.lease.max((generation, false));
         self.counts.leases += 1;
         // A reply can arrive late, after the lease has expired and been granted to another client.
-        let is_beside = |hold: &&Hold| hold.until_us > now_us && (hold.generation < generation || until_us > now_us);
-        let mut holds =
-            self.workers.iter().filter(|worker| worker.stream == stream).filter_map(|worker| worker.hold.as_ref());
-        match holds.find(is_beside) {
-            Some(hold) => Err(format!("s{stream} granted lease {generation} at {now_us}, overlapping {hold:?}")),
+        let overlaps =
+            |held: &&HeldLease| held.until_us > now_us && (held.generation < generation || until_us > now_us);
+        let mut held_leases = self
+            .lease_clients
+            .iter()
+            .filter(|client| client.stream == stream)
+            .filter_map(|client| client.held.as_ref());
+        match held_leases.find(overlaps) {
+            Some(held) => Err(format!("s{stream} granted lease {generation} at {now_us}, overlapping {held:?}")),
             None => Ok(()),
         }
     }
 
     /// Verifies the reported holder of a lease, or the report that it has none.
-    fn held_by(&self, stream: usize, sent_us: u64, told: Told, said: Option<&LeaseInfo>) -> Result<(), Broken> {
-        let generation = said.map(|info| info.generation);
-        if generation.is_some_and(|generation| (generation, false) < told) {
-            return Err(format!("s{stream} reported the stale lease {said:?}; the known lease was {told:?}"));
+    fn check_reported_holder(
+        &self,
+        stream: usize,
+        sent_us: u64,
+        known_lease: KnownLease,
+        reported: Option<&LeaseInfo>,
+    ) -> Result<(), ClusterViolation> {
+        let generation = reported.map(|info| info.generation);
+        if generation.is_some_and(|generation| (generation, false) < known_lease) {
+            return Err(format!(
+                "s{stream} reported the stale lease {reported:?}; the known lease was {known_lease:?}"
+            ));
         }
-        let holds =
-            self.workers.iter().filter(|worker| worker.stream == stream).filter_map(|worker| worker.hold.as_ref());
-        let mut all_along = holds.filter(|hold| hold.since_us <= sent_us && hold.until_us > self.now_us);
-        match all_along.find(|hold| Some(hold.generation) != generation) {
-            Some(hold) => Err(format!("s{stream} reported lease {said:?}, but the valid lease is {hold:?}")),
+        let held_leases = self
+            .lease_clients
+            .iter()
+            .filter(|client| client.stream == stream)
+            .filter_map(|client| client.held.as_ref());
+        let mut valid_throughout = held_leases.filter(|held| held.since_us <= sent_us && held.until_us > self.now_us);
+        match valid_throughout.find(|held| Some(held.generation) != generation) {
+            Some(held) => Err(format!("s{stream} reported lease {reported:?}, but the valid lease is {held:?}")),
             None => Ok(()),
         }
     }
 
     /// Verifies that every lease can be acquired again once renewals stop.
-    pub(super) fn let_leases_run_out(&mut self) -> Result<(), Broken> {
-        let until_us = self.now_us + RUN_OUT_US_MAX;
+    pub(super) fn verify_leases_expire(&mut self) -> Result<(), ClusterViolation> {
+        let until_us = self.now_us + EXPIRY_US_MAX;
         for stream in 0..LEASES {
             loop {
-                let (told, sent_us) = (self.streams[stream].lease, self.now_us);
+                let (known_lease, sent_us) = (self.streams[stream].lease, self.now_us);
                 let request = self.acquisition();
-                let reply = self.insist(&Op::Lease { target: self.target(stream), request })?;
+                let reply = self.send_with_retries(&Op::Lease { target: self.target(stream), request })?;
                 if let Reply::Lease(Some(info)) = &reply {
-                    self.given(stream, told, info, sent_us + us(info.duration))?;
+                    self.check_grant(stream, known_lease, info, sent_us + duration_us(info.duration))?;
                     break;
                 }
                 if matches!(reply, Reply::Failed(_)) && self.streams[stream].acked.is_empty() {
@@ -260,14 +302,14 @@ impl Cluster {
                 if !matches!(reply, Reply::LeaseHeld(_)) || self.now_us > until_us {
                     return Err(format!("the lease of s{stream} never expires: {reply:?}"));
                 }
-                self.go_on(200_000)?;
+                self.run_for(200_000)?;
             }
         }
         Ok(())
     }
 }
 
-fn us(duration: LeaseDuration) -> u64 {
+fn duration_us(duration: LeaseDuration) -> u64 {
     u64::from(duration.as_ms()) * 1000
 }
 
@@ -275,4 +317,4 @@ fn us(duration: LeaseDuration) -> u64 {
 const LEASES: usize = 2;
 const LEASE_MS_MAX: u64 = 3000;
 /// Each new leader restarts the lease timer and adds a grace period of one second.
-const RUN_OUT_US_MAX: u64 = 20_000_000;
+const EXPIRY_US_MAX: u64 = 20_000_000;

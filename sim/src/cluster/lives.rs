@@ -10,40 +10,42 @@ use model::config::{BasinConfig, Patch, StreamReconfiguration};
 use model::{BasinId, BasinName, RetentionPolicy, Slot, StreamConfig, StreamName};
 
 use super::clients::THINK_US;
-use super::{Cluster, Who};
-use crate::payload::{self, BODY_BYTES_MIN, Part};
+use super::{Actor, Cluster};
+use crate::payload::{self, BODY_BYTES_MIN, RecordSpec};
 
 /// The client that creates and deletes short-lived streams.
 #[derive(Default)]
-pub(super) struct Mayor {
+pub(super) struct StreamChurner {
     basin: Option<BasinId>,
-    asked: Option<u64>,
+    pending_token: Option<u64>,
 }
 
 impl Cluster {
-    pub(super) fn drive_mayor(&mut self) {
-        let after_us = self.rng.after(2 * THINK_US);
-        self.act_again(Who::Mayor, after_us);
+    pub(super) fn drive_churner(&mut self) {
+        let after_us = self.rng.delay_us(2 * THINK_US);
+        self.schedule_actor(Actor::StreamChurner, after_us);
         if !self.has_faults {
             return;
         }
-        if let Some(Reply::Basin(info, _)) = self.mayor.asked.take().and_then(|token| self.answers.remove(&token)) {
-            self.mayor.basin = Some(info.id);
+        if let Some(Reply::Basin(info, _)) =
+            self.churner.pending_token.take().and_then(|token| self.replies.remove(&token))
+        {
+            self.churner.basin = Some(info.id);
         }
         let op = self.next_change();
         let leader = op.group().and_then(|group| (0..self.nodes.len()).find(|node| self.leads_group(*node, group)));
         let Some(node) = leader else { return };
-        let token = self.token(node);
-        self.mayor.asked = Some(token);
-        self.ask(node, token, op);
+        let token = self.next_token(node);
+        self.churner.pending_token = Some(token);
+        self.send_request(node, token, op);
     }
 
     fn next_change(&mut self) -> Op {
         let basin = BasinName::try_from("passing-basin").expect("valid");
-        let Some(basin_id) = self.mayor.basin.filter(|_| !self.rng.one_in(200)) else {
+        let Some(basin_id) = self.churner.basin.filter(|_| !self.rng.one_in(200)) else {
             return Op::EnsureBasin { basin, config: BasinConfig::default() };
         };
-        let stream = StreamName::try_from(format!("x{}", self.rng.below(PASSING)).as_str()).expect("valid");
+        let stream = StreamName::try_from(format!("x{}", self.rng.below(CHURN_STREAMS)).as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
         let target = Target {
             group,
@@ -51,12 +53,12 @@ impl Cluster {
             basin: basin.clone(),
             stream,
             incarnation: None,
-            ticket: model::claim::Ticket::default(),
+            create_token: model::claim::CreateToken::default(),
         };
         match self.rng.below(40) {
             0 => Op::DeleteBasin { basin },
             1..4 => Op::DeleteStream { target },
-            4..7 => Op::EnsureStream { target, spec: self.passing_spec() },
+            4..7 => Op::EnsureStream { target, spec: self.churn_spec() },
             7..9 => Op::ReconfigureStream {
                 target,
                 change: StreamReconfiguration {
@@ -67,22 +69,22 @@ impl Cluster {
                 defaults: StreamConfig::default(),
             },
             _ => {
-                let parts = [Part::Data(BODY_BYTES_MIN + self.rng.skewed(2_000, 1), None)];
+                let parts = [RecordSpec::Data(BODY_BYTES_MIN + self.rng.skewed(2_000, 1), None)];
                 self.last_token += 1;
                 let batch = payload::batch(self.last_token, &parts, None);
-                let create = Some(self.passing_spec());
+                let create = Some(self.churn_spec());
                 let (match_seq_num, fencing_token) = (None, None);
                 Op::Append(Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None })
             }
         }
     }
 
-    fn passing_spec(&mut self) -> StreamSpec {
-        let config = self.passing_config().resolve(&StreamConfig::default());
+    fn churn_spec(&mut self) -> StreamSpec {
+        let config = self.churn_config().resolve(&StreamConfig::default());
         StreamSpec { config: Arc::new(config), cipher: None }
     }
 
-    fn passing_config(&mut self) -> StreamConfig {
+    fn churn_config(&mut self) -> StreamConfig {
         StreamConfig {
             retention: self.rng.one_in(2).then_some(RetentionPolicy::AgeSecs(1 + self.rng.below(10))),
             delete_on_empty_min_age_secs: self.rng.one_in(3).then_some(1 + self.rng.below(5)),
@@ -92,4 +94,4 @@ impl Cluster {
 }
 
 /// Number of short-lived stream names.
-const PASSING: u64 = 8;
+const CHURN_STREAMS: u64 = 8;

@@ -6,7 +6,7 @@
 
 use replication::{Configuration, ReplicaId};
 
-use super::{Cluster, Node, What};
+use super::{Cluster, ClusterEvent, ClusterNode};
 
 impl Cluster {
     /// Runs one command on the configuration `base`, or on the current one if no change is in progress.
@@ -30,12 +30,13 @@ impl Cluster {
 
     /// Returns the configuration if all members serve with it and all removed nodes have stopped.
     fn settled_configuration(&mut self) -> Option<Configuration> {
-        let is_settled = self.is_over() && self.nodes.iter().all(|node| node.is_member || node.shard.is_none());
+        let is_settled =
+            self.is_membership_settled() && self.nodes.iter().all(|node| node.is_member || node.shard.is_none());
         is_settled.then(|| self.nodes[self.members()[0]].configuration())
     }
 
     fn position(&self, id: ReplicaId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.config.voters.me == id)
+        self.nodes.iter().position(|node| node.config.voters.local_id == id)
     }
 
     /// Returns the members of `base` that have recorded a successor, in recording order, each with that successor.
@@ -53,15 +54,15 @@ impl Cluster {
             // The step that got furthest can always be completed.
             return recorded.last().map(|(_, step)| step.clone()).or(promoted);
         }
-        let mut leaving = base.members[self.rng.at(base.members.len())];
+        let mut leaving = base.members[self.rng.index(base.members.len())];
         if !recorded.is_empty() {
-            let (holder, step) = &recorded[self.rng.at(recorded.len())];
+            let (holder, step) = &recorded[self.rng.index(recorded.len())];
             if recorded.len() > 1 || self.rng.one_in(4) {
                 return Some(step.clone());
             }
             leaving = *holder;
         }
-        let spare = self.nodes.iter().find(|node| !node.is_member).map(Node::successor_id);
+        let spare = self.nodes.iter().find(|node| !node.is_member).map(ClusterNode::successor_id);
         let can_shrink = base.members.len() - base.learners.len() > self.nodes.len() / 2 + 1;
         if can_shrink && (self.rng.one_in(2) || (spare.is_none() && promoted.is_none())) {
             let without = |ids: &[ReplicaId]| ids.iter().copied().filter(|id| *id != leaving).collect();
@@ -96,7 +97,7 @@ impl Cluster {
             if self.has_faults && self.rng.percent(odds) {
                 self.counts.steps_interrupted += 1;
                 if !self.rng.one_in(8) {
-                    self.soon(1_000, at, What::Stop);
+                    self.schedule(1_000, at, ClusterEvent::Stop);
                 }
                 return false;
             }
@@ -109,16 +110,16 @@ impl Cluster {
         for at in 0..self.nodes.len() {
             let node = &mut self.nodes[at];
             if !node.is_member && next.members.contains(&node.successor_id()) {
-                node.begin_anew();
-                self.soon(1_000, at, What::Restart);
+                node.reset_as_new_node();
+                self.schedule(1_000, at, ClusterEvent::Restart);
             }
             let node = &mut self.nodes[at];
-            node.is_member = next.members.contains(&node.config.voters.me);
+            node.is_member = next.members.contains(&node.config.voters.local_id);
             if node.is_member {
                 node.set_configuration(next);
             }
             let after_us = self.rng.between(1_000, 2_000_000);
-            self.soon(after_us, at, What::Stop);
+            self.schedule(after_us, at, ClusterEvent::Stop);
         }
     }
 
@@ -129,7 +130,7 @@ impl Cluster {
         for node in &self.nodes {
             let recorded = node.configuration();
             let can_join = |step: &&Configuration| {
-                step.members.contains(&node.config.voters.me) && (recorded == *base || recorded == **step)
+                step.members.contains(&node.config.voters.local_id) && (recorded == *base || recorded == **step)
             };
             // Joining the smallest side gives both sides a chance of a quorum.
             let choices = steps.iter().filter(can_join).map(|step| Some(step.id()));
@@ -138,16 +139,16 @@ impl Cluster {
         }
         for (from, side) in sides.iter().enumerate() {
             let others = (0..sides.len()).filter(|to| sides[*to] != *side);
-            self.cuts.extend(others.map(|to| ((from, to), until_us)));
+            self.partitions.extend(others.map(|to| ((from, to), until_us)));
         }
     }
 }
 
-impl Node {
+impl ClusterNode {
     /// Writes the configuration file, which the node reads at its next start.
     fn set_configuration(&mut self, configuration: &Configuration) {
         self.configuration_number = configuration.number;
-        self.config.voters.all.clone_from(&configuration.members);
+        self.config.voters.members.clone_from(&configuration.members);
         self.config.voters.learners.clone_from(&configuration.learners);
     }
 }

@@ -13,15 +13,15 @@ use std::io::BufWriter;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use engine::event::{Event, LeadOrder, Op};
+use engine::event::{Event, LeadershipCommand, Op};
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 
-use super::{Broken, Cluster, Node, Seeds};
+use super::{Cluster, ClusterNode, ClusterViolation, SeedRange};
 use crate::run::catch;
 
-/// Runs many seeds, with at least three nodes; see [`Seeds::each`].
-pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+/// Runs many seeds, with at least three nodes; see [`SeedRange::for_each`].
+pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let (nodes, minutes) = (all.nodes.max(3), all.minutes);
     let [runs, shards, acks, snapshots] = [0; 4].map(AtomicU64::new);
     let run = |seed, trace: Option<File>| {
@@ -29,21 +29,24 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
             Cluster { trace: trace.map(BufWriter::new), ..Cluster::with_shards(seed, nodes, all.has_tier) };
         (catch(|| cluster.run(minutes)).err(), cluster)
     };
-    let code = all.each(trace, begin, |seed, trace| {
-        let (broken, cluster) = run(seed, trace);
+    let code = all.for_each(trace, init_thread, |seed, trace| {
+        let (violation, cluster) = run(seed, trace);
         let differs = || all.twice && run(seed, None).1.digests != cluster.digests;
-        let broken = broken.or_else(|| differs().then(|| "two runs differ".to_owned()));
-        if let Some(what) = &broken {
+        let violation = violation.or_else(|| differs().then(|| "two runs differ".to_owned()));
+        if let Some(message) = &violation {
             let tier = if all.has_tier { " --tier" } else { "" };
-            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", cluster.now_us / 1000);
+            println!(
+                "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
+                cluster.now_us / 1000
+            );
             println!("\nto reproduce:");
             println!("  millrace sim --multi-shard --nodes {nodes} --seed {seed} --minutes {minutes}{tier}\n");
         }
         runs.fetch_add(1, Ordering::Relaxed);
         shards.fetch_add(cluster.nodes.len() as u64, Ordering::Relaxed);
         acks.fetch_add(cluster.counts.acks, Ordering::Relaxed);
-        snapshots.fetch_add(cluster.counts.copies, Ordering::Relaxed);
-        broken.is_none()
+        snapshots.fetch_add(cluster.counts.snapshots, Ordering::Relaxed);
+        violation.is_none()
     });
     let [runs, shards, acks, snapshots] = [runs, shards, acks, snapshots].map(AtomicU64::into_inner);
     println!(
@@ -52,7 +55,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     code
 }
 
-impl Node {
+impl ClusterNode {
     /// Returns true if this shard has a replica of `group`.
     pub(super) fn hosts(&self, group: GroupId) -> bool {
         self.config.routes.shard(group) == Some(self.config.shard)
@@ -63,7 +66,7 @@ impl Cluster {
     /// Creates a cluster in which each process has up to [`SHARDS_MAX`] shards, and the first one at least two.
     fn with_shards(seed: u64, nodes_count: u16, has_tier: bool) -> Self {
         let mut cluster = Self::new(seed, nodes_count, has_tier);
-        let routes = |shards_count| Routes::of_one_node(Placement { groups_count: GROUPS, shards_count });
+        let routes = |shards_count| Routes::for_single_node(Placement { groups_count: GROUPS, shards_count });
         // The checks use these routes to list all groups.
         cluster.routes = routes(1);
         for process in 0..usize::from(nodes_count) {
@@ -80,27 +83,27 @@ impl Cluster {
 
     /// Returns the first shard of the process that runs `node`.
     pub(super) fn process_of(&self, node: usize) -> usize {
-        let me = self.nodes[node].config.voters.me;
-        self.nodes[..node].iter().position(|other| other.config.voters.me == me).unwrap_or(node)
+        let me = self.nodes[node].config.voters.local_id;
+        self.nodes[..node].iter().position(|other| other.config.voters.local_id == me).unwrap_or(node)
     }
 
     /// Returns all shards of the process that runs `node`, in order.
     pub(super) fn shards_of(&self, node: usize) -> Vec<usize> {
-        let me = self.nodes[node].config.voters.me;
-        (0..self.nodes.len()).filter(|other| self.nodes[*other].config.voters.me == me).collect()
+        let me = self.nodes[node].config.voters.local_id;
+        (0..self.nodes.len()).filter(|other| self.nodes[*other].config.voters.local_id == me).collect()
     }
 
     /// Returns the shard that has `group` in the process that runs `node`.
     pub(super) fn shard_with(&self, node: usize, group: GroupId) -> usize {
-        let me = self.nodes[node].config.voters.me;
-        self.nodes.iter().position(|other| other.config.voters.me == me && other.hosts(group)).unwrap_or(node)
+        let me = self.nodes[node].config.voters.local_id;
+        self.nodes.iter().position(|other| other.config.voters.local_id == me && other.hosts(group)).unwrap_or(node)
     }
 
     /// Returns the shards that a worker sends a request to. A request that names no group goes to all of them.
     pub(super) fn route(&self, node: usize, op: &Op) -> Vec<usize> {
-        let group = if let Op::AwaitApplied { group, .. } | Op::Lead(LeadOrder::Move(group, _)) = op {
+        let group = if let Op::AwaitApplied { group, .. } | Op::Leadership(LeadershipCommand::Transfer(group, _)) = op {
             Some(*group)
-        } else if let Op::Recall { origin, .. } = op {
+        } else if let Op::ResolveForwarded { origin, .. } = op {
             Some(origin.group)
         } else {
             op.group()
@@ -109,12 +112,12 @@ impl Cluster {
     }
 
     /// Starts all shards of a process. The first one sets the clock.
-    pub(super) fn restart_process(&mut self, node: usize) -> Result<(), Broken> {
+    pub(super) fn restart_process(&mut self, node: usize) -> Result<(), ClusterViolation> {
         self.shards_of(node).into_iter().try_for_each(|shard| self.restart(shard))
     }
 
     /// Starts a graceful stop of all shards of a process.
-    pub(super) fn drain_process(&mut self, node: usize) -> Result<(), Broken> {
+    pub(super) fn drain_process(&mut self, node: usize) -> Result<(), ClusterViolation> {
         self.shards_of(node).into_iter().try_for_each(|shard| self.step(shard, Event::Drain))
     }
 

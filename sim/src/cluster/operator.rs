@@ -4,10 +4,10 @@
 //! messages.
 
 use clap::ValueEnum;
-use replication::{Configuration, PeerFilter, Voters};
+use replication::{Configuration, PeerFilter, ReplicaConfig};
 
 use super::backups::BackupStep;
-use super::{Broken, Cluster, Node, What};
+use super::{Cluster, ClusterEvent, ClusterNode, ClusterViolation};
 
 /// The procedure that the operator repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -25,7 +25,7 @@ pub(super) enum Operator {
     Backups(BackupStep),
 }
 
-impl Node {
+impl ClusterNode {
     /// Returns the configuration that the node has recorded.
     pub(super) fn configuration(&self) -> Configuration {
         configuration(&self.config.voters, self.configuration_number)
@@ -48,12 +48,12 @@ impl Node {
 }
 
 impl Cluster {
-    pub(super) fn begin_operating(&mut self, procedure: Procedure) {
+    pub(super) fn start_operator(&mut self, procedure: Procedure) {
         self.operator = Some(match procedure {
             Procedure::Membership => Operator::Membership(None),
             Procedure::Backups => Operator::Backups(BackupStep::Idle),
         });
-        self.soon(3_000_000, 0, What::Operate);
+        self.schedule(3_000_000, 0, ClusterEvent::Operate);
     }
 
     /// Performs the operator's next step.
@@ -70,13 +70,13 @@ impl Cluster {
             None => return,
         };
         self.operator = Some(operator);
-        self.soon(after_us, 0, What::Operate);
+        self.schedule(after_us, 0, ClusterEvent::Operate);
     }
 
     /// Returns whether the handshake lets node `to` receive messages from node `from`.
     pub(super) fn accepts(&self, from: usize, to: usize) -> bool {
         let sender = &self.nodes[from];
-        let admitted = self.nodes[to].filter.admit(sender.config.voters.me, Some(sender.filter.accepted()));
+        let admitted = self.nodes[to].filter.admit(sender.config.voters.local_id, Some(sender.filter.accepted()));
         admitted.is_ok() && !self.runs_on_old_backup(from)
     }
 
@@ -91,20 +91,20 @@ impl Cluster {
     }
 
     /// Lets the operator complete the current procedure after the faults have ended.
-    pub(super) fn finish_operating(&mut self) -> Result<(), Broken> {
+    pub(super) fn finish_operating(&mut self) -> Result<(), ClusterViolation> {
         for _ in 0..FINISH_SECONDS_MAX {
             if matches!(self.operator, None | Some(Operator::Membership(None) | Operator::Backups(BackupStep::Idle))) {
                 return Ok(());
             }
-            self.go_on(1_000_000)?;
+            self.run_for(1_000_000)?;
         }
-        Err(format!("the operator cannot complete the procedure:\n{}", self.doing()))
+        Err(format!("the operator cannot complete the procedure:\n{}", self.debug_state()))
     }
 }
 
 /// Returns the configuration with these voters.
-pub(super) fn configuration(voters: &Voters, number: u32) -> Configuration {
-    Configuration { number, members: voters.all.clone(), learners: voters.learners.clone() }
+pub(super) fn configuration(voters: &ReplicaConfig, number: u32) -> Configuration {
+    Configuration { number, members: voters.members.clone(), learners: voters.learners.clone() }
 }
 
 const FINISH_SECONDS_MAX: u64 = 60;

@@ -3,7 +3,7 @@
 //! A new node joins as a learner and is promoted later. The next change starts only after all nodes run with the new
 //! configuration and all groups serve.
 
-use super::{Broken, Cluster, Node, What};
+use super::{Cluster, ClusterEvent, ClusterNode, ClusterViolation};
 
 impl Cluster {
     /// Returns the indexes of the current members.
@@ -12,98 +12,103 @@ impl Cluster {
     }
 
     /// Starts the run with the last node outside the cluster.
-    pub(super) fn begin_smaller(&mut self) {
+    pub(super) fn start_with_spare_node(&mut self) {
         let last = self.nodes.len() - 1;
         self.nodes[last].is_member = false;
-        self.record(None);
-        self.soon(1_000_000, 0, What::Resize);
+        self.record_membership(None);
+        self.schedule(1_000_000, 0, ClusterEvent::Resize);
     }
 
     /// Starts the next change if the previous one is complete.
     pub(super) fn resize(&mut self) {
-        if self.is_over() {
-            self.change();
+        if self.is_membership_settled() {
+            self.start_membership_change();
         }
         let after_us = self.rng.between(100_000, 2_000_000);
-        self.soon(after_us, 0, What::Resize);
+        self.schedule(after_us, 0, ClusterEvent::Resize);
     }
 
     /// Returns true if all members run with the recorded configuration, and every group has committed an entry of the
     /// current term under it.
-    pub(super) fn is_over(&mut self) -> bool {
-        self.nodes.iter_mut().for_each(Node::note_settled);
+    pub(super) fn is_membership_settled(&mut self) -> bool {
+        self.nodes.iter_mut().for_each(ClusterNode::clear_non_voting_flags);
         let members = self.members();
         let is_settled = |at: &usize| {
             let node = &self.nodes[*at];
             let voters = &node.config.voters;
-            let has_say = !voters.is_newcomer && node.is_settled();
-            node.runs_with.learners == voters.learners && (voters.learners.contains(&voters.me) || has_say)
+            let is_voting = !voters.is_replacement && node.is_settled();
+            node.active_voters.learners == voters.learners && (voters.learners.contains(&voters.local_id) || is_voting)
         };
         let serves = |group| {
             let shards = members.iter().filter_map(|at| self.nodes[*at].shard.as_ref());
-            shards.flat_map(engine::shard::Shard::replicas).any(|replica| replica.group == group && replica.serves)
+            shards.flat_map(engine::shard::Shard::replicas).any(|replica| replica.group == group && replica.is_serving)
         };
         members.iter().all(is_settled) && self.nodes[members[0]].applied.keys().all(|group| serves(*group))
     }
 
-    fn change(&mut self) {
-        let (members, at) = (self.members(), self.rng.at(self.nodes.len()));
+    fn start_membership_change(&mut self) {
+        let (members, at) = (self.members(), self.rng.index(self.nodes.len()));
         if !self.nodes[members[0]].config.voters.learners.is_empty() {
-            self.record(None);
+            self.record_membership(None);
         } else if !self.has_faults {
             // No further changes once faults have ended.
         } else if !self.nodes[at].is_member {
-            self.nodes[at].begin_anew();
-            self.flawed = self.flawed.filter(|flawed| *flawed != at);
+            self.nodes[at].reset_as_new_node();
+            self.corrupt_node = self.corrupt_node.filter(|corrupt_node| *corrupt_node != at);
             self.nodes[at].is_member = true;
-            self.record(Some(at));
-            self.soon(1_000, at, What::Restart);
-        } else if members.len() > self.nodes.len() / 2 + 1 && self.flawed.is_none_or(|flawed| flawed == at) {
+            self.record_membership(Some(at));
+            self.schedule(1_000, at, ClusterEvent::Restart);
+        } else if members.len() > self.nodes.len() / 2 + 1
+            && self.corrupt_node.is_none_or(|corrupt_node| corrupt_node == at)
+        {
             // Never remove a node while another is corrupt, because it may hold the only intact copy.
             self.nodes[at].is_member = false;
-            self.record(None);
+            self.record_membership(None);
             let after_us = self.rng.between(1_000, 3_000_000);
-            self.soon(after_us, at, What::Stop);
+            self.schedule(after_us, at, ClusterEvent::Stop);
         }
     }
 
     /// Records the membership on all members, and schedules their restarts.
-    fn record(&mut self, learner: Option<usize>) {
+    fn record_membership(&mut self, learner: Option<usize>) {
         let members = self.members();
-        let ids: Vec<_> = members.iter().map(|at| self.nodes[*at].config.voters.me).collect();
-        let learners: Vec<_> = learner.into_iter().map(|at| self.nodes[at].config.voters.me).collect();
+        let ids: Vec<_> = members.iter().map(|at| self.nodes[*at].config.voters.local_id).collect();
+        let learners: Vec<_> = learner.into_iter().map(|at| self.nodes[at].config.voters.local_id).collect();
         let number = self.next_configuration_number();
         for at in members {
             let voters = &mut self.nodes[at].config.voters;
-            (voters.all, voters.learners) = (ids.clone(), learners.clone());
+            (voters.members, voters.learners) = (ids.clone(), learners.clone());
             self.nodes[at].record_configuration(number);
             let after_us = self.rng.between(1_000, 3_000_000);
-            self.soon(after_us, at, What::Stop);
+            self.schedule(after_us, at, ClusterEvent::Stop);
         }
     }
 
     /// Runs until the last change completes.
-    pub(super) fn finish_resizing(&mut self) -> Result<(), Broken> {
-        for _ in 0..RESIZES_SECONDS_MAX {
+    pub(super) fn finish_resizing(&mut self) -> Result<(), ClusterViolation> {
+        for _ in 0..RESIZE_SECONDS_MAX {
             let has_learners = self.members().iter().any(|at| !self.nodes[*at].config.voters.learners.is_empty());
-            if !has_learners && self.is_over() {
+            if !has_learners && self.is_membership_settled() {
                 return Ok(());
             }
-            self.go_on(1_000_000)?;
+            self.run_for(1_000_000)?;
         }
-        Err(format!("the membership change did not complete:\n{}", self.doing()))
+        Err(format!("the membership change did not complete:\n{}", self.debug_state()))
     }
 
     /// Describes the state of each member, for failure reports.
-    pub(super) fn doing(&self) -> String {
-        let of = |at: usize| {
-            let Node { config, runs_with, shard, .. } = &self.nodes[at];
+    pub(super) fn debug_state(&self) -> String {
+        let describe = |at: usize| {
+            let ClusterNode { config, active_voters: runs_with, shard, .. } = &self.nodes[at];
             let replicas: Vec<_> = shard.iter().flat_map(engine::shard::Shard::replicas).collect();
-            let doing = shard.as_ref().map(engine::shard::Shard::doing);
-            format!("node {at} runs with {runs_with:?} and has recorded {:?}: {replicas:?}, {doing:?}", config.voters)
+            let shard_state = shard.as_ref().map(engine::shard::Shard::debug_state);
+            format!(
+                "node {at} runs with {runs_with:?} and has recorded {:?}: {replicas:?}, {shard_state:?}",
+                config.voters
+            )
         };
-        self.members().into_iter().map(of).collect::<Vec<_>>().join("\n")
+        self.members().into_iter().map(describe).collect::<Vec<_>>().join("\n")
     }
 }
 
-const RESIZES_SECONDS_MAX: u64 = 60;
+const RESIZE_SECONDS_MAX: u64 = 60;

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use model::GroupId;
 
 use super::operator::Procedure;
-use super::{Cluster, Counts};
+use super::{Cluster, ClusterCounts};
 use crate::bucket::TierCounts;
 use crate::run::catch;
 
 /// The result of one seed.
 #[derive(Debug)]
-pub(crate) struct Lived {
+pub(crate) struct ClusterRunResult {
     pub(crate) simulated_us: u64,
-    pub(crate) broken: Option<String>,
-    pub(super) counts: Counts,
+    pub(crate) violation: Option<String>,
+    pub(super) counts: ClusterCounts,
     /// Digest of each group's state after each applied entry.
     pub(super) digests: BTreeMap<(GroupId, u64), u32>,
 }
@@ -33,32 +33,32 @@ pub(crate) fn run(
     has_tier: bool,
     procedure: Option<Procedure>,
     trace: Option<File>,
-) -> Lived {
+) -> ClusterRunResult {
     let mut cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, has_tier) };
-    procedure.into_iter().for_each(|procedure| cluster.begin_operating(procedure));
-    match seed % GROWS {
+    procedure.into_iter().for_each(|procedure| cluster.start_operator(procedure));
+    match seed % MEMBERSHIP_SEED_PERIOD {
         _ if procedure.is_some() => {}
-        0 if nodes_count > 1 => cluster.begin_alone(),
-        1 if nodes_count > 2 => cluster.begin_smaller(),
-        _ if seed.is_multiple_of(FLOODS) => cluster.begin_flood(),
+        0 if nodes_count > 1 => cluster.start_as_single_node(),
+        1 if nodes_count > 2 => cluster.start_with_spare_node(),
+        _ if seed.is_multiple_of(DISK_FULL_SEED_PERIOD) => cluster.start_log_filler(),
         _ => {}
     }
-    let broken = catch(|| cluster.run(minutes)).err();
+    let violation = catch(|| cluster.run(minutes)).err();
     let Cluster { now_us: simulated_us, counts, digests, tier, .. } = cluster;
     let TierCounts { chunks, reads: tier_reads, deleted, merged } = tier.counts;
-    let counts = Counts { chunks, tier_reads, deleted, merged, ..counts };
-    Lived { simulated_us, broken, counts, digests }
+    let counts = ClusterCounts { chunks, tier_reads, deleted, merged, ..counts };
+    ClusterRunResult { simulated_us, violation, counts, digests }
 }
 
 /// One seed in this many grows a cluster from a single node, and another adds and removes nodes.
-const GROWS: u64 = 5;
+const MEMBERSHIP_SEED_PERIOD: u64 = 5;
 /// One in this many of the remaining seeds fills the logs. Membership runs are excluded because the simulated operator
 /// does not wait for a new node to catch up before promoting it.
-const FLOODS: u64 = 3;
+const DISK_FULL_SEED_PERIOD: u64 = 3;
 
 /// Parameters of a range of runs.
 #[derive(Debug)]
-pub(crate) struct Seeds {
+pub(crate) struct SeedRange {
     /// Half-open range of seeds.
     pub(crate) seeds: (u64, u64),
     pub(crate) nodes: u16,
@@ -74,43 +74,46 @@ pub(crate) struct Seeds {
     pub(crate) procedure: Option<Procedure>,
 }
 
-impl Seeds {
+impl SeedRange {
     /// Calls `run` for each seed until it returns false. The first seed receives the trace file. `init_thread` is
     /// called on each thread first.
-    pub(crate) fn each(
+    pub(crate) fn for_each(
         &self,
         trace: Option<File>,
-        begin: impl Fn() + Sync,
+        init_thread: impl Fn() + Sync,
         run: impl Fn(u64, Option<File>) -> bool + Sync,
     ) -> ExitCode {
         let (started, next) = (Instant::now(), AtomicU64::new(self.seeds.0));
-        let (is_broken, trace) = (AtomicBool::new(false), Mutex::new(trace));
+        let (has_failed, trace) = (AtomicBool::new(false), Mutex::new(trace));
         let work = || {
-            begin();
+            init_thread();
             while self.within.is_none_or(|within| started.elapsed() < within) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed >= self.seeds.1 || is_broken.load(Ordering::Relaxed) {
+                if seed >= self.seeds.1 || has_failed.load(Ordering::Relaxed) {
                     break;
                 }
                 let trace = trace.lock().expect("lock is not poisoned").take();
-                is_broken.fetch_or(!run(seed, trace), Ordering::Relaxed);
+                has_failed.fetch_or(!run(seed, trace), Ordering::Relaxed);
             }
         };
         std::thread::scope(|scope| (0..self.jobs).for_each(|_| drop(scope.spawn(work))));
-        if is_broken.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+        if has_failed.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }
 
-/// Runs the cluster simulation for each seed; see [`SeedRange::for_each`].
-pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
-    let &Seeds { nodes, minutes, jobs, twice, has_tier, procedure, .. } = all;
-    let (started, total) = (Instant::now(), Mutex::new((0, Counts::default())));
-    let code = all.each(trace, begin, |seed, trace| {
-        let lived = run(seed, nodes, minutes, has_tier, procedure, trace);
-        let is_other = || twice && run(seed, nodes, minutes, has_tier, procedure, None).digests != lived.digests;
-        let broken = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned()));
-        if let Some(what) = &broken {
-            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", lived.simulated_us / 1000);
+/// Runs the cluster simulation for each seed; see [`SeedRange::for_each_concurrently`].
+pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
+    let &SeedRange { nodes, minutes, jobs, twice, has_tier, procedure, .. } = all;
+    let (started, total) = (Instant::now(), Mutex::new((0, ClusterCounts::default())));
+    let code = all.for_each(trace, init_thread, |seed, trace| {
+        let result = run(seed, nodes, minutes, has_tier, procedure, trace);
+        let differs = || twice && run(seed, nodes, minutes, has_tier, procedure, None).digests != result.digests;
+        let violation = result.violation.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
+        if let Some(message) = &violation {
+            println!(
+                "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
+                result.simulated_us / 1000
+            );
             println!(
                 "\nto reproduce:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}{}\n",
                 if has_tier { " --tier" } else { "" },
@@ -118,29 +121,29 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
             );
         }
         let mut total = total.lock().expect("lock is not poisoned");
-        total.0 += lived.simulated_us;
-        total.1.add(lived.counts);
-        broken.is_none()
+        total.0 += result.simulated_us;
+        total.1.add(result.counts);
+        violation.is_none()
     });
     let (
         simulated_us,
-        Counts {
+        ClusterCounts {
             acks,
-            refusals,
+            rejections,
             leases,
             resumed,
-            recalled,
-            known,
+            outcome_queries,
+            outcomes_resolved,
             kills,
-            cuts,
+            partitions,
             pauses,
             messages,
             terms,
-            copies,
+            snapshots,
             replaced,
             steps_interrupted,
             backups_restored,
-            damaged,
+            corruptions,
             chunks,
             tier_reads,
             deleted,
@@ -149,11 +152,9 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     ) = total.into_inner().expect("lock is not poisoned");
     let (hours, seconds) = (simulated_us as f64 / 3.6e9, started.elapsed().as_secs_f64().max(0.001));
     let speed = hours * 3600.0 / seconds / jobs as f64;
+    println!("{hours:.1} simulated hours of {nodes} nodes in {seconds:.1} s: {speed:.0} times real time per thread");
     println!(
-        "{hours:.1} simulated hours of {nodes} nodes in {seconds:.1} s: {speed:.0} times real time per thread"
-    );
-    println!(
-        "{acks} appends acknowledged, {refusals} rejected, {messages} messages, {terms} terms, {copies} \
+        "{acks} appends acknowledged, {rejections} rejected, {messages} messages, {terms} terms, {snapshots} \
          snapshots installed"
     );
     if has_tier {
@@ -164,37 +165,37 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     }
     println!("{leases} leases granted; {resumed} sessions resumed on another node");
     println!(
-        "{recalled} forwarded appends lost contact with the leader; {known} outcomes resolved from the log"
+        "{outcome_queries} forwarded appends lost contact with the leader; {outcomes_resolved} outcomes resolved from the log"
     );
     println!(
-        "{} faults: {kills} kills, {cuts} partitions, {pauses} pauses, {replaced} disks lost, {damaged} logs \
+        "{} faults: {kills} kills, {partitions} partitions, {pauses} pauses, {replaced} disks lost, {corruptions} logs \
          corrupted",
-        kills + cuts + pauses + replaced + damaged
+        kills + partitions + pauses + replaced + corruptions
     );
     code
 }
 
-impl Counts {
+impl ClusterCounts {
     fn add(&mut self, other: Self) {
         self.acks += other.acks;
-        self.refusals += other.refusals;
+        self.rejections += other.rejections;
         self.leases += other.leases;
         self.resumed += other.resumed;
-        self.recalled += other.recalled;
-        self.known += other.known;
+        self.outcome_queries += other.outcome_queries;
+        self.outcomes_resolved += other.outcomes_resolved;
         self.kills += other.kills;
         self.chunks += other.chunks;
         self.merged += other.merged;
         self.deleted += other.deleted;
         self.tier_reads += other.tier_reads;
-        self.cuts += other.cuts;
+        self.partitions += other.partitions;
         self.pauses += other.pauses;
         self.messages += other.messages;
         self.terms += other.terms;
-        self.copies += other.copies;
+        self.snapshots += other.snapshots;
         self.replaced += other.replaced;
         self.steps_interrupted += other.steps_interrupted;
         self.backups_restored += other.backups_restored;
-        self.damaged += other.damaged;
+        self.corruptions += other.corruptions;
     }
 }

@@ -11,19 +11,19 @@ use engine::event::{LastAdministrator, Op, Reply, TokenChange};
 use model::{AccessToken, Failure, GroupId, Scope, SecretHash, TokenId};
 
 use super::clients::THINK_US;
-use super::{Asked, Broken, Cluster, Who};
+use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
 
 /// Acknowledged token changes, each with its acknowledgement time. IDs are never reused.
 #[derive(Debug, Default)]
-pub(super) struct Tokens {
-    is_asking: bool,
-    in_force: BTreeMap<TokenId, u64>,
+pub(super) struct TokenHistory {
+    is_request_in_flight: bool,
+    active: BTreeMap<TokenId, u64>,
     revoked: BTreeMap<TokenId, u64>,
 }
 
 /// An in-flight token operation.
 #[derive(Debug)]
-pub(super) enum TokenWish {
+pub(super) enum PendingTokenOp {
     Issue(TokenId),
     Revoke(TokenId),
     /// Query for the last entry, followed by `CatchUp` on another node. Both carry the start time.
@@ -33,23 +33,23 @@ pub(super) enum TokenWish {
 
 impl Cluster {
     pub(super) fn drive_tokens(&mut self) {
-        let after_us = self.rng.after(5 * THINK_US);
-        self.act_again(Who::Issuer, after_us);
-        let node = self.rng.at(self.nodes.len());
-        if !self.has_faults || self.tokens.is_asking || self.nodes[node].shard.is_none() {
+        let after_us = self.rng.delay_us(5 * THINK_US);
+        self.schedule_actor(Actor::TokenIssuer, after_us);
+        let node = self.rng.index(self.nodes.len());
+        if !self.has_faults || self.tokens.is_request_in_flight || self.nodes[node].shard.is_none() {
             return;
         }
-        let count = self.tokens.in_force.len();
+        let count = self.tokens.active.len();
         let revoked =
-            if count > TOKENS_MAX { self.tokens.in_force.keys().nth(self.rng.at(count)).cloned() } else { None };
+            if count > TOKENS_MAX { self.tokens.active.keys().nth(self.rng.index(count)).cloned() } else { None };
         if self.rng.one_in(2) {
             let op = Op::AppliedIndex { group: GroupId::METADATA };
-            self.ask_of_tokens(node, TokenWish::LastEntry(self.now_us), op);
+            self.send_token_request(node, PendingTokenOp::LastEntry(self.now_us), op);
         } else if let Some(id) = revoked {
             // The token may disappear at any time from now on.
-            self.tokens.in_force.remove(&id);
-            let op = Op::RevokeToken { id: id.clone(), last_administrator: LastAdministrator::MayGo };
-            self.ask_of_tokens(node, TokenWish::Revoke(id), op);
+            self.tokens.active.remove(&id);
+            let op = Op::RevokeToken { id: id.clone(), last_administrator: LastAdministrator::Revocable };
+            self.send_token_request(node, PendingTokenOp::Revoke(id), op);
         } else {
             self.last_token += 1;
             let id = TokenId::try_from(format!("k{}", self.last_token).as_str()).expect("valid");
@@ -62,61 +62,71 @@ impl Cluster {
                 scope: Scope::default(),
                 created_at_ms: 0,
             };
-            self.ask_of_tokens(node, TokenWish::Issue(id), Op::IssueToken { token: Arc::new(token), issuer: None });
+            self.send_token_request(
+                node,
+                PendingTokenOp::Issue(id),
+                Op::IssueToken { token: Arc::new(token), issuer: None },
+            );
         }
     }
 
-    fn ask_of_tokens(&mut self, node: usize, wish: TokenWish, op: Op) {
-        self.tokens.is_asking = true;
-        let token = self.token(node);
-        self.pending.insert(token, Asked::Token(wish));
-        self.ask(node, token, op);
+    fn send_token_request(&mut self, node: usize, pending_op: PendingTokenOp, op: Op) {
+        self.tokens.is_request_in_flight = true;
+        let token = self.next_token(node);
+        self.pending.insert(token, PendingClusterRequest::Token(pending_op));
+        self.send_request(node, token, op);
     }
 
-    pub(super) fn tokens_unheard(&mut self) {
-        self.tokens.is_asking = false;
+    pub(super) fn on_token_reply_lost(&mut self) {
+        self.tokens.is_request_in_flight = false;
     }
 
-    pub(super) fn tokens_answered(&mut self, node: usize, wish: TokenWish, reply: Reply) -> Result<(), Broken> {
-        self.tokens.is_asking = false;
+    pub(super) fn on_token_reply(
+        &mut self,
+        node: usize,
+        pending_op: PendingTokenOp,
+        reply: Reply,
+    ) -> Result<(), ClusterViolation> {
+        self.tokens.is_request_in_flight = false;
         let now_us = self.now_us;
-        match (wish, reply) {
+        match (pending_op, reply) {
             (_, Reply::Failed(Failure::Unavailable(_))) => return Ok(()),
-            (TokenWish::Issue(id), Reply::Done) => drop(self.tokens.in_force.insert(id, now_us)),
-            (TokenWish::Revoke(id), Reply::Done) => drop(self.tokens.revoked.insert(id, now_us)),
-            (TokenWish::LastEntry(since_us), Reply::Applied(index)) => {
-                let other = self.rng.at(self.nodes.len());
+            (PendingTokenOp::Issue(id), Reply::Done) => drop(self.tokens.active.insert(id, now_us)),
+            (PendingTokenOp::Revoke(id), Reply::Done) => drop(self.tokens.revoked.insert(id, now_us)),
+            (PendingTokenOp::LastEntry(since_us), Reply::Applied(index)) => {
+                let other = self.rng.index(self.nodes.len());
                 if self.nodes[other].shard.is_some() {
                     let op = Op::AwaitApplied { group: GroupId::METADATA, index };
-                    self.ask_of_tokens(other, TokenWish::CatchUp(since_us), op);
+                    self.send_token_request(other, PendingTokenOp::CatchUp(since_us), op);
                 }
                 return Ok(());
             }
-            (TokenWish::CatchUp(since_us), Reply::Done) => return self.check_tokens(node, since_us),
-            (wish, reply) => return Err(format!("unexpected reply to {wish:?}: {reply:?}")),
+            (PendingTokenOp::CatchUp(since_us), Reply::Done) => return self.check_tokens(node, since_us),
+            (pending_op, reply) => return Err(format!("unexpected reply to {pending_op:?}: {reply:?}")),
         }
         self.check_tokens(node, now_us)
     }
 
     /// Verifies that a node has published all token changes acknowledged by `up_to_us`.
-    fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), Broken> {
-        let shown = &self.nodes[node].tokens;
-        let told = |tokens: &BTreeMap<TokenId, u64>, is_shown: bool| {
+    fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), ClusterViolation> {
+        let published = &self.nodes[node].tokens;
+        let find_mismatch = |tokens: &BTreeMap<TokenId, u64>, is_published: bool| {
             let mut known = tokens.iter().filter(|(_, at_us)| **at_us <= up_to_us);
-            known.find(|(id, _)| shown.contains(*id) != is_shown).map(|(id, _)| id.clone())
+            known.find(|(id, _)| published.contains(*id) != is_published).map(|(id, _)| id.clone())
         };
-        if let Some(id) = told(&self.tokens.revoked, false) {
+        if let Some(id) = find_mismatch(&self.tokens.revoked, false) {
             return Err(format!("node {node} still publishes token {id}, which was revoked"));
         }
-        told(&self.tokens.in_force, true).map_or(Ok(()), |id| Err(format!("node {node} has not published token {id}")))
+        find_mismatch(&self.tokens.active, true)
+            .map_or(Ok(()), |id| Err(format!("node {node} has not published token {id}")))
     }
 
     /// Applies a change to the tokens that a node's workers see.
-    pub(super) fn show_token(&mut self, node: usize, change: TokenChange) {
-        let shown = &mut self.nodes[node].tokens;
+    pub(super) fn publish_token(&mut self, node: usize, change: TokenChange) {
+        let published = &mut self.nodes[node].tokens;
         match change {
-            TokenChange::Put(token) => drop(shown.insert(token.id.clone())),
-            TokenChange::Removed(id) => drop(shown.remove(&id)),
+            TokenChange::Put(token) => drop(published.insert(token.id.clone())),
+            TokenChange::Removed(id) => drop(published.remove(&id)),
         }
     }
 }

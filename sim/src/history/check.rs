@@ -19,14 +19,14 @@
 use std::ops::AddAssign;
 
 use super::fences::Fences;
-use super::slots::Slots;
-use super::sweep::Sweep;
-use super::violation::{Rule, Violation};
+use super::slots::RecordSlots;
+use super::sweep::TimeSweep;
+use super::violation::{HistoryRule, HistoryViolation};
 use super::{Op, Outcome, StreamHistory};
 
 /// Statistics of a valid history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct HistorySummary {
     /// Number of operations.
     pub operations: u64,
     /// Known length of the stream.
@@ -39,7 +39,7 @@ pub struct Summary {
     pub unknown_unseen: u64,
 }
 
-impl AddAssign for Summary {
+impl AddAssign for HistorySummary {
     fn add_assign(&mut self, other: Self) {
         self.operations += other.operations;
         self.records += other.records;
@@ -54,18 +54,18 @@ impl AddAssign for Summary {
 /// # Errors
 ///
 /// Returns the first violation found.
-pub fn check(history: &StreamHistory) -> Result<Summary, Box<Violation>> {
-    let slots = Slots::of(history)?;
-    let fences = Fences::of(history, &slots);
-    let sweep = Sweep::new(history, &slots, &fences);
-    tokens_were_in_force(history, &slots, &fences, &sweep)?;
+pub fn check(history: &StreamHistory) -> Result<HistorySummary, Box<HistoryViolation>> {
+    let slots = RecordSlots::build(history)?;
+    let fences = Fences::build(history, &slots);
+    let sweep = TimeSweep::new(history, &slots, &fences);
+    check_fencing_tokens(history, &slots, &fences, &sweep)?;
     let records = sweep.run()?;
-    let mut summary = Summary { operations: history.ops().len() as u64, records, ..Summary::default() };
+    let mut summary = HistorySummary { operations: history.ops().len() as u64, records, ..HistorySummary::default() };
     for op in history.ops() {
-        if let Some(Outcome::Read(answer)) = op.outcome() {
-            summary.records_read += answer.records.len() as u64;
+        if let Some(Outcome::Read(result)) = op.outcome() {
+            summary.records_read += result.records.len() as u64;
         }
-        if op.append_that_may_be().is_some() && op.ack().is_none() {
+        if op.possible_append().is_some() && op.ack().is_none() {
             match slots.start(op.id) {
                 Some(_) => summary.unknown_found += 1,
                 None => summary.unknown_unseen += 1,
@@ -76,23 +76,26 @@ pub fn check(history: &StreamHistory) -> Result<Summary, Box<Violation>> {
 }
 
 /// Checks that every stored append with a fencing condition follows a command that set its token.
-fn tokens_were_in_force(
+fn check_fencing_tokens(
     history: &StreamHistory,
-    slots: &Slots<'_>,
+    slots: &RecordSlots<'_>,
     fences: &Fences<'_>,
-    sweep: &Sweep<'_>,
-) -> Result<(), Box<Violation>> {
+    sweep: &TimeSweep<'_>,
+) -> Result<(), Box<HistoryViolation>> {
     for op in history.ops() {
-        let Some(demanded) = op.append_that_may_be().and_then(|append| append.fencing_token.as_deref()) else {
+        let Some(expected) = op.possible_append().and_then(|append| append.fencing_token.as_deref()) else {
             continue;
         };
         let Some(start) = slots.start(op.id) else { continue };
-        let in_force = fences.at(start);
-        let is_hidden = sweep.unknown(in_force.since, start) > 0 && fences.may_be_set(demanded, u64::MAX);
-        if in_force.token != demanded && !is_hidden {
-            let sentence = format!("an append starts at {start}, but it expected a different token than the active {:?}", in_force.token);
-            let fence = in_force.set_by.map(|fence| history.op(fence));
-            return Err(Violation::new(Rule::FencingHolds, sentence, fence.into_iter().chain([op])));
+        let active = fences.at(start);
+        let is_hidden = sweep.unknown(active.since, start) > 0 && fences.may_be_set(expected, u64::MAX);
+        if active.token != expected && !is_hidden {
+            let message = format!(
+                "an append starts at {start}, but it expected a different token than the active {:?}",
+                active.token
+            );
+            let fence = active.set_by.map(|fence| history.op(fence));
+            return Err(HistoryViolation::new(HistoryRule::FencingHolds, message, fence.into_iter().chain([op])));
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::{Append, BodyHash, Call, Op, Outcome, ReadAnswer, StreamHistory};
+use super::{Append, BodyHash, Call, Op, Outcome, ReadResult, StreamHistory};
 
 /// Writes the history of one stream.
 ///
@@ -23,21 +23,21 @@ use super::{Append, BodyHash, Call, Op, Outcome, ReadAnswer, StreamHistory};
 ///
 /// Returns any I/O error of `out`.
 pub fn write_jsonl(history: &StreamHistory, out: &mut impl Write) -> io::Result<()> {
-    let mut clients = Clients::default();
+    let mut clients = ClientIds::default();
     for (op, is_start) in events(history) {
         let Some(call) = Start::of(op) else { continue };
         if is_start {
-            clients.take(op);
-            line(out, &clients, op, Event::Start(call))?;
+            clients.assign(op);
+            write_line(out, &clients, op, Event::Start(call))?;
             continue;
         }
         match Finish::of(op) {
-            Some(finish) => line(out, &clients, op, Event::Finish(finish))?,
+            Some(finish) => write_line(out, &clients, op, Event::Finish(finish))?,
             None => clients.retire(op.client),
         }
     }
     for op in history.ops().iter().filter(|op| matches!(op.call, Call::Append(_)) && Finish::of(op).is_none()) {
-        line(out, &clients, op, Event::Finish(Finish::AppendIndefiniteFailure))?;
+        write_line(out, &clients, op, Event::Finish(Finish::AppendIndefiniteFailure))?;
     }
     Ok(())
 }
@@ -46,8 +46,8 @@ pub fn write_jsonl(history: &StreamHistory, out: &mut impl Write) -> io::Result<
 ///
 /// The result is XXH3-64 of the little-endian body hash, seeded with the previous hash, which is 0 for an empty stream.
 #[must_use]
-pub fn chain(so_far: u64, body: BodyHash) -> u64 {
-    xxhash_rust::xxh3::xxh3_64_with_seed(&body.0.to_le_bytes(), so_far)
+pub fn chain(previous: u64, body: BodyHash) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&body.0.to_le_bytes(), previous)
 }
 
 /// Returns all starts and finishes in time order.
@@ -65,20 +65,20 @@ fn events(history: &StreamHistory) -> impl Iterator<Item = (&Op, bool)> {
 
 /// Allocates exported client IDs such that each ID has one operation at a time.
 #[derive(Debug, Default)]
-struct Clients {
+struct ClientIds {
     current: BTreeMap<u64, u64>,
     next: u64,
     /// Exported client ID of each operation.
-    of_ops: BTreeMap<u32, u64>,
+    by_op: BTreeMap<u32, u64>,
 }
 
-impl Clients {
-    fn take(&mut self, op: &Op) {
+impl ClientIds {
+    fn assign(&mut self, op: &Op) {
         let number = *self.current.entry(op.client).or_insert_with(|| {
             self.next += 1;
             self.next - 1
         });
-        self.of_ops.insert(op.id.0, number);
+        self.by_op.insert(op.id.0, number);
     }
 
     fn retire(&mut self, client: u64) {
@@ -86,8 +86,8 @@ impl Clients {
     }
 }
 
-fn line(out: &mut impl Write, clients: &Clients, op: &Op, event: Event<'_>) -> io::Result<()> {
-    let client_id = clients.of_ops[&op.id.0];
+fn write_line(out: &mut impl Write, clients: &ClientIds, op: &Op, event: Event<'_>) -> io::Result<()> {
+    let client_id = clients.by_op[&op.id.0];
     serde_json::to_writer(&mut *out, &Line { event, client_id, op_id: u64::from(op.id.0) })?;
     out.write_all(b"\n")
 }
@@ -153,9 +153,9 @@ impl Finish {
     fn of(op: &Op) -> Option<Self> {
         match op.outcome()? {
             Outcome::Appended(ack) => Some(Self::AppendSuccess { tail: ack.end }),
-            Outcome::Refused(_) => Some(Self::AppendDefiniteFailure),
+            Outcome::Rejected(_) => Some(Self::AppendDefiniteFailure),
             Outcome::Unknown => None,
-            Outcome::Read(ReadAnswer { records, tail }) => {
+            Outcome::Read(ReadResult { records, tail }) => {
                 let is_whole = records.iter().map(|record| record.seq_num).eq(0..records.len() as u64)
                     && *tail == Some(records.len() as u64);
                 let hash = || records.iter().fold(0, |hash, record| chain(hash, record.body));

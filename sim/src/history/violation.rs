@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::{Append, Call, Op, Outcome, ReadAnswer, Refusal};
+use super::{Append, Call, Op, Outcome, ReadResult, Rejection};
 
 /// The guarantees that a stream gives its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum HistoryRule {
     /// An ack covers exactly the records that were sent, and its tail is not below them.
     AckFits,
     /// A sequence number belongs to one append.
@@ -39,7 +39,7 @@ pub enum Rule {
     RefusalIsTrue,
 }
 
-impl Rule {
+impl HistoryRule {
     /// Returns the name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -65,27 +65,27 @@ impl Rule {
 
 /// A violated guarantee. `Display` prints the rule, the message, and one line per operation.
 #[derive(Debug, Clone)]
-pub struct Violation {
+pub struct HistoryViolation {
     /// The violated rule.
-    pub rule: Rule,
+    pub rule: HistoryRule,
     /// Description of the violation.
-    pub sentence: String,
+    pub message: String,
     /// Exactly the operations that contradict each other, in start order.
     pub operations: Vec<String>,
 }
 
-impl Violation {
-    pub(super) fn new<'a>(rule: Rule, sentence: String, ops: impl IntoIterator<Item = &'a Op>) -> Box<Self> {
+impl HistoryViolation {
+    pub(super) fn new<'a>(rule: HistoryRule, message: String, ops: impl IntoIterator<Item = &'a Op>) -> Box<Self> {
         let mut ops: Vec<&Op> = ops.into_iter().collect();
         ops.sort_by_key(|op| op.id);
         ops.dedup_by_key(|op| op.id);
-        Box::new(Self { rule, sentence, operations: ops.into_iter().map(Op::to_string).collect() })
+        Box::new(Self { rule, message, operations: ops.into_iter().map(Op::to_string).collect() })
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for HistoryViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule.name(), self.sentence)?;
+        write!(f, "{}: {}", self.rule.name(), self.message)?;
         for operation in &self.operations {
             write!(f, "\n  {operation}")?;
         }
@@ -118,8 +118,8 @@ impl fmt::Display for Call {
 impl fmt::Display for Append {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "append of {}", self.bodies.len())?;
-        for (place, body) in self.bodies.iter().take(BODIES_SHOWN_MAX).enumerate() {
-            write!(f, "{}{body}", if place == 0 { " (" } else { " " })?;
+        for (index, body) in self.bodies.iter().take(BODIES_SHOWN_MAX).enumerate() {
+            write!(f, "{}{body}", if index == 0 { " (" } else { " " })?;
         }
         f.write_str(if self.bodies.len() > BODIES_SHOWN_MAX { " ...)" } else { ")" })?;
         if let Some(seq_num) = self.match_seq_num {
@@ -145,18 +145,20 @@ impl fmt::Display for Outcome {
                 write!(f, "acknowledged at {}..{}", ack.start, ack.end)?;
                 ack.tail.map_or(Ok(()), |tail| write!(f, ", tail {tail}"))
             }
-            Self::Refused(Refusal::SeqNumMismatch { actual }) => write!(f, "rejected: the tail is {actual}"),
-            Self::Refused(Refusal::FencingTokenMismatch { actual }) => write!(f, "rejected: the token is {actual:?}"),
-            Self::Refused(Refusal::Other(why)) => write!(f, "rejected: {why}"),
+            Self::Rejected(Rejection::SeqNumMismatch { actual }) => write!(f, "rejected: the tail is {actual}"),
+            Self::Rejected(Rejection::FencingTokenMismatch { actual }) => {
+                write!(f, "rejected: the token is {actual:?}")
+            }
+            Self::Rejected(Rejection::Other(reason)) => write!(f, "rejected: {reason}"),
             Self::Unknown => f.write_str("outcome unknown"),
-            Self::Read(answer) => answer.fmt(f),
+            Self::Read(result) => result.fmt(f),
             Self::Tail(tail) => write!(f, "tail {tail}"),
             Self::Failed => f.write_str("failed"),
         }
     }
 }
 
-impl fmt::Display for ReadAnswer {
+impl fmt::Display for ReadResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.records.first(), self.records.last()) {
             (Some(first), Some(last)) => {

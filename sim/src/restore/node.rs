@@ -2,18 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::event::{Cut, Effect, Effects, Event, Now, Op, Reply, ReplyTo, Request, Stored, TierDone, TierJob};
+use engine::event::{
+    Effect, Effects, Event, Now, Op, Reply, ReplyTo, Request, TierDone, TierJob, UploadJob, UploadedChunk,
+};
 use engine::shard::{Shard, ShardConfig};
 use model::GroupId;
 use tiering::lineage::restores_between;
-use tiering::{ChunkId, Compression, Packing, name};
+use tiering::{ChunkId, ChunkOptions, Compression, chunk_name};
 
 use crate::bucket::{Bucket, SLOW_DOWN};
-use crate::disk::{Disk, Work, WorkId};
+use crate::disk::{Disk, DiskJob, DiskJobId};
 use crate::rng::Rng;
 
 /// A shard with its disk, its bucket and its clock.
-pub(super) struct Node {
+pub(super) struct RestoreNode {
     pub(super) now_us: u64,
     pub(super) bucket: Bucket,
     config: ShardConfig,
@@ -21,11 +23,11 @@ pub(super) struct Node {
     disk: Disk,
     rng: Rng,
     /// Pending steps by time and sequence number.
-    queue: BTreeMap<(u64, u64), Step>,
+    queue: BTreeMap<(u64, u64), RestoreStep>,
     last_id: u64,
     timer_us: Option<u64>,
     /// The result of each upload in the current job of a group, or `None` while it is in flight.
-    uploads: BTreeMap<GroupId, Vec<Option<Result<Stored, String>>>>,
+    uploads: BTreeMap<GroupId, Vec<Option<Result<UploadedChunk, String>>>>,
     reply: Option<Reply>,
     /// The current term of each group, once the node has started a catalog for it.
     terms: BTreeMap<GroupId, u64>,
@@ -33,10 +35,10 @@ pub(super) struct Node {
     protected: BTreeSet<(GroupId, ChunkId)>,
 }
 
-enum Step {
+enum RestoreStep {
     Deliver(Box<Event>),
     Timer,
-    FinishWork(WorkId),
+    FinishWork(DiskJobId),
     FinishUpload(Box<Upload>),
 }
 
@@ -44,11 +46,11 @@ struct Upload {
     group: GroupId,
     /// The position of the chunk in its job.
     position: usize,
-    stored: Stored,
+    stored: UploadedChunk,
     object: Vec<u8>,
 }
 
-impl Node {
+impl RestoreNode {
     /// Recovers a shard from `disk` and starts it. All existing chunks are protected from deletion.
     pub(super) fn start(
         config: ShardConfig,
@@ -58,7 +60,7 @@ impl Node {
         seed: u64,
     ) -> Result<Self, String> {
         let (shard, recovered) = Shard::recover(config.clone(), &disk).map_err(|error| error.text)?;
-        disk.keep_tables(recovered.relist, &recovered.tables);
+        disk.keep_tables(recovered.new_table_list, &recovered.tables);
         let mut node = Self {
             now_us: now_us + 1_000_000,
             bucket,
@@ -86,7 +88,7 @@ impl Node {
     /// Kills the process. Each upload in flight may still reach the bucket.
     pub(super) fn crash(&mut self) {
         for step in std::mem::take(&mut self.queue).into_values() {
-            if let Step::FinishUpload(upload) = step
+            if let RestoreStep::FinishUpload(upload) = step
                 && self.rng.percent(40)
             {
                 self.put(*upload);
@@ -108,7 +110,7 @@ impl Node {
         for group in super::GROUPS {
             let term = self.bucket.catalog_term(group);
             self.bucket.confirmed_terms.insert(group, term);
-            self.protected.retain(|(of, id)| *of != group || restores_between(id.term, term) == 0);
+            self.protected.retain(|(owner, id)| *owner != group || restores_between(id.term, term) == 0);
         }
     }
 
@@ -128,25 +130,25 @@ impl Node {
         self.run_for(self.config.tier_flush_us)?;
         for _ in 0..600 {
             self.run_for(100_000)?;
-            if self.shard.stats().tier_waiting_bytes == 0 {
+            if self.shard.stats().tier_pending_upload_bytes == 0 {
                 return Ok(());
             }
         }
-        Err(format!("uploads are incomplete after a minute: {}", self.shard.doing()))
+        Err(format!("uploads are incomplete after a minute: {}", self.shard.debug_state()))
     }
 
     /// Sends a request and runs until its response arrives.
     pub(super) fn request(&mut self, op: Op) -> Result<Reply, String> {
         self.last_id += 1;
-        let reply_to = ReplyTo { front: 0, token: self.last_id };
-        self.step(Event::Request(Request { reply_to, arrived_us: self.now_us, through: None, op }))?;
+        let reply_to = ReplyTo { worker: 0, token: self.last_id };
+        self.step(Event::Request(Request { reply_to, arrived_us: self.now_us, forwarded_by: None, op }))?;
         for _ in 0..60_000 {
             if let Some(reply) = self.reply.take() {
                 return Ok(reply);
             }
             self.run_for(1000)?;
         }
-        Err(format!("a request has no response after a minute: {}", self.shard.doing()))
+        Err(format!("a request has no response after a minute: {}", self.shard.debug_state()))
     }
 
     /// Advances the clock and performs the steps that become due.
@@ -156,10 +158,12 @@ impl Node {
             let ((at_us, _), step) = first.remove_entry();
             self.now_us = at_us;
             let event = match step {
-                Step::Deliver(event) => Some(*event),
-                Step::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
-                Step::FinishWork(id) => self.disk.finish(id).and_then(|it| self.disk.told(it, &mut self.bucket, None)),
-                Step::FinishUpload(upload) => self.finish_upload(*upload),
+                RestoreStep::Deliver(event) => Some(*event),
+                RestoreStep::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
+                RestoreStep::FinishWork(id) => {
+                    self.disk.finish(id).and_then(|it| self.disk.completion_event(it, &mut self.bucket, None))
+                }
+                RestoreStep::FinishUpload(upload) => self.finish_upload(*upload),
             };
             event.map_or(Ok(()), |event| self.step(event))?;
         }
@@ -175,28 +179,28 @@ impl Node {
         let (now, mut effects) = (self.now(), Effects::default());
         self.shard.step(now, event, &mut effects);
         self.shard.step(now, Event::BurstEnd, &mut effects);
-        self.shard.check();
+        self.shard.check_invariants();
         effects.drain().try_for_each(|effect| self.execute(effect))
     }
 
-    fn schedule(&mut self, delay_us: u64, step: Step) {
+    fn schedule(&mut self, delay_us: u64, step: RestoreStep) {
         self.last_id += 1;
         self.queue.insert((self.now_us + delay_us, self.last_id), step);
     }
 
     fn execute(&mut self, effect: Effect) -> Result<(), String> {
-        match Work::of(effect) {
-            Ok(Work::Tier(TierJob::Know(group, change))) => self.disk.known.apply(group, change),
-            Ok(Work::Tier(TierJob::Store(cut))) => self.start_uploads(&cut)?,
+        match DiskJob::from_effect(effect) {
+            Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => self.disk.known_chunks.apply(group, change),
+            Ok(DiskJob::Tier(TierJob::Upload(job))) => self.start_uploads(&job)?,
             Ok(work) => self.start_work(work)?,
             Err(Effect::Reply { reply, .. }) => self.reply = Some(reply),
-            Err(Effect::Pause) => self.schedule(10, Step::Deliver(Box::new(Event::Resumed))),
+            Err(Effect::Pause) => self.schedule(10, RestoreStep::Deliver(Box::new(Event::Resumed))),
             Err(Effect::SetTimer { at_us }) => {
                 self.timer_us = Some(at_us);
-                self.schedule(at_us.saturating_sub(self.now_us), Step::Timer);
+                self.schedule(at_us.saturating_sub(self.now_us), RestoreStep::Timer);
             }
             Err(Effect::SendGroup { to, message }) => {
-                self.schedule(10, Step::Deliver(Box::new(Event::Group { to, message })));
+                self.schedule(10, RestoreStep::Deliver(Box::new(Event::Group { to, message })));
             }
             // The scenario has no workers and no peers.
             Err(_) => {}
@@ -204,31 +208,34 @@ impl Node {
         Ok(())
     }
 
-    fn start_work(&mut self, work: Work) -> Result<(), String> {
+    fn start_work(&mut self, work: DiskJob) -> Result<(), String> {
         let mut delay_us = 100;
-        if let Work::Tier(TierJob::Catalog(part)) = &work {
+        if let DiskJob::Tier(TierJob::Catalog(part)) = &work {
             self.terms.insert(part.group, part.term);
-            delay_us = self.rng.after(200_000);
+            delay_us = self.rng.delay_us(200_000);
         }
-        if let Work::Tier(TierJob::Delete(group, ids)) = &work
+        if let DiskJob::Tier(TierJob::Delete(group, ids)) = &work
             && let Some(id) = ids.iter().find(|id| self.protected.contains(&(*group, **id)))
         {
-            return Err(format!("{} predates the restore and is deleted without confirmation", name(*group, *id)));
+            return Err(format!(
+                "{} predates the restore and is deleted without confirmation",
+                chunk_name(*group, *id)
+            ));
         }
-        let id = self.disk.begin(work);
-        self.schedule(delay_us, Step::FinishWork(id));
+        let id = self.disk.submit(work);
+        self.schedule(delay_us, RestoreStep::FinishWork(id));
         Ok(())
     }
 
-    fn start_uploads(&mut self, first: &Cut) -> Result<(), String> {
-        let chunks = self.disk.cut_all(first, PACKING)?;
+    fn start_uploads(&mut self, first: &UploadJob) -> Result<(), String> {
+        let chunks = self.disk.build_all_chunks(first, PACKING)?;
         self.uploads.insert(first.group, vec![None; chunks.len()]);
         for (position, (stored, object)) in chunks.into_iter().enumerate() {
             let mean_us = if self.rng.one_in(8) { 3_000_000 } else { 200_000 };
-            let delay_us = self.rng.after(mean_us);
+            let delay_us = self.rng.delay_us(mean_us);
             self.schedule(
                 delay_us,
-                Step::FinishUpload(Box::new(Upload { group: first.group, position, stored, object })),
+                RestoreStep::FinishUpload(Box::new(Upload { group: first.group, position, stored, object })),
             );
         }
         Ok(())
@@ -245,7 +252,7 @@ impl Node {
         let results = self.uploads.get_mut(&group).expect("the job is in progress");
         results[position] = Some(result);
         let results = results.iter().cloned().collect::<Option<_>>()?;
-        Some(Event::Tier(TierDone::Stored(group, Stored::completed_prefix(results))))
+        Some(Event::Tier(TierDone::Uploaded(group, UploadedChunk::completed_prefix(results))))
     }
 
     fn put(&mut self, Upload { group, stored, object, .. }: Upload) {
@@ -256,5 +263,5 @@ impl Node {
 }
 
 /// Chunks are small, so that one stream fills several of them in each segment.
-const PACKING: Packing = Packing { chunk_bytes: 16 << 10, compression: Compression::None };
+const PACKING: ChunkOptions = ChunkOptions { chunk_bytes: 16 << 10, compression: Compression::None };
 const EPOCH_MS: u64 = 1_700_000_000_000;

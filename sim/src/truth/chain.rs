@@ -2,24 +2,24 @@
 
 use std::collections::VecDeque;
 
-use engine::format::extent::{ExtentHeader, ProvedFrame, prove_frames};
+use engine::format::extent::{ExtentHeader, VerifiedFrame, verify_frames};
 use engine::log::writer::LogEnd;
 use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::LogImage;
 
 use crate::disk::Disk;
-use crate::violation::{Rule, Violation, broken};
+use crate::violation::{Rule, Violation, violated};
 
 /// An extent that continues the chain.
-pub(super) struct Link<'a> {
+pub(super) struct ChainLink<'a> {
     pub(super) header: ExtentHeader,
     pub(super) crc: u32,
-    pub(super) frames: Vec<ProvedFrame<'a>>,
+    pub(super) frames: Vec<VerifiedFrame<'a>>,
 }
 
 /// Summary of a durable extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ExtentTruth {
+pub(crate) struct LoggedExtent {
     /// Start position.
     pub lsn: Lsn,
     /// End position.
@@ -33,16 +33,16 @@ pub(crate) struct ExtentTruth {
 }
 
 #[derive(Debug)]
-pub(super) struct Chain {
+pub(super) struct ExtentChain {
     geometry: Geometry,
     end: Lsn,
     prev_lsn: Lsn,
     prev_header_crc: u32,
     epoch: u32,
-    extents: VecDeque<ExtentTruth>,
+    extents: VecDeque<LoggedExtent>,
 }
 
-impl Chain {
+impl ExtentChain {
     pub(super) const fn new(geometry: Geometry) -> Self {
         let end = geometry.start(SegmentNo(1));
         Self { geometry, end, prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0, extents: VecDeque::new() }
@@ -65,18 +65,18 @@ impl Chain {
         self.geometry
     }
 
-    pub(super) fn extents(&self) -> impl Iterator<Item = &ExtentTruth> {
+    pub(super) fn extents(&self) -> impl Iterator<Item = &LoggedExtent> {
         self.extents.iter()
     }
 
     /// Returns the extent that continues the chain, either directly after its end or at the start of the next segment.
-    pub(super) fn next<'a>(&self, disk: &'a Disk) -> Option<Link<'a>> {
+    pub(super) fn next<'a>(&self, disk: &'a Disk) -> Option<ChainLink<'a>> {
         let last = self.geometry.segment(Lsn(self.end.0 - 1));
-        let places = [self.end, self.geometry.start(SegmentNo(last.0 + 1))];
-        places.into_iter().find_map(|lsn| self.link(disk, lsn))
+        let candidates = [self.end, self.geometry.start(SegmentNo(last.0 + 1))];
+        candidates.into_iter().find_map(|lsn| self.decode_link(disk, lsn))
     }
 
-    fn link<'a>(&self, disk: &'a Disk, lsn: Lsn) -> Option<Link<'a>> {
+    fn decode_link<'a>(&self, disk: &'a Disk, lsn: Lsn) -> Option<ChainLink<'a>> {
         let offset = usize::try_from(self.geometry.offset(lsn)).ok()?;
         let bytes = disk.bytes(self.geometry.segment(lsn)).get(offset..)?;
         let (header, crc) = ExtentHeader::decode(bytes)?;
@@ -85,23 +85,23 @@ impl Chain {
         if !is_next {
             return None;
         }
-        let frames = prove_frames(&header, bytes).ok()?;
+        let frames = verify_frames(&header, bytes).ok()?;
         // The oracle is independent, so it repeats the integrity checks itself.
-        let is_intact = |(frame, payload, offset): &ProvedFrame<'_>| {
+        let is_intact = |(frame, payload, offset): &VerifiedFrame<'_>| {
             crc32c::crc32c(payload) == frame.payload_crc && bytes[*offset..].starts_with(&frame.encode())
         };
         if !frames.iter().all(is_intact) {
             return None;
         }
-        Some(Link { header, crc, frames })
+        Some(ChainLink { header, crc, frames })
     }
 
-    pub(super) fn take(&mut self, header: &ExtentHeader, crc: u32, extent: ExtentTruth) -> Result<(), Violation> {
+    pub(super) fn extend(&mut self, header: &ExtentHeader, crc: u32, extent: LoggedExtent) -> Result<(), Violation> {
         if header.epoch < self.epoch {
-            return broken(Rule::Chain, format!("epoch {} follows the higher epoch {}", header.epoch, self.epoch));
+            return violated(Rule::Chain, format!("epoch {} follows the higher epoch {}", header.epoch, self.epoch));
         }
         if header.durable_lsn > header.lsn {
-            return broken(
+            return violated(
                 Rule::Chain,
                 format!("the extent at {} declares the later position {} durable", header.lsn.0, header.durable_lsn.0),
             );

@@ -9,15 +9,15 @@ use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::stored::StoredRecords;
 use model::{BasinId, Command, Position, StreamName};
 
-use crate::attempts::Sent;
+use crate::attempts::SentAppend;
 use crate::payload::{self, Attempt};
-use crate::truth::Context;
-use crate::truth::lease::Holding;
-use crate::violation::{Rule, Violation, broken};
+use crate::truth::ExtentContext;
+use crate::truth::lease::LeaseOracle;
+use crate::violation::{Rule, Violation, violated};
 
 /// A batch as stored in the log.
 #[derive(Debug, Clone)]
-pub(crate) struct BatchTruth {
+pub(crate) struct LoggedBatch {
     /// Sequence number of the first record.
     pub first: u64,
     /// The attempt that sent the batch, or `None` if the batch is only a command.
@@ -38,9 +38,9 @@ pub(crate) struct BatchTruth {
     pub metered_bytes: u32,
 }
 
-impl BatchTruth {
+impl LoggedBatch {
     /// Returns the positions of the frame and of all its copies.
-    pub(crate) fn places(&self) -> impl Iterator<Item = Lsn> {
+    pub(crate) fn positions(&self) -> impl Iterator<Item = Lsn> {
         [self.lsn].into_iter().chain(self.copies.iter().copied())
     }
 
@@ -71,7 +71,7 @@ impl<T: PartialEq> Versions<T> {
         self.count += 1;
     }
 
-    pub(crate) fn now(&self) -> &T {
+    pub(crate) fn current(&self) -> &T {
         self.last.back().expect("there is always a current value")
     }
 
@@ -81,20 +81,20 @@ impl<T: PartialEq> Versions<T> {
     }
 
     /// Returns true if any version since version `count` equals `value`, or if that version is no longer kept.
-    pub(crate) fn was(&self, value: &T, count: u64) -> bool {
-        self.was_so(count, |v| v == value)
+    pub(crate) fn had_value(&self, value: &T, count: u64) -> bool {
+        self.any_since(count, |v| v == value)
     }
 
     /// Returns true if any version since version `count` matches the predicate, or if that version is no longer kept.
-    pub(crate) fn was_so(&self, count: u64, is_so: impl FnMut(&T) -> bool) -> bool {
+    pub(crate) fn any_since(&self, count: u64, predicate: impl FnMut(&T) -> bool) -> bool {
         let back = usize::try_from(self.count - count + 1).unwrap_or(usize::MAX);
-        back > self.last.len() || self.last.iter().rev().take(back).any(is_so)
+        back > self.last.len() || self.last.iter().rev().take(back).any(predicate)
     }
 }
 
 /// The oracle for one stream.
 #[derive(Debug, Clone)]
-pub(crate) struct StreamTruth {
+pub(crate) struct StreamOracle {
     /// Basin of the stream.
     pub basin: BasinId,
     /// Name of the stream.
@@ -104,9 +104,9 @@ pub(crate) struct StreamTruth {
     /// Time of the delete request in Unix milliseconds, if the stream is being deleted.
     pub deleted_ms: Option<u64>,
     /// Batches with at least one untrimmed record, in order.
-    pub batches: VecDeque<BatchTruth>,
+    pub batches: VecDeque<LoggedBatch>,
     /// Recent fully trimmed batches. Readers that started before the trim may still read them for a while.
-    former: VecDeque<BatchTruth>,
+    recently_trimmed: VecDeque<LoggedBatch>,
     /// Recent trims: the trim point and the time at which it became durable.
     trims: VecDeque<(u64, u64)>,
     /// Records below this sequence number have expired.
@@ -122,16 +122,16 @@ pub(crate) struct StreamTruth {
     /// Cipher of the records.
     pub cipher: Option<Cipher>,
     /// Current and recent leases.
-    pub(crate) lease: Versions<Option<Holding>>,
+    pub(crate) lease: Versions<Option<LeaseOracle>>,
     /// Number of leases granted.
-    pub leases_given: u64,
+    pub leases_granted: u64,
     /// Time of the last write in seconds on the shard's wall clock.
     pub written_s: u32,
     /// Highest tail reported to any client.
-    pub told_tail: u64,
+    pub reported_tail: u64,
 }
 
-impl StreamTruth {
+impl StreamOracle {
     pub(super) fn new(
         basin: BasinId,
         name: StreamName,
@@ -145,7 +145,7 @@ impl StreamTruth {
             config: Versions::new(config),
             deleted_ms: None,
             batches: VecDeque::new(),
-            former: VecDeque::new(),
+            recently_trimmed: VecDeque::new(),
             trims: VecDeque::new(),
             expired_to: 0,
             appended_metered_bytes: 0,
@@ -154,9 +154,9 @@ impl StreamTruth {
             token: Versions::new(String::new()),
             cipher,
             lease: Versions::new(None),
-            leases_given: 0,
+            leases_granted: 0,
             written_s: seconds(created_ms),
-            told_tail: 0,
+            reported_tail: 0,
         }
     }
 
@@ -170,74 +170,85 @@ impl StreamTruth {
         frame: &FrameHeader,
         payload: &[u8],
         lsn: Lsn,
-        context: Context,
-    ) -> Result<BatchTruth, Violation> {
+        context: ExtentContext,
+    ) -> Result<LoggedBatch, Violation> {
         let mut timestamps = Vec::with_capacity(frame.numbers_count as usize);
         let mut commands = Vec::new();
         let mut attempt = None;
         let mut last = self.tail;
-        let mut place = 0u32;
+        let mut index = 0u32;
         for record in StoredRecords::new(payload) {
             let Ok(record) = record else {
-                return broken(Rule::Atomic, format!("stream `{}`: cannot decode a record", self.name));
+                return violated(Rule::Atomic, format!("stream `{}`: cannot decode a record", self.name));
             };
             if record.position.seq_num != last.seq_num {
-                let what = format!("stream `{}`: found record {} where {} was expected", self.name, record.position.seq_num, last.seq_num);
-                return broken(Rule::Dense, what);
+                let message = format!(
+                    "stream `{}`: found record {} where {} was expected",
+                    self.name, record.position.seq_num, last.seq_num
+                );
+                return violated(Rule::Dense, message);
             }
-            let ahead = if self.allows_future() { u64::MAX } else { context.wall_ms_max };
+            let timestamp_max = if self.allows_future() { u64::MAX } else { context.wall_ms_max };
             let timestamp = record.position.timestamp;
-            if timestamp < last.timestamp || timestamp > ahead.max(last.timestamp) {
-                let what = format!("stream `{}`: timestamp {timestamp} is out of range after {}", self.name, last.timestamp);
-                return broken(Rule::Timestamps, what);
+            if timestamp < last.timestamp || timestamp > timestamp_max.max(last.timestamp) {
+                let message =
+                    format!("stream `{}`: timestamp {timestamp} is out of range after {}", self.name, last.timestamp);
+                return violated(Rule::Timestamps, message);
             }
             match record.command() {
-                Some(command) => commands.push((place, command)),
-                None => match payload::whose(&record, self.cipher) {
-                    Some((whose, at)) if at == place && attempt.is_none_or(|a| a == whose) => attempt = Some(whose),
-                    _ if record.sealed.is_some() != self.cipher.is_some() => {
-                        let is = if record.sealed.is_some() { "encrypted" } else { "plaintext" };
-                        return broken(Rule::Sealed, format!("stream `{}` has an unexpected {is} record", self.name));
+                Some(command) => commands.push((index, command)),
+                None => match payload::identify(&record, self.cipher) {
+                    Some((origin, at)) if at == index && attempt.is_none_or(|a| a == origin) => attempt = Some(origin),
+                    _ if record.encrypted.is_some() != self.cipher.is_some() => {
+                        let kind = if record.encrypted.is_some() { "encrypted" } else { "plaintext" };
+                        return violated(
+                            Rule::Encrypted,
+                            format!("stream `{}` has an unexpected {kind} record", self.name),
+                        );
                     }
-                    _ => return broken(Rule::Atomic, format!("stream `{}`: no client sent this body", self.name)),
+                    _ => return violated(Rule::Atomic, format!("stream `{}`: no client sent this body", self.name)),
                 },
             }
             timestamps.push(timestamp);
             last = Position { seq_num: last.seq_num + 1, timestamp };
-            place += 1;
+            index += 1;
         }
-        let said = (frame.first_seq_num, frame.numbers_count, frame.first_timestamp, frame.last_timestamp);
-        let is = (self.tail.seq_num, place, timestamps.first().copied().unwrap_or(0), last.timestamp);
-        if said != is {
-            return broken(Rule::Atomic, format!("stream `{}`: the frame header has {said:?} but the records have {is:?}", self.name));
+        let declared = (frame.first_seq_num, frame.numbers_count, frame.first_timestamp, frame.last_timestamp);
+        let actual = (self.tail.seq_num, index, timestamps.first().copied().unwrap_or(0), last.timestamp);
+        if declared != actual {
+            return violated(
+                Rule::Atomic,
+                format!("stream `{}`: the frame header has {declared:?} but the records have {actual:?}", self.name),
+            );
         }
         let frame_bytes = u32::try_from(frame.frame_bytes()).expect("an extent is a few MiB");
         let (timestamps, commands) = (timestamps.into(), commands.into());
         let first = self.tail.seq_num;
         let (arrived_s, metered_bytes) = (frame.arrived_s, frame.metered_bytes);
         let copies = Vec::new();
-        Ok(BatchTruth { first, attempt, timestamps, commands, lsn, copies, frame_bytes, arrived_s, metered_bytes })
+        Ok(LoggedBatch { first, attempt, timestamps, commands, lsn, copies, frame_bytes, arrived_s, metered_bytes })
     }
 
     /// Checks a moved frame against the batch that it copies.
-    pub(super) fn moved(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
+    pub(super) fn apply_moved_frame(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
         let first = frame.first_seq_num;
         let Some(batch) = self.batches.iter_mut().find(|batch| batch.first == first) else {
             // The batch was trimmed while its copy was in flight.
             return match frame.end_seq_num() <= self.trim_point {
                 true => Ok(()),
                 false => {
-                    broken(Rule::Dense, format!("stream `{}`: the moved frame at {first} has no original", self.name))
+                    violated(Rule::Dense, format!("stream `{}`: the moved frame at {first} has no original", self.name))
                 }
             };
         };
         let mut is_copy = (frame.arrived_s, frame.metered_bytes) == (batch.arrived_s, batch.metered_bytes)
             && frame.numbers_count as usize == batch.timestamps.len();
         for ((record, timestamp), at) in StoredRecords::new(payload).zip(&batch.timestamps).zip(0u32..) {
-            let Ok(record) = record else { return broken(Rule::Atomic, "cannot decode a moved record") };
+            let Ok(record) = record else { return violated(Rule::Atomic, "cannot decode a moved record") };
             let is_whole = record.position == Position { seq_num: first + u64::from(at), timestamp: *timestamp };
-            let whose = payload::whose(&record, self.cipher);
-            let is_theirs = record.command().is_some() || whose.is_some_and(|(whose, _)| Some(whose) == batch.attempt);
+            let origin = payload::identify(&record, self.cipher);
+            let is_theirs =
+                record.command().is_some() || origin.is_some_and(|(origin, _)| Some(origin) == batch.attempt);
             is_copy &= is_whole && is_theirs;
         }
         match is_copy {
@@ -245,7 +256,10 @@ impl StreamTruth {
                 batch.copies.push(lsn);
                 Ok(())
             }
-            false => broken(Rule::Atomic, format!("stream `{}`: the moved frame at {first} differs from its original", self.name)),
+            false => violated(
+                Rule::Atomic,
+                format!("stream `{}`: the moved frame at {first} differs from its original", self.name),
+            ),
         }
     }
 
@@ -255,45 +269,47 @@ impl StreamTruth {
     }
 
     /// Checks that the batch matches its request and that the request's conditions held.
-    pub(super) fn admits(&self, sent: &Sent, batch: &BatchTruth) -> Result<(), Violation> {
+    pub(super) fn check_admission(&self, sent: &SentAppend, batch: &LoggedBatch) -> Result<(), Violation> {
         let name = &self.name;
         if sent.records_count as usize != batch.timestamps.len() {
-            let what = format!("stream `{name}`: {} of {} records were stored", batch.timestamps.len(), sent.records_count);
-            return broken(Rule::Atomic, what);
+            let message =
+                format!("stream `{name}`: {} of {} records were stored", batch.timestamps.len(), sent.records_count);
+            return violated(Rule::Atomic, message);
         }
         if sent.basin != self.basin || sent.stream != self.name {
-            return broken(Rule::SentOnce, format!("stream `{name}` has a batch that was sent to `{}`", sent.stream));
+            return violated(Rule::SentOnce, format!("stream `{name}` has a batch that was sent to `{}`", sent.stream));
         }
         if let Some(wanted) = sent.match_seq_num.filter(|wanted| *wanted != batch.first) {
-            return broken(
+            return violated(
                 Rule::Conditions,
                 format!("stream `{name}`: admitted at {} with match_seq_num {wanted}", batch.first),
             );
         }
-        let token = self.token.now();
+        let token = self.token.current();
         match &sent.fencing_token {
-            Some(given) if given != token => {
-                broken(Rule::Fenced, format!("stream `{name}`: admitted with token `{given}` while `{token}` was active"))
-            }
+            Some(given) if given != token => violated(
+                Rule::Fenced,
+                format!("stream `{name}`: admitted with token `{given}` while `{token}` was active"),
+            ),
             _ if self.deleted_ms.is_some() => {
-                broken(Rule::DeleteLawful, format!("stream `{name}`: admitted while it was being deleted"))
+                violated(Rule::DeleteLawful, format!("stream `{name}`: admitted while it was being deleted"))
             }
             _ => Ok(()),
         }
     }
 
     /// Applies a batch. Returns true if it ended a lease by setting a different fencing token.
-    pub(super) fn take(&mut self, batch: BatchTruth, now_us: u64) -> bool {
-        let mut ends = false;
+    pub(super) fn apply_batch(&mut self, batch: LoggedBatch, now_us: u64) -> bool {
+        let mut ends_lease = false;
         let trim_point = self.trim_point;
-        for (place, command) in &batch.commands {
+        for (index, command) in &batch.commands {
             match command {
                 Command::Fence(token) => {
-                    ends |= self.lease.now().is_some() && token.as_str() != self.token.now();
+                    ends_lease |= self.lease.current().is_some() && token.as_str() != self.token.current();
                     self.token.push(token.as_str().to_owned());
                 }
                 Command::Trim(up_to) => {
-                    self.trim_point = self.trim_point.max((*up_to).min(batch.first + u64::from(*place) + 1));
+                    self.trim_point = self.trim_point.max((*up_to).min(batch.first + u64::from(*index) + 1));
                 }
             }
         }
@@ -309,10 +325,10 @@ impl StreamTruth {
                 self.trims.pop_front();
             }
         }
-        if ends {
+        if ends_lease {
             self.lease.push(None);
         }
-        ends
+        ends_lease
     }
 
     /// Returns the metered size of all batches that have a readable record.
@@ -321,15 +337,18 @@ impl StreamTruth {
     }
 
     /// Applies an expiry up to `up_to`, and checks that the records were old enough.
-    pub(super) fn expire(&mut self, up_to: u64, context: Context) -> Result<(), Violation> {
+    pub(super) fn expire(&mut self, up_to: u64, context: ExtentContext) -> Result<(), Violation> {
         let now_s = seconds(context.wall_ms_max);
         let ages = self.config.last.iter().filter_map(|c| c.retention_age_secs).min();
         let gone = self.batches.iter().take_while(|b| b.first < up_to);
         for batch in gone {
             let is_old = ages.is_some_and(|age| u64::from(batch.arrived_s) + age < u64::from(now_s));
             if !is_old {
-                let what = format!("stream `{}`: a batch expired at {now_s} s although it arrived at {} s", self.name, batch.arrived_s);
-                return broken(Rule::TrimLawful, what);
+                let message = format!(
+                    "stream `{}`: a batch expired at {now_s} s although it arrived at {} s",
+                    self.name, batch.arrived_s
+                );
+                return violated(Rule::TrimLawful, message);
             }
         }
         self.trim_point = self.trim_point.max(up_to.min(self.tail.seq_num));
@@ -353,9 +372,9 @@ impl StreamTruth {
 
     fn drop_trimmed(&mut self) {
         let dead = self.batches.iter().take_while(|b| b.end() <= self.trim_point).count();
-        self.former.extend(self.batches.drain(..dead));
-        let too_many = self.former.len().saturating_sub(VERSIONS_MAX);
-        self.former.drain(..too_many);
+        self.recently_trimmed.extend(self.batches.drain(..dead));
+        let too_many = self.recently_trimmed.len().saturating_sub(VERSIONS_MAX);
+        self.recently_trimmed.drain(..too_many);
     }
 
     /// Returns the time at which a trim command removed this record, if that trim is still kept.
@@ -365,14 +384,14 @@ impl StreamTruth {
 
     /// Returns the batch that holds this record, including recently trimmed batches.
     #[must_use]
-    pub(crate) fn batch_of_late(&self, seq_num: u64) -> Option<&BatchTruth> {
-        let holds = |b: &&BatchTruth| b.first <= seq_num && seq_num < b.end();
-        self.batch_of(seq_num).or_else(|| self.former.iter().find(holds))
+    pub(crate) fn batch_or_trimmed(&self, seq_num: u64) -> Option<&LoggedBatch> {
+        let holds = |b: &&LoggedBatch| b.first <= seq_num && seq_num < b.end();
+        self.batch_of(seq_num).or_else(|| self.recently_trimmed.iter().find(holds))
     }
 
     /// Returns the untrimmed batch that holds this record.
     #[must_use]
-    pub(crate) fn batch_of(&self, seq_num: u64) -> Option<&BatchTruth> {
+    pub(crate) fn batch_of(&self, seq_num: u64) -> Option<&LoggedBatch> {
         let at = self.batches.partition_point(|b| b.end() <= seq_num);
         self.batches.get(at).filter(|b| b.first <= seq_num)
     }

@@ -8,23 +8,23 @@ use std::sync::Arc;
 use engine::event::TokenChange;
 use model::{AccessToken, SecretHash, TokenId};
 
-use crate::violation::{Rule, Violation, broken};
+use crate::violation::{Rule, Violation, violated};
 
 /// All access tokens.
 #[derive(Debug, Default)]
-pub(crate) struct TokensTruth {
+pub(crate) struct TokenOracle {
     by_id: BTreeMap<TokenId, Arc<AccessToken>>,
     /// Every secret ever issued, with the simulated time at which its token was removed.
     secrets: BTreeMap<SecretHash, Option<u64>>,
     /// Last time at which each ID was free, which is when it was last issued.
     absent_us: BTreeMap<TokenId, u64>,
     /// Recently removed tokens of each ID: removal time and expiry time.
-    gone: BTreeMap<TokenId, VecDeque<(u64, Option<u64>)>>,
+    removed: BTreeMap<TokenId, VecDeque<(u64, Option<u64>)>>,
     /// True once an expired token's ID has been reused.
     pub(crate) has_replaced: bool,
 }
 
-impl TokensTruth {
+impl TokenOracle {
     pub(super) fn change(&mut self, change: &TokenChange, now_us: u64, wall_ms_max: u64) -> Result<(), Violation> {
         let (id, next) = match change {
             TokenChange::Put(token) => (&token.id, Some(token)),
@@ -32,9 +32,9 @@ impl TokensTruth {
         };
         let before = self.by_id.remove(id);
         match (&before, next) {
-            (None, None) => return broken(Rule::Tokens, format!("token `{id}` was revoked twice")),
+            (None, None) => return violated(Rule::Tokens, format!("token `{id}` was revoked twice")),
             (Some(before), Some(_)) if !before.is_expired(wall_ms_max) => {
-                return broken(Rule::Tokens, format!("token `{id}` was replaced before it expired"));
+                return violated(Rule::Tokens, format!("token `{id}` was replaced before it expired"));
             }
             (Some(_), _) | (None, Some(_)) => {}
         }
@@ -42,11 +42,11 @@ impl TokensTruth {
             Some(before) => {
                 self.has_replaced |= next.is_some();
                 self.secrets.insert(before.secret, Some(now_us));
-                let gone = self.gone.entry(id.clone()).or_default();
-                if gone.len() == GONE_MAX {
-                    gone.pop_front();
+                let removed = self.removed.entry(id.clone()).or_default();
+                if removed.len() == REMOVED_MAX {
+                    removed.pop_front();
                 }
-                gone.push_back((now_us, before.expires_at_ms));
+                removed.push_back((now_us, before.expires_at_ms));
             }
             None => {
                 self.absent_us.insert(id.clone(), now_us);
@@ -54,7 +54,7 @@ impl TokensTruth {
         }
         if let Some(token) = next {
             if self.secrets.insert(token.secret, None).is_some() {
-                return broken(Rule::Tokens, format!("token `{id}` was issued twice"));
+                return violated(Rule::Tokens, format!("token `{id}` was issued twice"));
             }
             self.by_id.insert(id.clone(), Arc::clone(token));
         }
@@ -75,15 +75,15 @@ impl TokensTruth {
 
     /// Returns true if the token with this secret was active at some time since `since_us`.
     #[must_use]
-    pub(crate) fn was_in_force(&self, secret: &SecretHash, since_us: u64) -> bool {
+    pub(crate) fn was_active(&self, secret: &SecretHash, since_us: u64) -> bool {
         self.secrets.get(secret).is_some_and(|until| until.is_none_or(|at| at >= since_us))
     }
 
     /// Returns true if the token with this secret is gone or has an expiry time.
     #[must_use]
     pub(crate) fn may_have_ended(&self, secret: &SecretHash) -> bool {
-        let is_lasting = |token: &AccessToken| token.secret == *secret && token.expires_at_ms.is_none();
-        !self.by_id.values().any(|token| is_lasting(token))
+        let is_permanent = |token: &AccessToken| token.secret == *secret && token.expires_at_ms.is_none();
+        !self.by_id.values().any(|token| is_permanent(token))
     }
 
     /// Returns true if the ID was free at some time since `since_us`.
@@ -95,12 +95,12 @@ impl TokensTruth {
     /// Returns true if, at some time since `since_us`, the ID belonged to a token that was unexpired at `wall_ms`.
     #[must_use]
     pub(crate) fn was_taken(&self, id: &TokenId, since_us: u64, wall_ms: u64) -> bool {
-        let lives = |expires_at_ms: Option<u64>| expires_at_ms.is_none_or(|at| at > wall_ms);
-        let gone = self.gone.get(id).map(|gone| gone.iter().filter(|(at, _)| *at >= since_us));
-        self.by_id.get(id).is_some_and(|token| lives(token.expires_at_ms))
-            || gone.is_some_and(|mut gone| gone.any(|(_, expires)| lives(*expires)))
+        let is_unexpired = |expires_at_ms: Option<u64>| expires_at_ms.is_none_or(|at| at > wall_ms);
+        let removed = self.removed.get(id).map(|removed| removed.iter().filter(|(at, _)| *at >= since_us));
+        self.by_id.get(id).is_some_and(|token| is_unexpired(token.expires_at_ms))
+            || removed.is_some_and(|mut removed| removed.any(|(_, expires)| is_unexpired(*expires)))
     }
 }
 
 /// Number of removed tokens kept per ID, which exceeds the number removed during one request.
-const GONE_MAX: usize = 64;
+const REMOVED_MAX: usize = 64;

@@ -4,25 +4,25 @@ use engine::event::{Op, ReadLimits, ReadStart, SessionId};
 use model::config::Cipher;
 use model::{BasinId, BasinName, FencingToken, GroupId, SecretHash, ShardId, StreamId, StreamName, TokenId};
 
-use crate::attempts::LeaseAsk;
-use crate::truth::Ask;
+use crate::attempts::LeaseOperation;
+use crate::truth::LifecycleRequest;
 
 /// Identifies a stream by the indexes of its basin name and stream name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct StreamRef {
     pub(super) basin: usize,
     pub(super) stream: usize,
 }
 
 /// The parts of a request that are needed to check its reply.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Asked {
+pub(super) enum ClientRequestKind {
     Append {
         sets_token: Option<String>,
         fencing_token: Option<String>,
         cipher: Option<Cipher>,
     },
-    Lease(LeaseAsk),
+    Lease(LeaseOperation),
     OpenSession,
     CheckTail,
     Read {
@@ -51,12 +51,12 @@ pub(super) enum Asked {
     IssueToken(SecretHash, Option<SecretHash>),
     RevokeToken(TokenId),
     /// A request that gets no reply.
-    Nothing,
+    NoReply,
 }
 
 /// The stream that a request addresses.
 #[derive(Debug, Clone)]
-pub(super) struct Named {
+pub(super) struct RequestTarget {
     pub(super) group: GroupId,
     pub(super) basin: BasinId,
     pub(super) stream: StreamName,
@@ -64,10 +64,10 @@ pub(super) struct Named {
 
 /// The state of a stream when a request was sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Before {
+pub(super) struct StateAtSend {
     pub(super) id: StreamId,
     /// Highest tail reported to any client.
-    pub(super) told_tail: u64,
+    pub(super) reported_tail: u64,
     /// The durable tail.
     pub(super) tail: u64,
     /// Records below this sequence number were trimmed.
@@ -83,26 +83,45 @@ pub(super) struct Before {
 
 /// A request that has no reply yet.
 #[derive(Debug, Clone)]
-pub(super) struct Pending {
+pub(super) struct PendingClientRequest {
     pub(super) client: usize,
     pub(super) shard: ShardId,
-    pub(super) place: Option<Place>,
-    pub(super) asked: Asked,
-    pub(super) named: Option<Named>,
+    pub(super) stream_ref: Option<StreamRef>,
+    pub(super) kind: ClientRequestKind,
+    pub(super) request_target: Option<RequestTarget>,
     pub(super) creates: bool,
     pub(super) sent_us: u64,
     /// Send time on the node's monotonic clock.
     pub(super) sent_mono_us: u64,
     pub(super) sent_wall_ms: u64,
-    pub(super) before: Option<Before>,
+    pub(super) before: Option<StateAtSend>,
 }
 
-impl Pending {
-    pub(super) fn new(client: usize, shard: ShardId, op: &Op, place: Option<Place>, asked: Asked, now_us: u64) -> Self {
-        let (target, creates) = (op.target(), op.creates());
-        let named = target.map(|t| Named { group: t.group, basin: t.basin_id, stream: t.stream.clone() });
+impl PendingClientRequest {
+    pub(super) fn new(
+        client: usize,
+        shard: ShardId,
+        op: &Op,
+        stream_ref: Option<StreamRef>,
+        kind: ClientRequestKind,
+        now_us: u64,
+    ) -> Self {
+        let (target, creates) = (op.target(), op.creates_stream());
+        let request_target =
+            target.map(|t| RequestTarget { group: t.group, basin: t.basin_id, stream: t.stream.clone() });
         let (sent_us, sent_mono_us, sent_wall_ms) = (now_us, 0, 0);
-        Self { client, shard, place, asked, named, creates, sent_us, sent_mono_us, sent_wall_ms, before: None }
+        Self {
+            client,
+            shard,
+            stream_ref,
+            kind,
+            request_target,
+            creates,
+            sent_us,
+            sent_mono_us,
+            sent_wall_ms,
+            before: None,
+        }
     }
 
     /// Returns true if `id` is the incarnation that had the name when the request was sent.
@@ -116,19 +135,23 @@ impl Pending {
     }
 
     /// Returns the stream's number of lease versions when the request was sent.
-    pub(super) fn leases_of(&self, id: StreamId) -> u64 {
+    pub(super) fn lease_versions(&self, id: StreamId) -> u64 {
         self.before.filter(|before| before.id == id).map_or(1, |before| before.leases)
     }
 
     /// Returns whether the request may create or delete its stream.
-    pub(super) fn asks(&self) -> Option<Ask> {
-        if self.asked == Asked::DeleteStream { Some(Ask::Delete) } else { self.creates.then_some(Ask::Create) }
+    pub(super) fn lifecycle_request(&self) -> Option<LifecycleRequest> {
+        if self.kind == ClientRequestKind::DeleteStream {
+            Some(LifecycleRequest::Delete)
+        } else {
+            self.creates.then_some(LifecycleRequest::Create)
+        }
     }
 }
 
 /// The options of an append.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Extra {
+pub(super) struct AppendOptions {
     pub(super) match_seq_num: Option<u64>,
     pub(super) fencing_token: Option<String>,
     pub(super) create: bool,

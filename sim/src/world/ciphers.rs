@@ -3,47 +3,56 @@
 use model::StreamId;
 use model::config::Cipher;
 
-use super::World;
-use super::asked::Pending;
-use crate::coverage::Point;
-use crate::violation::{Rule, Violation, broken};
+use super::SingleNodeSim;
+use super::asked::PendingClientRequest;
+use crate::coverage::CoveragePoint;
+use crate::violation::{Rule, Violation, violated};
 
-impl World {
+impl SingleNodeSim {
     /// Checks that a reported stream is durable and has the cipher that it was created with.
-    pub(super) fn judge_cipher(
+    pub(super) fn check_cipher(
         &self,
         node: usize,
-        pending: &Pending,
+        pending: &PendingClientRequest,
         id: StreamId,
         cipher: Option<Cipher>,
     ) -> Result<(), Violation> {
-        let (group, named) = self.named(node, pending);
-        match group.stream_or_gone(id) {
+        let (group, request_target) = self.group_and_target(node, pending);
+        match group.stream_or_removed(id) {
             Some(stream) if stream.cipher != cipher => {
-                let what = format!("stream `{}` has cipher {:?} but was reported with {cipher:?}", named.stream, stream.cipher);
-                broken(Rule::Sealed, what)
+                let message = format!(
+                    "stream `{}` has cipher {:?} but was reported with {cipher:?}",
+                    request_target.stream, stream.cipher
+                );
+                violated(Rule::Encrypted, message)
             }
             Some(_) => Ok(()),
-            None => broken(Rule::AckedIsDurable, format!("stream `{}` was reported before it was durable", named.stream)),
+            None => violated(
+                Rule::AckedIsDurable,
+                format!("stream `{}` was reported before it was durable", request_target.stream),
+            ),
         }
     }
 
     /// Checks that a returned batch really had the wrong cipher and is not in the log.
-    pub(super) fn judge_other_cipher(
+    pub(super) fn check_cipher_mismatch(
         &mut self,
         node: usize,
         token: u64,
-        pending: &Pending,
+        pending: &PendingClientRequest,
         cipher: Option<Cipher>,
         (id, wanted): (StreamId, Option<Cipher>),
     ) -> Result<(), Violation> {
-        self.coverage.point(Point::OtherCipher);
-        if let Some((_, first)) = self.attempts.refuse(token).and_then(|sent| sent.found) {
-            return broken(Rule::SentOnce, format!("append {token} was returned but is in the log at {first}"));
+        self.coverage.point(CoveragePoint::OtherCipher);
+        if let Some((_, first)) = self.attempts.reject(token).and_then(|sent| sent.log_position) {
+            return violated(Rule::SentOnce, format!("append {token} was returned but is in the log at {first}"));
         }
         if cipher == wanted {
-            return broken(Rule::Sealed, format!("append {token} was returned although its cipher {cipher:?} is correct"));
+            return violated(
+                Rule::Encrypted,
+                format!("append {token} was returned although its cipher {cipher:?} is correct"),
+            );
         }
-        self.judge_cipher(node, pending, id, wanted)
+        self.check_cipher(node, pending, id, wanted)
     }
 }

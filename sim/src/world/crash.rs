@@ -1,31 +1,31 @@
 //! Crashes and restarts: verifies that the surviving disk contents and the recovered shard both agree with the oracle.
 
 use engine::event::{
-    Effect, Effects, LeaseInfo, LeaseRequest, Op, Reply, ReplyTo, Request, StorageOf, StreamInfo, Target,
+    Effect, Effects, LeaseInfo, LeaseRequest, Op, Reply, ReplyTo, Request, StreamInfo, Target, UsageScope,
 };
 use engine::log::Lsn;
-use engine::shard::{CheckpointCopy, LogImage, Recovered, Shard};
+use engine::shard::{CheckpointCopy, LogImage, RecoverySummary, Shard};
 use model::{GroupId, NamePrefix, ShardId, StreamId};
 
-use super::{Repeat, What, World};
-use crate::coverage::{Fault, Phase, Point};
-use crate::disk::{Disk, Tear};
-use crate::truth::{Life, StreamTruth};
-use crate::violation::{Rule, Violation, broken};
+use super::{NodeEvent, Repeat, SingleNodeSim};
+use crate::coverage::{CoveragePoint, Fault, Phase};
+use crate::disk::{Disk, TearMode};
+use crate::truth::{ShardIncarnation, StreamOracle};
+use crate::violation::{Rule, Violation, violated};
 
-impl World {
+impl SingleNodeSim {
     /// Kills the process immediately. `cause` is the injected fault, or `None` if the process exits on an I/O error.
-    pub(super) fn die(&mut self, node: usize, of: Option<Fault>) -> Result<(), Violation> {
+    pub(super) fn crash(&mut self, node: usize, cause: Option<Fault>) -> Result<(), Violation> {
         self.nodes[node].dies_after = None;
-        for at in 0..self.nodes[node].seats.len() {
-            let phases = self.nodes[node].seats[at].phases();
-            if let Some(fault) = of {
+        for at in 0..self.nodes[node].shards.len() {
+            let phases = self.nodes[node].shards[at].phases();
+            if let Some(fault) = cause {
                 self.coverage.fault(fault, &phases);
             }
-            self.tear(node, at, &phases)?;
+            self.crash_shard(node, at, &phases)?;
         }
         self.nodes[node].is_up = false;
-        self.nodes[node].life += 1;
+        self.nodes[node].incarnation += 1;
         self.nodes[node].paused_until_us = 0;
         self.nodes[node].basins.clear();
         self.nodes[node].tokens.clear();
@@ -33,10 +33,10 @@ impl World {
         let pending = std::mem::take(&mut self.pending);
         let (found, gone) = self.attempts.forget(pending.keys().copied());
         if found > 0 {
-            self.coverage.point(Point::IndefiniteFound);
+            self.coverage.point(CoveragePoint::IndefiniteFound);
         }
         if gone > 0 {
-            self.coverage.point(Point::IndefiniteGone);
+            self.coverage.point(CoveragePoint::IndefiniteGone);
         }
         for (token, pending) in &pending {
             self.record_loss(*token);
@@ -48,60 +48,69 @@ impl World {
         } else {
             self.rng.between(10_000, 3_000_000)
         };
-        self.schedule(self.now_us + down_us, node, None, What::Restart);
+        self.schedule(self.now_us + down_us, node, None, NodeEvent::Restart);
         Ok(())
     }
 
     /// Crashes one shard, so that its in-flight writes are partly applied.
-    fn tear(&mut self, node: usize, at: usize, phases: &[Phase]) -> Result<(), Violation> {
-        self.check_rest(node, ShardId(u16::try_from(at).expect("few shards")))?;
-        let tear = self.rng.pick(&Tear::ALL);
+    fn crash_shard(&mut self, node: usize, at: usize, phases: &[Phase]) -> Result<(), Violation> {
+        self.check_idle_extent(node, ShardId(u16::try_from(at).expect("few shards")))?;
+        let tear = self.rng.pick(&TearMode::ALL);
         let Self { nodes, rng, .. } = self;
-        let seat = &mut nodes[node].seats[at];
-        seat.heal();
-        let (kept, lost) = seat.disk.crash(tear, rng);
-        seat.die();
-        let shard = seat.config.shard;
+        let sim_shard = &mut nodes[node].shards[at];
+        sim_shard.revert_bit_rot();
+        let (kept, lost) = sim_shard.disk.crash(tear, rng);
+        sim_shard.reset_volatile_state();
+        let shard = sim_shard.config.shard;
         if kept > 0 && lost > 0 {
             self.coverage.fault(Fault::Torn, phases);
         }
-        self.note(node, shard, "dies", [kept, lost, 0]);
-        self.look(node, shard)?;
-        self.overwrite(node, shard)?;
-        self.damage(node, shard, phases)
+        self.trace_event(node, shard, "dies", [kept, lost, 0]);
+        self.update_oracle(node, shard)?;
+        self.test_overwrite(node, shard)?;
+        self.test_corruption(node, shard, phases)
     }
 
     /// Restarts the process from its disks.
     pub(super) fn restart(&mut self, node: usize) -> Result<(), Violation> {
         self.nodes[node].is_up = true;
-        self.counts.lives += 1;
-        self.haunt(node, 3);
-        for at in 0..self.nodes[node].seats.len() {
+        self.counts.incarnations += 1;
+        self.inject_rare_fault(node, 3);
+        for at in 0..self.nodes[node].shards.len() {
             let shard = ShardId(u16::try_from(at).expect("few shards"));
-            let disk = &self.nodes[node].seats[at].disk;
+            let disk = &self.nodes[node].shards[at].disk;
             let had_checkpoint = CheckpointCopy::ALL.into_iter().any(|copy| disk.checkpoint(copy).is_some());
             let (machine, mut recovered) = self.recover(node, shard)?;
-            self.coverage.point(if had_checkpoint { Point::RecoveredCheckpoint } else { Point::RecoveredPlain });
+            self.coverage.point(if had_checkpoint {
+                CoveragePoint::RecoveredCheckpoint
+            } else {
+                CoveragePoint::RecoveredPlain
+            });
             if recovered.torn_count > 0 {
-                self.coverage.point(Point::TornEnd);
+                self.coverage.point(CoveragePoint::TornEnd);
             }
-            let disk = &mut self.nodes[node].seats[at].disk;
+            let disk = &mut self.nodes[node].shards[at].disk;
             recovered.replayed.iter().for_each(|segment| disk.sync(*segment));
-            if let Some(used) = recovered.mend {
-                self.coverage.point(Point::CopyMended);
-                disk.mend(used);
+            if let Some(used) = recovered.checkpoint_repair_source {
+                self.coverage.point(CoveragePoint::CheckpointCopyRepaired);
+                disk.repair_checkpoint(used);
             }
-            disk.keep_tables(recovered.relist.take(), &recovered.tables);
-            self.promise_anew(node, shard);
-            self.note(node, shard, "recovered", [recovered.end.0, recovered.extents_count, recovered.torn_count]);
-            self.nodes[node].seats[at].shard = Some(machine);
+            disk.keep_tables(recovered.new_table_list.take(), &recovered.tables);
+            self.reset_expectations(node, shard);
+            self.trace_event(
+                node,
+                shard,
+                "recovered",
+                [recovered.end.0, recovered.extents_count, recovered.torn_count],
+            );
+            self.nodes[node].shards[at].shard = Some(machine);
             let now_us = self.now_us;
             let now = self.nodes[node].now(now_us);
-            let seat = &mut self.nodes[node].seats[at];
+            let sim_shard = &mut self.nodes[node].shards[at];
             let mut effects = Effects::default();
-            seat.shard.as_mut().expect("just recovered").start(now, &mut effects);
+            sim_shard.shard.as_mut().expect("just recovered").start(now, &mut effects);
             for effect in effects.drain().collect::<Vec<_>>() {
-                self.carry(node, shard, effect)?;
+                self.execute(node, shard, effect)?;
             }
             self.audit(node, shard)?;
             self.audit_tokens(node, shard)?;
@@ -110,33 +119,37 @@ impl World {
     }
 
     /// Sometimes injects a fault into a rare and short window: just after a start, or with several extents in flight.
-    pub(super) fn haunt(&mut self, node: usize, one_in: u64) {
-        let faults: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| !f.goes_with_a_crash()).collect();
+    pub(super) fn inject_rare_fault(&mut self, node: usize, one_in: u64) {
+        let faults: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| !f.accompanies_crash()).collect();
         if faults.is_empty() || !self.rng.one_in(one_in) || self.faults_stopped {
             return;
         }
-        let visitor = self.swarm.clients_count;
-        self.soon(1, node, What::Act(visitor));
+        let on_demand_client = self.swarm.clients_count;
+        self.schedule_after(1, node, NodeEvent::Act(on_demand_client));
         // Segment creation within such a window is rarer still, so its failure is chosen more often.
         let no_space = faults.contains(&Fault::NoSpaceSegment) && self.rng.one_in(5);
         let fault = if no_space { Fault::NoSpaceSegment } else { self.rng.pick(&faults) };
         let after_us = self.rng.below(250);
-        self.soon(after_us, node, What::Mishap(fault, Repeat::No));
+        self.schedule_after(after_us, node, NodeEvent::Fault(fault, Repeat::No));
     }
 
-    fn recover(&mut self, node: usize, shard: ShardId) -> Result<(Shard, Recovered), Violation> {
-        let seat = &self.nodes[node].seats[usize::from(shard.0)];
-        let (machine, recovered) = match Shard::recover(seat.config.clone(), &seat.disk) {
+    fn recover(&mut self, node: usize, shard: ShardId) -> Result<(Shard, RecoverySummary), Violation> {
+        let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
+        let (machine, recovered) = match Shard::recover(sim_shard.config.clone(), &sim_shard.disk) {
             Ok(recovered) => recovered,
-            Err(error) => return broken(Rule::ComesBack, error.to_string()),
+            Err(error) => return violated(Rule::Recovery, error.to_string()),
         };
-        let (end, streams) = (seat.truth.end(), seat.truth.streams().count() as u64);
-        if !seat.truth.goes_on_at(recovered.end) {
-            let what = format!("recovery ends at {}, but the chain of synced extents ends at {}", recovered.end.0, end.0);
-            return broken(Rule::ComesBack, what);
+        let (end, streams) = (sim_shard.oracle.end(), sim_shard.oracle.streams().count() as u64);
+        if !sim_shard.oracle.may_continue_at(recovered.end) {
+            let message =
+                format!("recovery ends at {}, but the chain of synced extents ends at {}", recovered.end.0, end.0);
+            return violated(Rule::Recovery, message);
         }
         if recovered.streams_count != streams {
-            return broken(Rule::ComesBack, format!("recovered {} streams instead of {streams}", recovered.streams_count));
+            return violated(
+                Rule::Recovery,
+                format!("recovered {} streams instead of {streams}", recovered.streams_count),
+            );
         }
         Ok((machine, recovered))
     }
@@ -146,59 +159,69 @@ impl World {
         let now_us = self.now_us;
         let now = self.nodes[node].now(now_us);
         let Self { nodes, .. } = self;
-        let seat = &mut nodes[node].seats[usize::from(shard.0)];
-        let machine = seat.shard.as_mut().expect("just recovered");
+        let sim_shard = &mut nodes[node].shards[usize::from(shard.0)];
+        let machine = sim_shard.shard.as_mut().expect("just recovered");
         let mut others = Vec::new();
-        let mut ask = |op: Op| {
+        let mut request_fn = |op: Op| {
             let mut effects = Effects::default();
-            let reply_to = ReplyTo { front: 1, token: 0 };
-            let request = Request { reply_to, arrived_us: now.mono_us, through: None, op };
+            let reply_to = ReplyTo { worker: 1, token: 0 };
+            let request = Request { reply_to, arrived_us: now.mono_us, forwarded_by: None, op };
             machine.step(now, engine::event::Event::Request(request), &mut effects);
-            let mut answer = None;
+            let mut result = None;
             for effect in effects.drain() {
                 match effect {
-                    Effect::Reply { to, reply } if to == reply_to => answer = Some(reply),
+                    Effect::Reply { to, reply } if to == reply_to => result = Some(reply),
                     // The shard emits any other effect only once, so keep it for execution.
                     other => others.push(other),
                 }
             }
-            answer
+            result
         };
-        let life = seat.truth.life();
+        let incarnation = sim_shard.oracle.incarnation();
         let mut held_count = 0;
-        for (group, id, stream) in seat.truth.streams() {
-            audit_stream(group, id, stream, &mut ask)?;
-            held_count += u32::from(audit_lease(group, id, stream, life, &mut ask)?);
+        for (group, id, stream) in sim_shard.oracle.streams() {
+            audit_stream(group, id, stream, &mut request_fn)?;
+            held_count += u32::from(audit_lease(group, id, stream, incarnation, &mut request_fn)?);
         }
-        let basins: std::collections::BTreeSet<_> = seat.truth.streams().map(|(_, _, s)| s.basin).collect();
+        let basins: std::collections::BTreeSet<_> = sim_shard.oracle.streams().map(|(_, _, s)| s.basin).collect();
         for basin_id in basins {
             let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
-            let Some(Reply::Streams(listed, _)) = ask(Op::ListStreams { basin_id, prefix, start_after, limit: 1000 })
+            let Some(Reply::Streams(listed, _)) =
+                request_fn(Op::ListStreams { basin_id, prefix, start_after, limit: 1000 })
             else {
-                return broken(Rule::ComesBack, "a listing got no reply");
+                return violated(Rule::Recovery, "a listing got no reply");
             };
-            let stored = stored_of(ask(Op::MeterStorage(StorageOf::Basin(basin_id))))?;
-            let streams = seat.truth.streams().filter(|(_, _, s)| s.basin == basin_id && s.deleted_ms.is_none());
+            let stored = stored_bytes(request_fn(Op::MeterStorage(UsageScope::Basin(basin_id))))?;
+            let streams = sim_shard.oracle.streams().filter(|(_, _, s)| s.basin == basin_id && s.deleted_ms.is_none());
             let least: u64 = streams.map(|(_, _, s)| s.metered_bytes()).sum();
             if stored < least {
-                return broken(Rule::ComesBack, format!("a basin's usage is {stored} bytes, but must be at least {least}"));
+                return violated(
+                    Rule::Recovery,
+                    format!("a basin's usage is {stored} bytes, but must be at least {least}"),
+                );
             }
-            let is_so = |info: &&StreamInfo| {
-                let found = seat.truth.groups().find_map(|group| group.named(basin_id, &info.name));
+            let matches_oracle = |info: &&StreamInfo| {
+                let found = sim_shard.oracle.groups().find_map(|group| group.stream_by_name(basin_id, &info.name));
                 found.is_some_and(|(_, stream)| stream.cipher == info.cipher)
             };
-            if let Some(info) = listed.iter().find(|info| !is_so(info)) {
-                return broken(Rule::ComesBack, format!("stream `{}` was recovered with cipher {:?}", info.name, info.cipher));
+            if let Some(info) = listed.iter().find(|info| !matches_oracle(info)) {
+                return violated(
+                    Rule::Recovery,
+                    format!("stream `{}` was recovered with cipher {:?}", info.name, info.cipher),
+                );
             }
-            let there = seat.truth.streams().filter(|(_, _, s)| s.basin == basin_id).count();
-            if listed.len() != there {
-                return broken(Rule::ComesBack, format!("{} streams are listed instead of {there}", listed.len()));
+            let expected_count = sim_shard.oracle.streams().filter(|(_, _, s)| s.basin == basin_id).count();
+            if listed.len() != expected_count {
+                return violated(
+                    Rule::Recovery,
+                    format!("{} streams are listed instead of {expected_count}", listed.len()),
+                );
             }
         }
         if held_count > 0 {
-            self.coverage.point(Point::LeaseBack);
+            self.coverage.point(CoveragePoint::LeaseRecovered);
         }
-        others.into_iter().try_for_each(|effect| self.carry(node, shard, effect))
+        others.into_iter().try_for_each(|effect| self.execute(node, shard, effect))
     }
 }
 
@@ -206,74 +229,77 @@ impl World {
 fn audit_stream(
     group: GroupId,
     id: StreamId,
-    stream: &StreamTruth,
-    ask: &mut impl FnMut(Op) -> Option<Reply>,
+    stream: &StreamOracle,
+    request_fn: &mut impl FnMut(Op) -> Option<Reply>,
 ) -> Result<(), Violation> {
     let target = target_of(group, id, stream);
-    let reply = ask(Op::CheckTail { target: target.clone(), create: None });
+    let reply = request_fn(Op::CheckTail { target: target.clone(), create: None });
     match (&reply, stream.deleted_ms) {
         (Some(Reply::Tail(tail)), None) if *tail == stream.tail => {}
         (Some(Reply::Failed(_)), Some(_)) => return Ok(()),
         _ => {
-            let what = format!("stream `{}` ends at {:?} but was recovered as {reply:?}", stream.name, stream.tail);
-            return broken(Rule::ComesBack, what);
+            let message = format!("stream `{}` ends at {:?} but was recovered as {reply:?}", stream.name, stream.tail);
+            return violated(Rule::Recovery, message);
         }
     }
-    match ask(Op::GetStreamConfig { target: target.clone() }) {
-        Some(Reply::StreamConfig(config)) if config == *stream.config.now() => {}
-        other => return broken(Rule::Configuration, format!("stream `{}` was recovered with {other:?}", stream.name)),
+    match request_fn(Op::GetStreamConfig { target: target.clone() }) {
+        Some(Reply::StreamConfig(config)) if config == *stream.config.current() => {}
+        other => {
+            return violated(Rule::Configuration, format!("stream `{}` was recovered with {other:?}", stream.name));
+        }
     }
-    let stored = stored_of(ask(Op::MeterStorage(StorageOf::Stream(target))))?;
+    let stored = stored_bytes(request_fn(Op::MeterStorage(UsageScope::Stream(target))))?;
     // Trimmed records may count toward usage while neighbouring records keep them in the log.
-    let lawful = stream.metered_bytes()..=stream.appended_metered_bytes;
-    if lawful.contains(&stored) {
+    let allowed = stream.metered_bytes()..=stream.appended_metered_bytes;
+    if allowed.contains(&stored) {
         return Ok(());
     }
-    broken(Rule::ComesBack, format!("stream `{}`: usage is {stored} bytes, outside {lawful:?}", stream.name))
+    violated(Rule::Recovery, format!("stream `{}`: usage is {stored} bytes, outside {allowed:?}", stream.name))
 }
 
 /// Checks that a recovered lease has the same holder and its full duration. Returns true if the lease is held.
 pub(super) fn audit_lease(
     group: GroupId,
     id: StreamId,
-    stream: &StreamTruth,
-    life: Life,
-    ask: &mut impl FnMut(Op) -> Option<Reply>,
+    stream: &StreamOracle,
+    incarnation: ShardIncarnation,
+    request_fn: &mut impl FnMut(Op) -> Option<Reply>,
 ) -> Result<bool, Violation> {
     if stream.deleted_ms.is_some() {
         return Ok(false);
     }
-    let reply = ask(Op::Lease { target: target_of(group, id, stream), request: LeaseRequest::Inspect });
-    let is = stream.lease.now().as_ref().map(|holding| LeaseInfo {
+    let reply = request_fn(Op::Lease { target: target_of(group, id, stream), request: LeaseRequest::Inspect });
+    let expected = stream.lease.current().as_ref().map(|holding| LeaseInfo {
         holder: holding.held.holder.clone(),
         duration: holding.held.duration,
         generation: holding.generation,
-        expires_in_ms: (holding.runs_out_us(life).1 - life.started_us) / 1000,
+        expires_in_ms: (holding.expiry_bounds_us(incarnation).1 - incarnation.started_us) / 1000,
     });
     match reply {
-        Some(Reply::Lease(lease)) if lease == is => Ok(is.is_some()),
-        other => {
-            broken(Rule::ComesBack, format!("the lease of `{}` is {is:?} but was recovered as {other:?}", stream.name))
-        }
+        Some(Reply::Lease(lease)) if lease == expected => Ok(expected.is_some()),
+        other => violated(
+            Rule::Recovery,
+            format!("the lease of `{}` is {expected:?} but was recovered as {other:?}", stream.name),
+        ),
     }
 }
 
-fn stored_of(reply: Option<Reply>) -> Result<u64, Violation> {
+fn stored_bytes(reply: Option<Reply>) -> Result<u64, Violation> {
     match reply {
-        Some(Reply::Stored(stored)) => Ok(stored.iter().map(|(_, bytes)| bytes).sum()),
-        other => broken(Rule::ComesBack, format!("unexpected reply to a storage usage request: {other:?}")),
+        Some(Reply::StorageUsage(stored)) => Ok(stored.iter().map(|(_, bytes)| bytes).sum()),
+        other => violated(Rule::Recovery, format!("unexpected reply to a storage usage request: {other:?}")),
     }
 }
 
 /// Builds a request target for one incarnation of a stream.
-pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamTruth) -> Target {
+pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamOracle) -> Target {
     Target {
         group,
         basin_id: stream.basin,
         basin: model::BasinName::try_from("some-basin").expect("valid"),
         stream: stream.name.clone(),
         incarnation: Some(id),
-        ticket: model::claim::Ticket::default(),
+        create_token: model::claim::CreateToken::default(),
     }
 }
 

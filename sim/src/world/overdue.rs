@@ -6,29 +6,34 @@ use std::collections::BTreeSet;
 use engine::log::{Lsn, SegmentNo};
 use model::ShardId;
 
-use super::World;
-use super::asked::Asked;
-use super::finish::state_of;
-use crate::truth::{StreamTruth, seconds};
-use crate::violation::{Rule, Violation, broken};
+use super::SingleNodeSim;
+use super::asked::ClientRequestKind;
+use super::finish::describe_shard;
+use crate::truth::{StreamOracle, seconds};
+use crate::violation::{Rule, Violation, violated};
 
-impl World {
+impl SingleNodeSim {
     /// Checks that no background action is long overdue. Call this at the end of a run, after a period without faults.
     pub(super) fn check_overdue(&mut self, node: usize) -> Result<(), Violation> {
         let now_us = self.now_us;
         let now_s = u64::from(seconds(self.nodes[node].now(now_us).wall_ms));
         let node = &self.nodes[node];
-        let basins = &node.seats[0].truth.basins;
-        for (_, id, stream) in node.seats.iter().flat_map(|seat| seat.truth.streams()) {
+        let basins = &node.shards[0].oracle.basins;
+        for (_, id, stream) in node.shards.iter().flat_map(|sim_shard| sim_shard.oracle.streams()) {
             if !basins.iter().any(|basin| basin.info.id == stream.basin) {
-                return broken(Rule::Heals, format!("stream {} `{}` has outlived its basin", id.0, stream.name));
+                return violated(Rule::Liveness, format!("stream {} `{}` has outlived its basin", id.0, stream.name));
             }
-            if basins.is_going(stream.basin) {
+            if basins.is_deleted(stream.basin) {
                 continue;
             }
-            if let Some((what, since_s)) = due(stream).filter(|(_, at_s)| at_s.saturating_add(GRACE_S) < now_s) {
-                let what = format!("stream `{}` was due to {what} at {since_s} s but is still pending at {now_s} s", stream.name);
-                return broken(Rule::Heals, what);
+            if let Some((action, since_s)) =
+                next_due_action(stream).filter(|(_, at_s)| at_s.saturating_add(GRACE_S) < now_s)
+            {
+                let message = format!(
+                    "stream `{}` was due to {action} at {since_s} s but is still pending at {now_s} s",
+                    stream.name
+                );
+                return violated(Rule::Liveness, message);
             }
         }
         Ok(())
@@ -38,54 +43,64 @@ impl World {
     /// once faults have stopped.
     pub(super) fn check_full(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let now_us = self.now_us;
-        let seat = &mut self.nodes[node].seats[usize::from(shard.0)];
-        let geometry = seat.truth.geometry();
-        let last = geometry.segment(Lsn(seat.truth.end().0 - 1));
-        let mut used: BTreeSet<SegmentNo> = seat
-            .truth
+        let sim_shard = &mut self.nodes[node].shards[usize::from(shard.0)];
+        let geometry = sim_shard.oracle.geometry();
+        let last = geometry.segment(Lsn(sim_shard.oracle.end().0 - 1));
+        let mut used: BTreeSet<SegmentNo> = sim_shard
+            .oracle
             .streams()
             .flat_map(|(_, _, s)| &s.batches)
-            .flat_map(|b| b.places())
+            .flat_map(|b| b.positions())
             .map(|lsn| geometry.segment(lsn))
             .collect();
         // The original segment of a moved frame may already be gone.
-        used.retain(|segment| seat.disk.has(*segment));
+        used.retain(|segment| sim_shard.disk.has(*segment));
         used.insert(last);
-        let free_count = seat.config.segments_max.saturating_sub(used.len() as u64);
-        let index_full = seat.shard.as_ref().map_or(0, |machine| machine.stats().index_full);
-        let has_room =
-            free_count * seat.config.segment_bytes >= RESERVE_BYTES + 4 * seat.config.segment_bytes && index_full == 0;
-        let since_us = if has_room { seat.promises.roomy_us.unwrap_or(now_us) } else { now_us };
-        let room_us = if self.faults_stopped { ROOM_US } else { 3 * ROOM_US };
-        seat.promises.roomy_us = Some(since_us);
-        if since_us + room_us < now_us {
-            let what = format!("the log is reported full although {free_count} segments are free; {}", state_of(seat));
-            return broken(Rule::Heals, what);
+        let free_count = sim_shard.config.segments_max.saturating_sub(used.len() as u64);
+        let index_full = sim_shard.shard.as_ref().map_or(0, |machine| machine.stats().index_full);
+        let has_space = free_count * sim_shard.config.segment_bytes
+            >= RESERVE_BYTES + 4 * sim_shard.config.segment_bytes
+            && index_full == 0;
+        let since_us = if has_space { sim_shard.expectations.falsely_full_since_us.unwrap_or(now_us) } else { now_us };
+        let limit_us = if self.faults_stopped { RECLAIM_US_MAX } else { 3 * RECLAIM_US_MAX };
+        sim_shard.expectations.falsely_full_since_us = Some(since_us);
+        if since_us + limit_us < now_us {
+            let message = format!(
+                "the log is reported full although {free_count} segments are free; {}",
+                describe_shard(sim_shard)
+            );
+            return violated(Rule::Liveness, message);
         }
         Ok(())
     }
 
     /// Checks that a reader waiting at the tail is notified when its stream is deleted.
     pub(super) fn check_closed(&self, node: usize, shard: ShardId, token: u64) -> Result<(), Violation> {
-        let seat = &self.nodes[node].seats[usize::from(shard.0)];
+        let sim_shard = &self.nodes[node].shards[usize::from(shard.0)];
         let Some(pending) = self.pending.get(&token) else { return Ok(()) };
-        let (Asked::Follow { from, .. }, Some(named)) = (&pending.asked, &pending.named) else { return Ok(()) };
-        let Some(group) = seat.truth.group(named.group) else { return Ok(()) };
-        let Some((id, stream)) = pending.incarnation().and_then(|id| Some((id, group.stream_or_gone(id)?))) else {
+        let (ClientRequestKind::Follow { from, .. }, Some(request_target)) = (&pending.kind, &pending.request_target)
+        else {
+            return Ok(());
+        };
+        let Some(group) = sim_shard.oracle.group(request_target.group) else { return Ok(()) };
+        let Some((id, stream)) = pending.incarnation().and_then(|id| Some((id, group.stream_or_removed(id)?))) else {
             return Ok(());
         };
         let is_gone = group.stream(id).is_none_or(|stream| stream.deleted_ms.is_some());
         // If there are records to fetch, the reply may still be in flight.
-        if is_gone && seat.unheard == 0 && stream.tail.seq_num <= *from {
-            return broken(Rule::Heals, format!("follower {token} still waits on the deleted stream `{}`", named.stream));
+        if is_gone && sim_shard.undelivered_completions == 0 && stream.tail.seq_num <= *from {
+            return violated(
+                Rule::Liveness,
+                format!("follower {token} still waits on the deleted stream `{}`", request_target.stream),
+            );
         }
         Ok(())
     }
 }
 
 /// Returns the next background action for a stream, and its due time in wall clock seconds.
-fn due(stream: &StreamTruth) -> Option<(&'static str, u64)> {
-    let config = stream.config.now();
+fn next_due_action(stream: &StreamOracle) -> Option<(&'static str, u64)> {
+    let config = stream.config.current();
     let written_s = u64::from(stream.written_s);
     if let Some(deleted_ms) = stream.deleted_ms {
         return Some(("be purged", u64::from(seconds(deleted_ms))));
@@ -104,4 +119,4 @@ const GRACE_S: u64 = 75;
 /// Space that a shard reserves for trims and in-flight extents. It rejects appends below this.
 const RESERVE_BYTES: u64 = 7 << 20;
 /// Time within which a shard must start using free space.
-const ROOM_US: u64 = 15_000_000;
+const RECLAIM_US_MAX: u64 = 15_000_000;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use engine::event::{LastAdministrator, Op, TokenChange};
 use model::{AccessToken, Scope, SecretHash, ShardId, TokenId};
 
-use super::World;
-use super::asked::Asked;
-use crate::violation::{Rule, Violation, broken};
+use super::SingleNodeSim;
+use super::asked::ClientRequestKind;
+use crate::violation::{Rule, Violation, violated};
 
 /// Token IDs in use. There are few, so that one ID is issued and revoked concurrently.
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -15,23 +15,23 @@ const IDS: [&str; 4] = ["a", "b", "c", "d"];
 /// Builds a revoke request. All simulated tokens are administrators and no client needs one, so the last may be
 /// revoked.
 const fn revoke(id: TokenId) -> Op {
-    Op::RevokeToken { id, last_administrator: LastAdministrator::MayGo }
+    Op::RevokeToken { id, last_administrator: LastAdministrator::Revocable }
 }
 
-impl World {
+impl SingleNodeSim {
     pub(super) fn act_on_token(&mut self, client: usize) {
         let id = TokenId::try_from(self.rng.pick(&IDS)).expect("valid");
         // Often a second client uses the same ID concurrently.
         if self.rng.one_in(2) {
-            let visitor = self.swarm.clients_count;
-            self.ask_of_token(visitor, id.clone());
+            let on_demand_client = self.swarm.clients_count;
+            self.send_token_request(on_demand_client, id.clone());
         }
-        self.ask_of_token(client, id);
+        self.send_token_request(client, id);
     }
 
-    fn ask_of_token(&mut self, client: usize, id: TokenId) {
+    fn send_token_request(&mut self, client: usize, id: TokenId) {
         if self.rng.one_in(3) {
-            return self.ask(client, revoke(id.clone()), None, Asked::RevokeToken(id));
+            return self.send_request(client, revoke(id.clone()), None, ClientRequestKind::RevokeToken(id));
         }
         let mut secret = [0; 32];
         // Derive a unique secret from the next request token.
@@ -55,8 +55,8 @@ impl World {
         let issuers = &self.nodes[0].tokens;
         let issuer =
             issuers.values().nth(usize::from(secret.0[0] / 2) % 4).filter(|_| secret.0[0].is_multiple_of(2)).cloned();
-        let asked = Asked::IssueToken(secret, issuer.as_ref().map(|issuer| issuer.secret));
-        self.ask(client, Op::IssueToken { token: Arc::new(token), issuer }, None, asked);
+        let kind = ClientRequestKind::IssueToken(secret, issuer.as_ref().map(|issuer| issuer.secret));
+        self.send_request(client, Op::IssueToken { token: Arc::new(token), issuer }, None, kind);
     }
 
     pub(super) fn publish_token(
@@ -66,17 +66,20 @@ impl World {
         change: TokenChange,
         since_us: u64,
     ) -> Result<(), Violation> {
-        let truth = &self.nodes[node].seats[usize::from(shard.0)].truth.basins.tokens;
+        let oracle = &self.nodes[node].shards[usize::from(shard.0)].oracle.basins.tokens;
         match change {
             TokenChange::Put(token) => {
-                if !truth.was_in_force(&token.secret, since_us) {
-                    return broken(Rule::Tokens, format!("token `{}` is published but is not active in the log", token.id));
+                if !oracle.was_active(&token.secret, since_us) {
+                    return violated(
+                        Rule::Tokens,
+                        format!("token `{}` is published but is not active in the log", token.id),
+                    );
                 }
                 self.nodes[node].tokens.insert(token.id.clone(), token);
             }
             TokenChange::Removed(id) => {
-                if !truth.was_absent(&id, since_us) {
-                    return broken(Rule::Tokens, format!("token `{id}` is published as removed but still exists"));
+                if !oracle.was_absent(&id, since_us) {
+                    return violated(Rule::Tokens, format!("token `{id}` is published as removed but still exists"));
                 }
                 self.nodes[node].tokens.remove(&id);
             }
@@ -86,10 +89,11 @@ impl World {
 
     /// Checks that the tokens published after recovery match the oracle exactly.
     pub(super) fn audit_tokens(&self, node: usize, shard: ShardId) -> Result<(), Violation> {
-        let truth = self.nodes[node].seats[usize::from(shard.0)].truth.basins.tokens.all();
-        if shard == ShardId(0) && *truth != self.nodes[node].tokens {
-            let what = format!("recovered tokens {:?} instead of {:?}", self.nodes[node].tokens.keys(), truth.keys());
-            return broken(Rule::ComesBack, what);
+        let oracle = self.nodes[node].shards[usize::from(shard.0)].oracle.basins.tokens.all();
+        if shard == ShardId(0) && *oracle != self.nodes[node].tokens {
+            let message =
+                format!("recovered tokens {:?} instead of {:?}", self.nodes[node].tokens.keys(), oracle.keys());
+            return violated(Rule::Recovery, message);
         }
         Ok(())
     }

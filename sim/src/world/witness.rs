@@ -7,28 +7,28 @@ use engine::event::{Append, Follow, Op, Read, ReadReply, ReadStart, Reply};
 use model::stored::StoredRecords;
 use model::{Command, Failure, Rejected};
 
-use super::World;
-use super::asked::Place;
-use crate::history::{self, Ack, BodyHash, Call, Outcome, ReadAnswer, Refusal, Seen};
-use crate::violation::{Rule, Violation, broken};
+use super::SingleNodeSim;
+use super::asked::StreamRef;
+use crate::history::{self, Ack, BodyHash, Call, ObservedRecord, Outcome, ReadResult, Rejection};
+use crate::violation::{Rule, Violation, violated};
 
-impl World {
+impl SingleNodeSim {
     /// Returns true if the stream's history is recorded.
-    pub(super) const fn is_witness(&self, place: Place) -> bool {
-        place.basin == self.swarm.basins_count
+    pub(super) const fn is_recorded(&self, stream_ref: StreamRef) -> bool {
+        stream_ref.basin == self.swarm.basins_count
     }
 
     /// Picks a stream whose history is recorded.
-    pub(super) fn witness(&mut self) -> Place {
-        let streams_count = WITNESSES_MAX.min(self.streams.len());
-        Place { basin: self.swarm.basins_count, stream: self.rng.at(streams_count) }
+    pub(super) fn random_recorded_stream(&mut self) -> StreamRef {
+        let streams_count = RECORDED_STREAMS_MAX.min(self.streams.len());
+        StreamRef { basin: self.swarm.basins_count, stream: self.rng.index(streams_count) }
     }
 
     /// Records that a client sent a request.
-    pub(super) fn record_start(&mut self, client: usize, token: u64, place: Place, call: Call) {
-        let name = self.streams[place.stream].as_str();
+    pub(super) fn record_start(&mut self, client: usize, token: u64, stream_ref: StreamRef, call: Call) {
+        let name = self.streams[stream_ref.stream].as_str();
         let op = self.history.stream(name).start(client as u64, call);
-        self.recorded.insert(token, (place.stream, op));
+        self.recorded.insert(token, (stream_ref.stream, op));
     }
 
     /// Records that the shard sent a reply.
@@ -47,7 +47,7 @@ impl World {
     fn record_end(&mut self, token: u64, outcome: impl FnOnce(&Call) -> Outcome) {
         let Some((stream, op)) = self.recorded.remove(&token) else { return };
         let history = self.history.stream(self.streams[stream].as_str());
-        let outcome = outcome(history.op_of(op).call());
+        let outcome = outcome(history.get(op).call());
         history.finish(op, outcome);
     }
 
@@ -55,7 +55,7 @@ impl World {
     pub(super) fn check_history(&self) -> Result<(), Violation> {
         match self.history.check() {
             Ok(_) => Ok(()),
-            Err((stream, violation)) => broken(Rule::History, format!("stream `{stream}`: {violation}")),
+            Err((stream, violation)) => violated(Rule::History, format!("stream `{stream}`: {violation}")),
         }
     }
 }
@@ -92,32 +92,32 @@ fn outcome_of(call: &Call, reply: &Reply) -> Outcome {
             Outcome::Appended(Ack { start: a.start.seq_num, end: a.end.seq_num, tail: Some(a.tail.seq_num) })
         }
         (Call::Append(_), Reply::Failed(Failure::Rejected(Rejected::SeqNumMismatch(actual)))) => {
-            Outcome::Refused(Refusal::SeqNumMismatch { actual: *actual })
+            Outcome::Rejected(Rejection::SeqNumMismatch { actual: *actual })
         }
         (Call::Append(_), Reply::Failed(Failure::Rejected(Rejected::FencingTokenMismatch(token)))) => {
-            Outcome::Refused(Refusal::FencingTokenMismatch { actual: token.as_str().to_owned() })
+            Outcome::Rejected(Rejection::FencingTokenMismatch { actual: token.as_str().to_owned() })
         }
-        (Call::Append(_), Reply::Failed(failure)) => Outcome::Refused(Refusal::Other(failure.to_string())),
+        (Call::Append(_), Reply::Failed(failure)) => Outcome::Rejected(Rejection::Other(failure.to_string())),
         // A limit too small for any record reveals nothing about the stream.
         (Call::Read { .. }, Reply::Read(read)) if read.done && read.batches.is_empty() => Outcome::Failed,
-        (Call::Read { .. }, Reply::Read(read)) => Outcome::Read(answer_of(read)),
+        (Call::Read { .. }, Reply::Read(read)) => Outcome::Read(read_result_of(read)),
         (Call::CheckTail, Reply::Tail(tail)) => Outcome::Tail(tail.seq_num),
         (Call::Append(_), _) => Outcome::Unknown,
         (Call::Read { .. } | Call::CheckTail, _) => Outcome::Failed,
     }
 }
 
-fn answer_of(read: &ReadReply) -> ReadAnswer {
+fn read_result_of(read: &ReadReply) -> ReadResult {
     let mut records = Vec::new();
     for batch in &read.batches {
         // A record never spans two runs.
         for record in batch.runs.iter().flat_map(|run| StoredRecords::new(run)).filter_map(Result::ok) {
             let (seq_num, timestamp) = (record.position.seq_num, record.position.timestamp);
-            records.push(Seen { seq_num, timestamp, body: BodyHash::of(record.body) });
+            records.push(ObservedRecord { seq_num, timestamp, body: BodyHash::of(record.body) });
         }
     }
-    ReadAnswer { records, tail: Some(read.tail.seq_num) }
+    ReadResult { records, tail: Some(read.tail.seq_num) }
 }
 
 /// Number of streams whose history is recorded.
-const WITNESSES_MAX: usize = 2;
+const RECORDED_STREAMS_MAX: usize = 2;

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use model::{GroupId, StreamId};
 use proptest::prelude::*;
-use table::{Block, BlockAt, Builder, FileId, Key, Place, Row, Step, Table, TableId, TableInfo, Union};
+use table::{
+    Block, BlockId, CursorStep, FileId, FileOffset, Key, MergingCursor, Row, Table, TableBuilder, TableId, TableInfo,
+};
 
 /// An unlimited row budget.
-pub(crate) const ALL: u32 = u32::MAX;
+pub(crate) const UNLIMITED: u32 = u32::MAX;
 
 /// Open tables with their encoded bytes.
 #[derive(Debug, Default)]
@@ -19,10 +21,10 @@ impl Disk {
     /// Builds a table from sorted rows and stores it.
     pub(crate) fn write<'a>(&mut self, id: TableId, level: u32, rows: impl IntoIterator<Item = &'a Row>) -> Arc<Table> {
         let (info, image) = image(id, level, rows);
-        self.keep(info, image)
+        self.store(info, image)
     }
 
-    pub(crate) fn keep(&mut self, info: TableInfo, image: Vec<u8>) -> Arc<Table> {
+    pub(crate) fn store(&mut self, info: TableInfo, image: Vec<u8>) -> Arc<Table> {
         let table = Arc::new(open(&image));
         assert_eq!(*table.info(), info);
         assert_eq!(info.image_bytes(), image.len() as u64);
@@ -31,7 +33,7 @@ impl Disk {
     }
 
     /// Fetches and verifies a block.
-    pub(crate) fn block(&self, at: BlockAt) -> Block {
+    pub(crate) fn block(&self, at: BlockId) -> Block {
         let (table, image) = &self.0[&at.table];
         let offset = usize::try_from(table.offset(at.block)).expect("the offset fits in usize");
         table.block(at.block, &image[offset..offset + table::BLOCK_BYTES]).expect("intact")
@@ -39,18 +41,18 @@ impl Disk {
 
     /// Returns the merged rows of `tables`.
     pub(crate) fn rows(&self, tables: impl IntoIterator<Item = Arc<Table>>) -> Vec<Row> {
-        let mut union = Union::new(tables);
-        let next = || match union.step(|at| Some(self.block(at)), |_| true, &mut ALL.clone()) {
-            Step::Found(row) => Some(row),
-            Step::Nothing => None,
-            step @ (Step::Need(_) | Step::Paused) => panic!("all blocks are available: {step:?}"),
+        let mut union = MergingCursor::new(tables);
+        let next = || match union.step(|at| Some(self.block(at)), |_| true, &mut UNLIMITED.clone()) {
+            CursorStep::Found(row) => Some(row),
+            CursorStep::Done => None,
+            step @ (CursorStep::NeedBlock(_) | CursorStep::Paused) => panic!("all blocks are available: {step:?}"),
         };
         std::iter::from_fn(next).collect()
     }
 }
 
 pub(crate) fn image<'a>(id: TableId, level: u32, rows: impl IntoIterator<Item = &'a Row>) -> (TableInfo, Vec<u8>) {
-    let mut builder = Builder::new(id, level);
+    let mut builder = TableBuilder::new(id, level);
     let mut image = Vec::new();
     for row in rows {
         builder.push(row).expect("rows are sorted and valid");
@@ -66,13 +68,13 @@ pub(crate) fn open(image: &[u8]) -> Table {
 }
 
 /// Returns a row of a quiet stream: one record in one frame.
-pub(crate) fn quiet(stream: u64, seq_num: u64, file: u64) -> Row {
+pub(crate) fn quiet_row(stream: u64, seq_num: u64, file: u64) -> Row {
     Row {
         key: Key { group: GroupId(1), stream: StreamId(stream), first_seq_num: seq_num },
         end_seq_num: seq_num + 1,
         first_timestamp: 1_700_000_000_000 + seq_num * 1000,
         last_timestamp: 1_700_000_000_000 + seq_num * 1000,
-        place: Place { file: FileId(file), offset: 4160 + stream * 180 },
+        location: FileOffset { file: FileId(file), offset: 4160 + stream * 180 },
         span_bytes: 180,
         frames_bytes: 180,
         frames_count: 1,
@@ -107,7 +109,7 @@ pub(crate) fn row() -> impl Strategy<Value = Row> {
             end_seq_num: first + numbers,
             first_timestamp: timestamps.0.min(timestamps.1),
             last_timestamp: timestamps.0.max(timestamps.1),
-            place: Place { file: FileId(place.0), offset: place.1.min(u64::MAX - u64::from(span_bytes)) },
+            location: FileOffset { file: FileId(place.0), offset: place.1.min(u64::MAX - u64::from(span_bytes)) },
             span_bytes,
             frames_bytes: if place.3.is_multiple_of(2) { span_bytes } else { place.3 % span_bytes + 1 },
             frames_count: counts.0,

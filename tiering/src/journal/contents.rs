@@ -33,9 +33,9 @@ pub(super) struct Blob {
 
 /// The representation of a file in the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum StoredFile {
     /// A sequence of writes. The first write is in the object numbered `since`.
-    Written {
+    Incremental {
         bytes: u64,
         head: Bytes,
         since: Option<u64>,
@@ -47,7 +47,7 @@ pub(super) enum Kept {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Write {
+pub(super) struct FileWrite {
     pub(super) name: String,
     pub(super) offset: u64,
     pub(super) bytes: Bytes,
@@ -55,14 +55,14 @@ pub(super) struct Write {
 
 /// A decoded journal object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Contents {
+pub(super) struct JournalObject {
     /// Number of preceding objects, over all epochs.
     pub(super) number: u64,
     /// The slots of the most recent preceding objects, in order, as runs of (first slot, count). Invariant: these
     /// objects contain all earlier writes to `files`.
     runs: VecDeque<(Slot, u64)>,
-    pub(super) files: BTreeMap<String, Kept>,
-    pub(super) writes: Vec<Write>,
+    pub(super) files: BTreeMap<String, StoredFile>,
+    pub(super) writes: Vec<FileWrite>,
 }
 
 impl Slot {
@@ -71,36 +71,37 @@ impl Slot {
         Self { epoch, number: 1 }
     }
 
-    pub(super) const fn behind(self, count: u64) -> Self {
+    pub(super) const fn advance(self, count: u64) -> Self {
         Self { number: self.number + count, ..self }
     }
 }
 
-impl Contents {
+impl JournalObject {
     /// Returns the slots of the preceding objects that are still needed.
-    pub(super) fn earlier(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.runs.iter().flat_map(|(first, count)| (0..*count).map(|at| first.behind(at)))
+    pub(super) fn referenced_slots(&self) -> impl Iterator<Item = Slot> + '_ {
+        self.runs.iter().flat_map(|(first, count)| (0..*count).map(|at| first.advance(at)))
     }
 
     /// Drops the references to objects that precede the first write of every current file, and returns their slots.
     pub(super) fn trim(&mut self) -> Vec<Slot> {
-        let since = |kept: &Kept| if let Kept::Written { since, .. } = kept { *since } else { None };
+        let since =
+            |stored: &StoredFile| if let StoredFile::Incremental { since, .. } = stored { *since } else { None };
         let needed = self.number - self.files.values().filter_map(since).min().unwrap_or(self.number);
         let mut unneeded = Vec::new();
         for _ in needed..self.runs.iter().map(|(_, count)| count).sum() {
             let (first, count) = self.runs.pop_front().expect("the loop is bounded by the total length of the runs");
             unneeded.push(first);
             if count > 1 {
-                self.runs.push_front((first.behind(1), count - 1));
+                self.runs.push_front((first.advance(1), count - 1));
             }
         }
         unneeded
     }
 
     /// Records that this object is durable in `slot`, and resets `self` to be the next object.
-    pub(super) fn stored_at(&mut self, slot: Slot) {
+    pub(super) fn mark_stored(&mut self, slot: Slot) {
         match self.runs.back_mut() {
-            Some((first, count)) if first.behind(*count) == slot => *count += 1,
+            Some((first, count)) if first.advance(*count) == slot => *count += 1,
             Some(_) | None => self.runs.push_back((slot, 1)),
         }
         self.number += 1;
@@ -108,87 +109,92 @@ impl Contents {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let mut to = Vec::with_capacity(4096 + self.writes.iter().map(|write| 64 + write.bytes.len()).sum::<usize>());
-        to.put_slice(MAGIC);
-        to.put_u64_le(self.number);
-        put_count(&mut to, self.runs.len());
+        let mut out = Vec::with_capacity(4096 + self.writes.iter().map(|write| 64 + write.bytes.len()).sum::<usize>());
+        out.put_slice(MAGIC);
+        out.put_u64_le(self.number);
+        put_count(&mut out, self.runs.len());
         for (first, count) in &self.runs {
-            [first.epoch, first.number, *count].into_iter().for_each(|field| to.put_u64_le(field));
+            [first.epoch, first.number, *count].into_iter().for_each(|field| out.put_u64_le(field));
         }
-        put_count(&mut to, self.files.len());
-        for (name, kept) in &self.files {
-            put_bytes(&mut to, name.as_bytes());
-            match kept {
-                Kept::Written { bytes, head, since } => {
-                    to.put_u64_le(*bytes);
-                    to.put_u8(0);
-                    put_bytes(&mut to, head);
-                    to.put_u64_le(since.unwrap_or(NEVER));
+        put_count(&mut out, self.files.len());
+        for (name, stored) in &self.files {
+            put_bytes(&mut out, name.as_bytes());
+            match stored {
+                StoredFile::Incremental { bytes, head, since } => {
+                    out.put_u64_le(*bytes);
+                    out.put_u8(0);
+                    put_bytes(&mut out, head);
+                    out.put_u64_le(since.unwrap_or(NEVER));
                 }
-                Kept::Whole { bytes, blob } => {
-                    to.put_u64_le(*bytes);
-                    to.put_u8(1);
-                    to.put_u64_le(blob.epoch);
-                    to.put_u64_le(blob.number);
+                StoredFile::Whole { bytes, blob } => {
+                    out.put_u64_le(*bytes);
+                    out.put_u8(1);
+                    out.put_u64_le(blob.epoch);
+                    out.put_u64_le(blob.number);
                 }
             }
         }
-        put_count(&mut to, self.writes.len());
-        for Write { name, offset, bytes } in &self.writes {
-            put_bytes(&mut to, name.as_bytes());
-            to.put_u64_le(*offset);
-            put_bytes(&mut to, bytes);
+        put_count(&mut out, self.writes.len());
+        for FileWrite { name, offset, bytes } in &self.writes {
+            put_bytes(&mut out, name.as_bytes());
+            out.put_u64_le(*offset);
+            put_bytes(&mut out, bytes);
         }
-        sealed(to)
+        append_checksum(out)
     }
 
     /// Decodes an object. Returns `None` if it is corrupt or has a newer format.
     pub(super) fn decode(object: &Bytes) -> Option<Self> {
-        let mut from = Fields(unsealed(object)?);
-        if from.take(MAGIC.len())? != MAGIC[..] {
+        let mut reader = FieldReader(strip_checksum(object)?);
+        if reader.take(MAGIC.len())? != MAGIC[..] {
             return None;
         }
-        let number = from.u64()?;
-        let runs = from.list(|from| Some((Slot { epoch: from.u64()?, number: from.u64()? }, from.u64()?)))?;
-        let files = from.list(|from| {
-            let (name, bytes) = (from.name()?, from.u64()?);
-            let kept = match from.0.try_get_u8().ok()? {
-                0 => Kept::Written { bytes, head: from.bytes()?, since: Some(from.u64()?).filter(|at| *at <= number) },
-                1 => Kept::Whole { bytes, blob: Blob { epoch: from.u64()?, number: from.u64()? } },
+        let number = reader.u64()?;
+        let runs = reader.list(|reader| Some((Slot { epoch: reader.u64()?, number: reader.u64()? }, reader.u64()?)))?;
+        let files = reader.list(|reader| {
+            let (name, bytes) = (reader.name()?, reader.u64()?);
+            let stored = match reader.0.try_get_u8().ok()? {
+                0 => StoredFile::Incremental {
+                    bytes,
+                    head: reader.bytes()?,
+                    since: Some(reader.u64()?).filter(|at| *at <= number),
+                },
+                1 => StoredFile::Whole { bytes, blob: Blob { epoch: reader.u64()?, number: reader.u64()? } },
                 _ => return None,
             };
-            Some((name, kept))
+            Some((name, stored))
         })?;
-        let writes = from.list(|from| Some(Write { name: from.name()?, offset: from.u64()?, bytes: from.bytes()? }))?;
-        from.0.is_empty().then_some(Self { number, runs, files, writes })
+        let writes = reader
+            .list(|reader| Some(FileWrite { name: reader.name()?, offset: reader.u64()?, bytes: reader.bytes()? }))?;
+        reader.0.is_empty().then_some(Self { number, runs, files, writes })
     }
 }
 
 /// Appends a CRC-32C to `bytes`.
-pub(super) fn sealed(mut bytes: Vec<u8>) -> Bytes {
+pub(super) fn append_checksum(mut bytes: Vec<u8>) -> Bytes {
     bytes.put_u32_le(crc32c::crc32c(&bytes));
     bytes.into()
 }
 
 /// Verifies and strips the trailing CRC-32C. Returns `None` on a mismatch.
-pub(super) fn unsealed(object: &Bytes) -> Option<Bytes> {
+pub(super) fn strip_checksum(object: &Bytes) -> Option<Bytes> {
     let (bytes, crc) = object.split_last_chunk()?;
     (crc32c::crc32c(bytes) == u32::from_le_bytes(*crc)).then(|| object.slice(..bytes.len()))
 }
 
-fn put_count(to: &mut Vec<u8>, count: usize) {
-    to.put_u32_le(u32::try_from(count).expect("a journal object is at most a few MiB"));
+fn put_count(out: &mut Vec<u8>, count: usize) {
+    out.put_u32_le(u32::try_from(count).expect("a journal object is at most a few MiB"));
 }
 
-fn put_bytes(to: &mut Vec<u8>, bytes: &[u8]) {
-    put_count(to, bytes.len());
-    to.put_slice(bytes);
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_count(out, bytes.len());
+    out.put_slice(bytes);
 }
 
 /// A reader over the remaining bytes of an object.
-struct Fields(Bytes);
+struct FieldReader(Bytes);
 
-impl Fields {
+impl FieldReader {
     fn take(&mut self, count: usize) -> Option<Bytes> {
         (count <= self.0.len()).then(|| self.0.split_to(count))
     }
@@ -209,8 +215,8 @@ impl Fields {
         (name.starts_with(char::is_alphanumeric) && !name.contains('/')).then_some(name)
     }
 
-    fn list<T, L: FromIterator<T>>(&mut self, one: impl Fn(&mut Self) -> Option<T>) -> Option<L> {
-        (0..self.0.try_get_u32_le().ok()?).map(|_| one(self)).collect()
+    fn list<T, L: FromIterator<T>>(&mut self, read_item: impl Fn(&mut Self) -> Option<T>) -> Option<L> {
+        (0..self.0.try_get_u32_le().ok()?).map(|_| read_item(self)).collect()
     }
 }
 

@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::contents::{Contents, Slot};
+use super::contents::{JournalObject, Slot};
 use crate::bucket::Bucket;
-use crate::create::{Name, Sink as _};
-use crate::find::Failure;
+use crate::create::{CreateOutcome, Sink as _};
+use crate::find::TierError;
 use crate::zones::Zones;
 
 /// The slots of a journal.
@@ -31,9 +31,9 @@ pub(super) struct Slots {
 
 /// The size in bytes of each slot's object, for each bucket that responded to a listing.
 #[derive(Debug)]
-pub(super) struct Listed(BTreeMap<usize, BTreeMap<Slot, u64>>);
+pub(super) struct SlotListing(BTreeMap<usize, BTreeMap<Slot, u64>>);
 
-impl Listed {
+impl SlotListing {
     /// Returns the number of buckets that responded with an empty listing.
     pub(super) fn empty_count(&self) -> usize {
         self.0.values().filter(|slots| slots.is_empty()).count()
@@ -55,8 +55,8 @@ impl Listed {
     }
 
     /// Returns the indexes of the buckets that have no object in `slot`.
-    pub(super) fn lacking(&self, slot: Slot) -> Vec<usize> {
-        self.0.iter().filter(|(_, slots)| !slots.contains_key(&slot)).map(|(at, _)| *at).collect()
+    pub(super) fn zones_missing(&self, slot: Slot) -> Vec<usize> {
+        self.0.iter().filter(|(_, slots)| !slots.contains_key(&slot)).map(|(zone, _)| *zone).collect()
     }
 
     fn all(&self) -> impl Iterator<Item = (Slot, u64)> + '_ {
@@ -78,55 +78,63 @@ impl Slots {
     }
 
     /// Lists the slots in at least a majority of the buckets.
-    pub(super) async fn list(&self) -> Result<Listed, Failure> {
+    pub(super) async fn list(&self) -> Result<SlotListing, TierError> {
         let list = |bucket: Bucket| {
             let folder = self.folder.clone();
             async move {
-                let objects = bucket.sizes(&folder).await?.into_iter();
-                Ok(objects.filter_map(|(name, bytes)| Some((slot_of(&name)?, bytes))).collect())
+                let objects = bucket.list_sizes(&folder).await?.into_iter();
+                Ok(objects.filter_map(|(name, bytes)| Some((parse_slot_name(&name)?, bytes))).collect())
             }
         };
-        self.ask(self.buckets().len(), list).await.map(Listed)
+        self.query_majority(self.buckets().len(), list).await.map(SlotListing)
     }
 
     /// Acquires an epoch that is greater than every listed epoch and than `known`.
-    pub(super) async fn claim(&self, listed: &Listed, known: u64, nonce: u64) -> Result<u64, Failure> {
+    pub(super) async fn claim_epoch(&self, listed: &SlotListing, known: u64, nonce: u64) -> Result<u64, TierError> {
         let epoch = listed.all().map(|(slot, _)| slot.epoch).fold(known, u64::max) + 1;
         self.fill(Slot { epoch, number: 0 }, nonce.to_le_bytes().to_vec().into()).await.map(|()| epoch)
     }
 
     /// Stores an object in a majority of the buckets.
-    pub(super) async fn fill(&self, slot: Slot, object: Bytes) -> Result<(), Failure> {
+    pub(super) async fn fill(&self, slot: Slot, object: Bytes) -> Result<(), TierError> {
         self.zones.create(&[(self.name(slot), object)]).await.map_err(|failure| match failure {
-            Failure::Lost(_) => self.taken_over(),
-            Failure::NotNow(_) => failure,
+            TierError::Lost(_) => self.taken_over_error(),
+            TierError::Unavailable(_) => failure,
         })
     }
 
     /// Checks that a majority of the buckets has no fence in `slot`.
-    pub(super) async fn find_free(&self, slot: Slot) -> Result<(), Failure> {
+    pub(super) async fn check_not_fenced(&self, slot: Slot) -> Result<(), TierError> {
         let is_free = |bucket: Bucket| {
             let name = self.name(slot);
             async move {
-                match bucket.whole(&name).await {
+                match bucket.get_object(&name).await {
                     Ok(_) => Ok(false),
-                    Err(Failure::Lost(_)) => Ok(true),
-                    Err(failure @ Failure::NotNow(_)) => Err(failure),
+                    Err(TierError::Lost(_)) => Ok(true),
+                    Err(failure @ TierError::Unavailable(_)) => Err(failure),
                 }
             }
         };
-        if self.ask(0, is_free).await?.values().all(|is_free| *is_free) { Ok(()) } else { Err(self.taken_over()) }
+        if self.query_majority(0, is_free).await?.values().all(|is_free| *is_free) {
+            Ok(())
+        } else {
+            Err(self.taken_over_error())
+        }
     }
 
     /// Seals the epochs before `ours`, newest first, and stops at the first epoch that has an object. The owner of that
     /// epoch has already sealed all older ones.
     ///
     /// Returns the last object of that epoch and a fresh listing.
-    pub(super) async fn seal(&self, listed: &Listed, ours: u64) -> Result<(Option<Contents>, Listed), Failure> {
+    pub(super) async fn seal(
+        &self,
+        listed: &SlotListing,
+        ours: u64,
+    ) -> Result<(Option<JournalObject>, SlotListing), TierError> {
         let (mut fences, mut last) = (BTreeMap::new(), None);
         for epoch in (1..ours).rev() {
             let fence;
-            (fence, last) = self.seal_one(listed, epoch).await?;
+            (fence, last) = self.seal_epoch(listed, epoch).await?;
             fences.insert(epoch, fence);
             if last.is_some() {
                 break;
@@ -136,26 +144,32 @@ impl Slots {
         // owner and does not stop it.
         let listed = self.list().await?;
         if listed.filled().any(|slot| fences.get(&slot.epoch).is_some_and(|fence| slot.number > *fence)) {
-            return Err(Failure::NotNow(format!("{}: the previous owner kept writing during the takeover", self.folder)));
+            return Err(TierError::Unavailable(format!(
+                "{}: the previous owner kept writing during the takeover",
+                self.folder
+            )));
         }
         Ok((last, listed))
     }
 
     /// Seals one epoch. Returns the highest slot number that was fenced, and the epoch's last object.
-    async fn seal_one(&self, listed: &Listed, epoch: u64) -> Result<(u64, Option<Contents>), Failure> {
-        let heard = listed.0.len();
+    async fn seal_epoch(&self, listed: &SlotListing, epoch: u64) -> Result<(u64, Option<JournalObject>), TierError> {
+        let responses_count = listed.0.len();
         let filled = listed.filled().filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
         // Skip ahead with a growing stride to overtake an owner that is still writing.
         let (mut fence, mut stride) = (filled.unwrap_or(0) + 1, 1);
-        while self.fence(Slot { epoch, number: fence }, heard).await?.is_some() {
+        while self.fence(Slot { epoch, number: fence }, responses_count).await?.is_some() {
             fence += stride;
             stride = STRIDE_MAX.min(2 * stride);
         }
         for number in (1..fence).rev() {
             if fence - number > 2 * STRIDE_MAX {
-                return Err(Failure::NotNow(format!("{}: the latest journal objects were deleted during the takeover", self.folder)));
+                return Err(TierError::Unavailable(format!(
+                    "{}: the latest journal objects were deleted during the takeover",
+                    self.folder
+                )));
             }
-            if let Some(last) = self.fence(Slot { epoch, number }, heard).await? {
+            if let Some(last) = self.fence(Slot { epoch, number }, responses_count).await? {
                 return Ok((fence, Some(last)));
             }
         }
@@ -164,57 +178,63 @@ impl Slots {
 
     /// Tries to put a fence into a slot. Returns the journal object if any bucket has one there, or `None` if a
     /// majority has the fence.
-    async fn fence(&self, slot: Slot, heard: usize) -> Result<Option<Contents>, Failure> {
+    async fn fence(&self, slot: Slot, responses_count: usize) -> Result<Option<JournalObject>, TierError> {
         let put = |bucket: Bucket| {
             let name = self.name(slot);
             async move {
-                if bucket.put_new(&name, Bytes::new()).await? == Name::Free {
+                if bucket.put_if_absent(&name, Bytes::new()).await? == CreateOutcome::Created {
                     return Ok(Bytes::new());
                 }
                 // If the object is missing, a concurrent PUT is still in progress.
-                bucket.whole(&name).await.map_err(|failure| Failure::NotNow(failure.to_string()))
+                bucket.get_object(&name).await.map_err(|failure| TierError::Unavailable(failure.to_string()))
             }
         };
-        let found: Vec<_> = self.ask(heard, put).await?.into_values().filter(|object| !object.is_empty()).collect();
-        match found.iter().find_map(Contents::decode) {
-            None if !found.is_empty() => Err(self.damaged(slot)),
+        let found: Vec<_> = self
+            .query_majority(responses_count, put)
+            .await?
+            .into_values()
+            .filter(|object| !object.is_empty())
+            .collect();
+        match found.iter().find_map(JournalObject::decode) {
+            None if !found.is_empty() => Err(self.corrupt_error(slot)),
             contents => Ok(contents),
         }
     }
 
     /// Reads a committed object, with read repair: the object is copied to the buckets that lack it, because a
     /// different bucket may be lost next.
-    pub(super) async fn read(&self, slot: Slot, lacking: &[usize]) -> Result<Contents, Failure> {
+    pub(super) async fn read(&self, slot: Slot, missing_zones: &[usize]) -> Result<JournalObject, TierError> {
         let name = self.name(slot);
         let mut reads = JoinSet::new();
-        let mut buckets = self.buckets().iter().enumerate().filter(|(at, _)| !lacking.contains(at));
-        let mut failed = Failure::Lost(format!("{name} is missing"));
+        let mut buckets = self.buckets().iter().enumerate().filter(|(zone, _)| !missing_zones.contains(zone));
+        let mut last_error = TierError::Lost(format!("{name} is missing"));
         loop {
             // Try the next bucket if this one fails or stalls.
             let has_next = buckets.next().is_some_and(|(_, bucket)| {
                 let (bucket, name) = (bucket.clone(), name.clone());
-                reads.spawn(async move { bucket.whole(&name).await });
+                reads.spawn(async move { bucket.get_object(&name).await });
                 true
             });
             let read = if has_next {
-                tokio::time::timeout(HEDGE, reads.join_next()).await
+                tokio::time::timeout(HEDGE_DELAY, reads.join_next()).await
             } else {
                 Ok(reads.join_next().await)
             };
             match read {
-                Ok(None) => return Err(failed),
+                Ok(None) => return Err(last_error),
                 Ok(Some(Ok(Ok(object)))) => {
-                    let Some(contents) = Contents::decode(&object) else {
-                        failed = self.damaged(slot);
+                    let Some(contents) = JournalObject::decode(&object) else {
+                        last_error = self.corrupt_error(slot);
                         continue;
                     };
-                    for at in lacking {
+                    for zone in missing_zones {
                         // The repair is best effort.
-                        let _ = tokio::time::timeout(GRACE, self.buckets()[*at].put_new(&name, object.clone())).await;
+                        let _ = tokio::time::timeout(GRACE, self.buckets()[*zone].put_if_absent(&name, object.clone()))
+                            .await;
                     }
                     return Ok(contents);
                 }
-                Ok(Some(Ok(Err(failure)))) => failed = failure,
+                Ok(Some(Ok(Err(failure)))) => last_error = failure,
                 Ok(Some(Err(_))) | Err(_) => {}
             }
         }
@@ -224,44 +244,45 @@ impl Slots {
     ///
     /// Waits up to [`GRACE`] longer to collect `preferred_count` responses. A bucket that has lost all of its objects
     /// also responds, and it must not outvote the only bucket that has an object.
-    async fn ask<T: Send + 'static, F: Future<Output = Result<T, Failure>> + Send + 'static>(
+    async fn query_majority<T: Send + 'static, F: Future<Output = Result<T, TierError>> + Send + 'static>(
         &self,
-        wanted: usize,
-        each: impl Fn(Bucket) -> F,
-    ) -> Result<BTreeMap<usize, T>, Failure> {
-        let mut asks = JoinSet::new();
-        for (at, bucket) in self.buckets().iter().enumerate() {
-            let asked = each(bucket.clone());
-            asks.spawn(async move { asked.await.map(|answer| (at, answer)) });
+        preferred_count: usize,
+        send_request: impl Fn(Bucket) -> F,
+    ) -> Result<BTreeMap<usize, T>, TierError> {
+        let mut requests = JoinSet::new();
+        for (zone, bucket) in self.buckets().iter().enumerate() {
+            let request = send_request(bucket.clone());
+            requests.spawn(async move { request.await.map(|response| (zone, response)) });
         }
-        let (mut answers, mut failed) = (BTreeMap::new(), Failure::NotNow("no bucket responded".to_owned()));
-        while 2 * answers.len() <= self.buckets().len() {
-            match asks.join_next().await {
-                Some(Ok(Ok((at, answer)))) => drop(answers.insert(at, answer)),
-                Some(Ok(Err(failure))) => failed = Failure::NotNow(failure.to_string()),
+        let (mut responses, mut last_error) =
+            (BTreeMap::new(), TierError::Unavailable("no bucket responded".to_owned()));
+        while 2 * responses.len() <= self.buckets().len() {
+            match requests.join_next().await {
+                Some(Ok(Ok((zone, response)))) => drop(responses.insert(zone, response)),
+                Some(Ok(Err(failure))) => last_error = TierError::Unavailable(failure.to_string()),
                 Some(Err(_)) => {}
-                None => return Err(failed),
+                None => return Err(last_error),
             }
         }
-        let until = Instant::now() + GRACE;
-        while answers.len() < wanted
-            && let Ok(Some(asked)) = timeout_at(until, asks.join_next()).await
+        let deadline = Instant::now() + GRACE;
+        while responses.len() < preferred_count
+            && let Ok(Some(joined)) = timeout_at(deadline, requests.join_next()).await
         {
-            answers.extend(asked.ok().and_then(Result::ok));
+            responses.extend(joined.ok().and_then(Result::ok));
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    fn taken_over(&self) -> Failure {
-        Failure::Lost(format!("{}: another node has taken over the journal", self.folder))
+    fn taken_over_error(&self) -> TierError {
+        TierError::Lost(format!("{}: another node has taken over the journal", self.folder))
     }
 
-    fn damaged(&self, slot: Slot) -> Failure {
-        Failure::Lost(format!("{} is corrupt or was written by a newer version", self.name(slot)))
+    fn corrupt_error(&self, slot: Slot) -> TierError {
+        TierError::Lost(format!("{} is corrupt or was written by a newer version", self.name(slot)))
     }
 }
 
-fn slot_of(name: &str) -> Option<Slot> {
+fn parse_slot_name(name: &str) -> Option<Slot> {
     let (epoch, number) = name.split_once('-')?;
     // Real numbers never reach this bound, and it keeps later additions from overflowing.
     let parsed = |digits| u64::from_str_radix(digits, 16).ok().filter(|number| *number < 1 << 62);
@@ -273,4 +294,4 @@ const STRIDE_MAX: u64 = 16;
 /// Time to wait for the remaining bucket after a majority has responded.
 const GRACE: Duration = Duration::from_secs(1);
 /// Delay after which a read is also sent to another bucket.
-const HEDGE: Duration = Duration::from_millis(200);
+const HEDGE_DELAY: Duration = Duration::from_millis(200);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::contents::{Contents, Slot, unsealed};
-use super::{JOURNALS, Journal, Place};
+use super::contents::{JournalObject, Slot, strip_checksum};
+use super::{JOURNALS, Journal, JournalLocation};
 use crate::bucket::Bucket;
 use crate::create::Sink as _;
-use crate::find::Failure;
+use crate::find::TierError;
 
 impl Journal {
     /// Creates an empty journal that replaces the existing one at its first commit. All previous contents are then
@@ -15,16 +15,16 @@ impl Journal {
     /// # Errors
     ///
     /// Fails if too few buckets respond or another node is taking over the journal.
-    pub async fn anew(place: Arc<Place>, nonce: u64) -> Result<Self, Failure> {
+    pub async fn reset(place: Arc<JournalLocation>, nonce: u64) -> Result<Self, TierError> {
         let listed = place.slots.list().await?;
         // The zone buckets may be new, in which case only the blob names reveal which epochs were used.
-        let parts = place.home.sizes(&place.blobs()).await?;
+        let parts = place.home.list_sizes(&place.blobs_folder()).await?;
         let epochs = parts.iter().filter_map(|(name, _)| u32::from_str_radix(name.split('-').next()?, 16).ok());
-        let epoch = place.slots.claim(&listed, epochs.max().unwrap_or(0).into(), nonce).await?;
+        let epoch = place.slots.claim_epoch(&listed, epochs.max().unwrap_or(0).into(), nonce).await?;
         match place.slots.seal(&listed, epoch).await {
             // A corrupt journal need not be sealed, because no owner can continue from it.
-            Ok(_) | Err(Failure::Lost(_)) => Ok(Self::at(place, Contents::default(), Slot::first(epoch))),
-            Err(failure @ Failure::NotNow(_)) => Err(failure),
+            Ok(_) | Err(TierError::Lost(_)) => Ok(Self::new(place, JournalObject::default(), Slot::first(epoch))),
+            Err(failure @ TierError::Unavailable(_)) => Err(failure),
         }
     }
 }
@@ -34,8 +34,8 @@ impl Journal {
 /// # Errors
 ///
 /// Fails if the bucket is unavailable.
-pub async fn names(bucket: &Bucket) -> Result<Vec<String>, Failure> {
-    bucket.folders(JOURNALS).await
+pub async fn list_journals(bucket: &Bucket) -> Result<Vec<String>, TierError> {
+    bucket.list_subfolders(JOURNALS).await
 }
 
 /// Lists the name and size in bytes of each checksummed object of the given journals.
@@ -43,12 +43,13 @@ pub async fn names(bucket: &Bucket) -> Result<Vec<String>, Failure> {
 /// # Errors
 ///
 /// Fails if the bucket is unavailable.
-pub async fn objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Result<Vec<(String, u64)>, Failure> {
+pub async fn list_objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Result<Vec<(String, u64)>, TierError> {
     let mut objects = Vec::new();
     for folder in names.flat_map(|name| [format!("{JOURNALS}/{name}"), format!("{JOURNALS}/{name}/files")]) {
         let is_claim = |name: &str| name.ends_with("-0000000000000000") && !folder.ends_with("files");
-        let sealed = bucket.sizes(&folder).await?.into_iter().filter(|(name, bytes)| *bytes > 0 && !is_claim(name));
-        objects.extend(sealed.map(|(name, bytes)| (format!("{folder}/{name}"), bytes)));
+        let checksummed =
+            bucket.list_sizes(&folder).await?.into_iter().filter(|(name, bytes)| *bytes > 0 && !is_claim(name));
+        objects.extend(checksummed.map(|(name, bytes)| (format!("{folder}/{name}"), bytes)));
     }
     Ok(objects)
 }
@@ -59,11 +60,11 @@ pub async fn objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Resu
 /// # Errors
 ///
 /// Fails if the object is corrupt or the bucket is unavailable.
-pub async fn prove(bucket: &Bucket, name: &str) -> Result<(), Failure> {
-    match bucket.whole(name).await {
-        Ok(object) if object.is_empty() || unsealed(&object).is_some() => Ok(()),
-        Ok(_) => Err(Failure::Lost(format!("{name} is corrupt"))),
-        Err(Failure::Lost(_)) => Ok(()),
-        Err(failure @ Failure::NotNow(_)) => Err(failure),
+pub async fn verify_object(bucket: &Bucket, name: &str) -> Result<(), TierError> {
+    match bucket.get_object(name).await {
+        Ok(object) if object.is_empty() || strip_checksum(&object).is_some() => Ok(()),
+        Ok(_) => Err(TierError::Lost(format!("{name} is corrupt"))),
+        Err(TierError::Lost(_)) => Ok(()),
+        Err(failure @ TierError::Unavailable(_)) => Err(failure),
     }
 }

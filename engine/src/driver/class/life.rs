@@ -17,15 +17,17 @@ use crossbeam_queue::SegQueue;
 use model::ShardId;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::ClassRoom;
+use super::ClassShardSetup;
 use crate::driver::doorbell::Doorbell;
-use crate::driver::files::{For, LogDir, ReadFrom, SegmentFile, SegmentFiles, make_dir, make_file, open_log_file};
+use crate::driver::files::{
+    LogDir, OpenMode, ReadSource, SegmentFile, SegmentFiles, create_private_dir, create_private_file, open_log_file,
+};
 use crate::driver::image::DiskImage;
-use crate::driver::journal::{Begin, FileChange, Journal};
+use crate::driver::journal::{CreateJournal, FileChange, Journal};
 use crate::driver::mailbox::Inbox;
-use crate::driver::tables::TableMaker;
+use crate::driver::tables::IndexBuilder;
 use crate::driver::throttle::Throttle;
-use crate::driver::tier::{TierDesk, TierOrder};
+use crate::driver::tier::{TierHandle, TierRequest};
 use crate::driver::transfer::{Completion, LogRead};
 use crate::event::{
     CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Now, ReadFailure, Reply, ReplyTo, TableDone,
@@ -34,121 +36,125 @@ use crate::event::{
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, Shard, ShardStats};
 
-pub(super) struct Life {
+pub(super) struct ClassRunner {
     shard: Shard,
     effects: Effects,
     journal: Journal,
     /// Results of journal operations.
-    heard: Arc<SegQueue<Result<Heard, String>>>,
+    completions: Arc<SegQueue<Result<RunnerCompletion, String>>>,
     /// A private inbox for table and tier results, so that a later incarnation never receives results of this one.
     inbox: Arc<Inbox>,
-    tier: (TierDesk, ShardId),
+    tier: (TierHandle, ShardId),
     throttle: Throttle,
     files: SegmentFiles,
     segment_bytes: u64,
-    tables: TableMaker,
+    tables: IndexBuilder,
     /// File changes to commit if the current table job succeeds.
     table_changes: Vec<FileChange>,
     checkpoint: Option<File>,
     timer_at_us: Option<u64>,
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
     is_ready: bool,
-    said: Vec<Said>,
-    failed: Option<String>,
+    outputs: Vec<RunnerOutput>,
+    failure: Option<String>,
     /// Declared last so that the directory is removed after all of its writers are dropped.
-    _dir: Scratch,
+    _dir: ScratchDir,
 }
 
 /// An output that the owner of a [`ClassRunner`] must handle.
-pub(super) enum Said {
+pub(super) enum RunnerOutput {
     Reply(ReplyTo, Reply),
     /// A message for the metadata group.
     Group(GroupMessage),
     /// See [`ClassRunner::check_ownership`].
-    Confirmed,
+    OwnershipConfirmed,
 }
 
 #[expect(clippy::large_enum_variant, reason = "only a few are queued at a time")]
-enum Heard {
+enum RunnerCompletion {
     Event(Event),
-    Confirmed,
+    OwnershipConfirmed,
 }
 
 /// Reports the result of a journal operation to the runner. Reports a failure if it is dropped without a result.
-struct Telling {
-    heard: Arc<SegQueue<Result<Heard, String>>>,
+struct CompletionGuard {
+    completions: Arc<SegQueue<Result<RunnerCompletion, String>>>,
     inbox: Arc<Inbox>,
-    what: Option<Result<Heard, String>>,
+    result: Option<Result<RunnerCompletion, String>>,
 }
 
-impl Telling {
-    fn tell(mut self, what: Result<Heard, String>) {
-        self.what = Some(what);
+impl CompletionGuard {
+    fn complete(mut self, result: Result<RunnerCompletion, String>) {
+        self.result = Some(result);
     }
 }
 
-impl Drop for Telling {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
-        self.heard.push(self.what.take().unwrap_or_else(|| Err("the journal dropped the operation before it completed".to_owned())));
+        self.completions.push(
+            self.result
+                .take()
+                .unwrap_or_else(|| Err("the journal dropped the operation before it completed".to_owned())),
+        );
         self.inbox.doorbell.ring();
     }
 }
 
 /// A directory that is removed on drop.
-struct Scratch(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // Any remaining files are removed at the next startup.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-impl Life {
+impl ClassRunner {
     /// Takes over the journal and recovers the shard from it, with local files in `dir`. Returns `None` if there is no
     /// journal. Blocks, possibly for a long time.
-    pub(super) fn open(room: &ClassRoom, dir: PathBuf, begin: Begin) -> Result<Option<Self>, String> {
-        let (log, dir) = (LogDir::at(dir.clone()), Scratch(dir));
-        let failed = |error: io::Error| format!("I/O error in {}: {error}", log.path().display());
-        let made = || make_dir(log.path()).map(|()| log.path().to_owned()).map_err(failed);
-        let Some(journal) = room.journals.open(room.group, begin, &made)? else { return Ok(None) };
-        let segment_bytes = room.config.segment_bytes;
+    pub(super) fn open(setup: &ClassShardSetup, dir: PathBuf, begin: CreateJournal) -> Result<Option<Self>, String> {
+        let (log, dir) = (LogDir::at(dir.clone()), ScratchDir(dir));
+        let describe = |error: io::Error| format!("I/O error in {}: {error}", log.path().display());
+        let create_dir = || create_private_dir(log.path()).map(|()| log.path().to_owned()).map_err(describe);
+        let Some(journal) = setup.journals.open(setup.group, begin, &create_dir)? else { return Ok(None) };
+        let segment_bytes = setup.config.segment_bytes;
         let mut unlisted = BTreeMap::new();
-        for entry in fs::read_dir(log.path()).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        for entry in fs::read_dir(log.path()).map_err(describe)? {
+            let entry = entry.map_err(describe)?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if LogDir::segment_no(&name).is_some() {
-                allocate(&entry.path(), segment_bytes).map_err(failed)?;
+                allocate(&entry.path(), segment_bytes).map_err(describe)?;
             }
             unlisted.extend(LogDir::table_id(&name).map(|id| (id, FileChange::Remove(entry.path()))));
         }
         let image = DiskImage::open(&log, segment_bytes).map_err(|error| error.to_string())?;
-        let (shard, recovered) = Shard::recover(room.config.clone(), &image).map_err(|error| error.text)?;
-        if let Some(unreadable) = image.into_unreadable(false) {
+        let (shard, recovered) = Shard::recover(setup.config.clone(), &image).map_err(|error| error.text)?;
+        if let Some(unreadable) = image.into_read_error(false) {
             return Err(unreadable.to_string());
         }
         unlisted.retain(|id, _| !recovered.tables.contains(id));
         if !unlisted.is_empty() {
-            journal.change(unlisted.into_values().collect(), Box::new(drop));
+            journal.commit(unlisted.into_values().collect(), Box::new(drop));
         }
-        let inbox = Arc::new(Inbox::new(Vec::new()).map_err(failed)?);
+        let inbox = Arc::new(Inbox::new(Vec::new()).map_err(describe)?);
         Ok(Some(Self {
             shard,
             effects: Effects::default(),
             journal,
-            heard: Arc::default(),
-            tier: (room.seat.shared.tier.clone().expect("a storage class requires a tier"), room.seat.shard),
-            throttle: room.seat.shared.throttle.clone(),
-            files: SegmentFiles::open(log.clone(), false, &recovered.to_write).map_err(failed)?,
+            completions: Arc::default(),
+            tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
+            throttle: setup.context.shared.throttle.clone(),
+            files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
             segment_bytes,
-            tables: TableMaker::start(log.clone(), false, Arc::clone(&inbox)).map_err(failed)?,
+            tables: IndexBuilder::start(log.clone(), false, Arc::clone(&inbox)).map_err(describe)?,
             inbox,
             table_changes: Vec::new(),
             checkpoint: None,
             timer_at_us: None,
             is_ready: false,
-            said: Vec::new(),
-            failed: None,
+            outputs: Vec::new(),
+            failure: None,
             _dir: dir,
         }))
     }
@@ -166,8 +172,8 @@ impl Life {
         &self.inbox.doorbell
     }
 
-    pub(super) fn has_news(&self) -> bool {
-        !self.heard.is_empty() || self.inbox.has_any(true)
+    pub(super) fn has_input(&self) -> bool {
+        !self.completions.is_empty() || self.inbox.has_input(true)
     }
 
     pub(super) const fn timer_at_us(&self) -> Option<u64> {
@@ -177,8 +183,8 @@ impl Life {
     pub(super) fn stats(&self) -> ShardStats {
         let stats = self.shard.stats();
         // Losing this node loses no data, and all data depends on the buckets.
-        let only_bytes = if stats.streams_count > 0 { stats.segments_count * self.segment_bytes } else { 0 };
-        ShardStats { tier_lacks_since_us: None, tier_only_bytes: stats.tier_only_bytes + only_bytes, ..stats }
+        let journal_bytes = if stats.streams_count > 0 { stats.segments_count * self.segment_bytes } else { 0 };
+        ShardStats { tier_pending_since_us: None, tier_only_bytes: stats.tier_only_bytes + journal_bytes, ..stats }
     }
 
     pub(super) fn step(&mut self, now: Now, event: Event) {
@@ -186,21 +192,21 @@ impl Life {
     }
 
     /// Delivers all completions to the shard, and fires its timer if that is due.
-    pub(super) fn hear(&mut self, now: Now) {
-        while let Some(heard) = self.heard.pop() {
-            match heard {
-                Ok(Heard::Event(event)) => {
+    pub(super) fn deliver_completions(&mut self, now: Now) {
+        while let Some(completion) = self.completions.pop() {
+            match completion {
+                Ok(RunnerCompletion::Event(event)) => {
                     self.is_ready |= matches!(event, Event::ExtentDurable { .. });
                     self.step(now, event);
                 }
-                Ok(Heard::Confirmed) => self.said.push(Said::Confirmed),
-                Err(why) => drop(self.failed.get_or_insert(why)),
+                Ok(RunnerCompletion::OwnershipConfirmed) => self.outputs.push(RunnerOutput::OwnershipConfirmed),
+                Err(reason) => drop(self.failure.get_or_insert(reason)),
             }
         }
         while let Some(Completion::Event(event)) = self.inbox.completions.pop() {
-            self.table_ended(event);
+            self.on_table_job_done(event);
         }
-        while let Some(event) = self.inbox.tiered.pop() {
+        while let Some(event) = self.inbox.tier_events.pop() {
             self.step(now, event);
         }
         if self.timer_at_us.take_if(|at_us| *at_us <= now.mono_us).is_some() {
@@ -209,44 +215,52 @@ impl Life {
     }
 
     /// Ends the burst and executes all effects. Returns the outputs, and an error if the runner must be closed.
-    pub(super) fn end_burst(&mut self, now: Now) -> (Vec<Said>, Result<(), String>) {
+    pub(super) fn end_burst(&mut self, now: Now) -> (Vec<RunnerOutput>, Result<(), String>) {
         self.step(now, Event::BurstEnd);
         let mut effects = std::mem::take(&mut self.effects);
         // Stop at the first failure, because the journal must not have gaps.
-        let carried = effects.drain().try_for_each(|effect| self.carry(effect));
+        let executed = effects.drain().try_for_each(|effect| self.execute_effect(effect));
         self.effects = effects;
-        let carried = carried.map_err(|error| format!("I/O error in {}: {error}", self.log().path().display()));
-        (std::mem::take(&mut self.said), self.failed.take().map_or(carried, Err))
+        let executed = executed.map_err(|error| format!("I/O error in {}: {error}", self.log().path().display()));
+        (std::mem::take(&mut self.outputs), self.failure.take().map_or(executed, Err))
     }
 
     /// Checks that this incarnation still owns the journal. The result is [`RunnerOutput::OwnershipConfirmed`] or a
     /// failure.
-    pub(super) fn confirm(&self) {
-        self.keep(Vec::new(), Heard::Confirmed);
+    pub(super) fn check_ownership(&self) {
+        self.commit(Vec::new(), RunnerCompletion::OwnershipConfirmed);
     }
 
-    fn carry(&mut self, effect: Effect) -> io::Result<()> {
+    fn execute_effect(&mut self, effect: Effect) -> io::Result<()> {
         match effect {
-            Effect::Reply { to, reply } => self.said.push(Said::Reply(to, reply)),
-            Effect::SendGroup { message, .. } => self.said.push(Said::Group(message)),
+            Effect::Reply { to, reply } => self.outputs.push(RunnerOutput::Reply(to, reply)),
+            Effect::SendGroup { message, .. } => self.outputs.push(RunnerOutput::Group(message)),
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.for_write(segment);
                 file.file.write_all_at(&bytes, offset)?;
                 let write = FileChange::Write { path: file.path.clone(), offset, bytes };
-                self.keep(vec![write], Heard::Event(Event::ExtentDurable { lsn }));
+                self.commit(vec![write], RunnerCompletion::Event(Event::ExtentDurable { lsn }));
             }
-            Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadFrom::Segment(segment), offset, len),
-            Effect::ReadTable { id, table, offset, len } => self.read(id, ReadFrom::Table(table), offset, len),
-            Effect::Table(job) => self.give_tables(job),
+            Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadSource::Segment(segment), offset, len),
+            Effect::ReadTable { id, table, offset, len } => self.read(id, ReadSource::Table(table), offset, len),
+            Effect::Table(job) => self.submit_table_job(job),
             Effect::Tier(job) => {
-                let (desk, shard) = &self.tier;
-                desk.give(TierOrder::new((*shard, self.throttle.clone()), job, &self.files, Arc::clone(&self.inbox)));
+                let (handle, shard) = &self.tier;
+                handle.submit(TierRequest::new(
+                    (*shard, self.throttle.clone()),
+                    job,
+                    &self.files,
+                    Arc::clone(&self.inbox),
+                ));
             }
-            Effect::Pause => self.tell(Event::Resumed),
+            Effect::Pause => self.queue_event(Event::Resumed),
             Effect::PrepareSegment { segment, recycled, header } => self.prepare(segment, recycled, header)?,
             Effect::Checkpoint(part) => self.write_checkpoint(part)?,
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
-            Effect::Publish(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } | Effect::SendPeer { .. } => {
+            Effect::PublishBasin(_)
+            | Effect::PublishToken(_)
+            | Effect::PublishLeader { .. }
+            | Effect::SendPeer { .. } => {
                 unreachable!("a storage-class shard has no metadata group and no peers")
             }
         }
@@ -257,33 +271,39 @@ impl Life {
         self.files.log()
     }
 
-    fn tell(&self, event: Event) {
-        self.heard.push(Ok(Heard::Event(event)));
+    fn queue_event(&self, event: Event) {
+        self.completions.push(Ok(RunnerCompletion::Event(event)));
     }
 
     /// Commits `changes` to the journal, and delivers `then` when they are durable.
-    fn keep(&self, changes: Vec<FileChange>, then: Heard) {
-        let telling = Telling { heard: Arc::clone(&self.heard), inbox: Arc::clone(&self.inbox), what: None };
-        self.journal.change(changes, Box::new(move |kept| telling.tell(kept.map(|()| then))));
+    fn commit(&self, changes: Vec<FileChange>, then: RunnerCompletion) {
+        let guard = CompletionGuard {
+            completions: Arc::clone(&self.completions),
+            inbox: Arc::clone(&self.inbox),
+            result: None,
+        };
+        self.journal.commit(changes, Box::new(move |committed| guard.complete(committed.map(|()| then))));
     }
 
     /// Reads synchronously, because the data is usually in the page cache.
-    fn read(&mut self, id: LogReadId, from: ReadFrom, offset: u64, len: u32) {
+    fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
         match self.files.for_read(from).map(|file| LogRead::new(id, file, offset, len).perform()) {
-            Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(why)), .. })) => {
+            Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })) => {
                 // Close the runner. The next incarnation restores the file from the buckets.
-                self.heard.push(Err(why));
+                self.completions.push(Err(reason));
             }
-            Ok(Completion::Event(event)) => self.tell(event),
-            Ok(Completion::Ready(..) | Completion::Fatal(_)) => unreachable!("a read completes with an event"),
-            Err(error) => self.tell(Event::LogRead { id, result: Err(ReadFailure::NotNow(error.to_string())) }),
+            Ok(Completion::Event(event)) => self.queue_event(event),
+            Ok(Completion::SegmentReady(..) | Completion::Fatal(_)) => unreachable!("a read completes with an event"),
+            Err(error) => {
+                self.queue_event(Event::LogRead { id, result: Err(ReadFailure::Transient(error.to_string())) })
+            }
         }
     }
 
     fn prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: Bytes) -> io::Result<()> {
         let mut changes = Vec::new();
         if let Some(recycled) = recycled {
-            self.files.forget(ReadFrom::Segment(recycled));
+            self.files.evict(ReadSource::Segment(recycled));
             fs::remove_file(self.log().segment(recycled))?;
             changes.push(FileChange::Remove(self.log().segment(recycled)));
         }
@@ -291,8 +311,8 @@ impl Life {
         let file = allocate(&path, self.segment_bytes)?;
         file.write_all_at(&header, 0)?;
         self.files.add(segment, SegmentFile { file, path: path.clone() });
-        changes.push(FileChange::Make { path, bytes: self.segment_bytes, head: header });
-        self.keep(changes, Heard::Event(Event::SegmentReady { segment }));
+        changes.push(FileChange::Create { path, bytes: self.segment_bytes, head: header });
+        self.commit(changes, RunnerCompletion::Event(Event::SegmentReady { segment }));
         Ok(())
     }
 
@@ -300,41 +320,43 @@ impl Life {
     fn write_checkpoint(&mut self, part: CheckpointPart) -> io::Result<()> {
         let path = self.log().checkpoint(CheckpointCopy::First);
         match part {
-            CheckpointPart::Begin => self.checkpoint = Some(make_file(&path)?),
-            CheckpointPart::Bytes(bytes) => self.checkpoint.as_ref().expect("the checkpoint has been started").write_all(&bytes)?,
+            CheckpointPart::Begin => self.checkpoint = Some(create_private_file(&path)?),
+            CheckpointPart::Bytes(bytes) => {
+                self.checkpoint.as_ref().expect("the checkpoint has been started").write_all(&bytes)?
+            }
             CheckpointPart::Commit => {
                 self.checkpoint = None;
-                self.keep(vec![FileChange::Put(path)], Heard::Event(Event::CheckpointWritten));
+                self.commit(vec![FileChange::Put(path)], RunnerCompletion::Event(Event::CheckpointWritten));
                 return Ok(());
             }
         }
-        self.tell(Event::CheckpointWritten);
+        self.queue_event(Event::CheckpointWritten);
         Ok(())
     }
 
-    fn give_tables(&mut self, job: TableJob) {
+    fn submit_table_job(&mut self, job: TableJob) {
         self.table_changes = match &job {
-            TableJob::List(_) => vec![FileChange::Put(self.log().tables())],
+            TableJob::ReplaceList(_) => vec![FileChange::Put(self.log().tables())],
             TableJob::Remove(tables) => {
-                tables.iter().for_each(|table| self.files.forget(ReadFrom::Table(*table)));
+                tables.iter().for_each(|table| self.files.evict(ReadSource::Table(*table)));
                 tables.iter().map(|table| FileChange::Remove(self.log().table(*table))).collect()
             }
-            TableJob::Rows(_) | TableJob::Build(_) | TableJob::Merge(_) | TableJob::Forget => Vec::new(),
+            TableJob::AddRows(_) | TableJob::Build(_) | TableJob::Merge(_) | TableJob::DiscardRows => Vec::new(),
         };
-        self.tables.give(job);
+        self.tables.submit(job);
     }
 
-    fn table_ended(&mut self, event: Event) {
+    fn on_table_job_done(&mut self, event: Event) {
         let mut changes = std::mem::take(&mut self.table_changes);
         if let Event::TableDone(TableDone::Built(Some(table))) = &event {
             changes.push(FileChange::Put(self.log().table(table.info().id)));
         }
         if let Event::TableFailed { reason, .. } = event {
-            self.heard.push(Err(reason));
+            self.completions.push(Err(reason));
         } else if changes.is_empty() {
-            self.tell(event);
+            self.queue_event(event);
         } else {
-            self.keep(changes, Heard::Event(event));
+            self.commit(changes, RunnerCompletion::Event(event));
         }
     }
 }
@@ -342,14 +364,14 @@ impl Life {
 /// Opens or creates a segment file and allocates all of its space. On a full tmpfs, accessing a hole in a mapped file
 /// would kill the process.
 fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
-    let file = open_log_file(path, false, For::Making)?;
+    let file = open_log_file(path, false, OpenMode::Create)?;
     fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
     Ok(file)
 }
 
-impl Drop for Life {
+impl Drop for ClassRunner {
     fn drop(&mut self) {
         self.inbox.stop.store(true, Ordering::Release);
-        self.tables.end();
+        self.tables.join();
     }
 }

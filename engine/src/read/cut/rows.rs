@@ -4,21 +4,21 @@
 use std::collections::VecDeque;
 
 use model::StreamId;
-use table::{Block, BlockAt, FileId, Key, Row, Step, Table, Union};
-use tiering::Packing;
+use table::{Block, BlockId, CursorStep, FileId, Key, MergingCursor, Row, Table};
+use tiering::ChunkOptions;
 
-use crate::log::tier::Cut;
+use crate::log::tier::UploadJob;
 
 /// Yields the rows of one chunk of an [`UploadJob`], in key order.
-pub(super) struct Rows<'a, B> {
-    cut: &'a Cut,
-    packing: Packing,
+pub(super) struct ChunkPlanner<'a, B> {
+    job: &'a UploadJob,
+    packing: ChunkOptions,
     /// The merged iterator over the tables, or `None` after the last row.
-    union: Option<Union>,
+    union: Option<MergingCursor>,
     block: B,
-    fetched: Option<(BlockAt, Block)>,
+    fetched: Option<(BlockId, Block)>,
     /// Rows that were read ahead.
-    seen: VecDeque<Row>,
+    lookahead: VecDeque<Row>,
     /// The stream of the last yielded row, and whether that stream is large.
     stream: Option<(StreamId, bool)>,
     /// Total bytes of the frames of all yielded rows.
@@ -27,18 +27,18 @@ pub(super) struct Rows<'a, B> {
     has_more: bool,
 }
 
-impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
+impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B> {
     /// Returns a planner that reads table blocks through `block`.
-    pub(super) fn new(cut: &'a Cut, packing: Packing, block: B) -> Self {
-        let begin = cut.after.unwrap_or(Key { group: cut.group, ..Key::MIN });
-        let union = Some(Union::from(cut.tables.iter().cloned(), &begin));
+    pub(super) fn new(job: &'a UploadJob, packing: ChunkOptions, block: B) -> Self {
+        let begin = job.after.unwrap_or(Key { group: job.group, ..Key::MIN });
+        let union = Some(MergingCursor::starting_at(job.tables.iter().cloned(), &begin));
         Self {
-            cut,
+            job,
             packing,
             union,
             block,
             fetched: None,
-            seen: VecDeque::new(),
+            lookahead: VecDeque::new(),
             stream: None,
             bytes: 0,
             has_more: false,
@@ -57,7 +57,7 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
     }
 
     /// Returns whether the rows belong to a large stream.
-    pub(super) fn are_large(&self) -> bool {
+    pub(super) fn is_large_stream(&self) -> bool {
         self.stream.is_some_and(|(_, is_large)| is_large)
     }
 
@@ -70,7 +70,7 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
         if self.has_more {
             return Ok(None);
         }
-        let Some(row) = self.seen.pop_front().map_or_else(|| self.look(), |row| Ok(Some(row)))? else {
+        let Some(row) = self.lookahead.pop_front().map_or_else(|| self.read_row(), |row| Ok(Some(row)))? else {
             return Ok(None);
         };
         let is_full = self.bytes >= self.packing.chunk_bytes;
@@ -91,40 +91,42 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
     /// Returns whether the stream of `first` is large: it has enough bytes from that row on, or it filled the previous
     /// chunk.
     fn is_large(&mut self, first: &Row) -> Result<bool, String> {
-        assert!(self.seen.is_empty(), "the lookahead never passes the first row of the next stream");
-        if self.cut.after.is_some_and(|after| after.stream == first.key.stream) {
+        assert!(self.lookahead.is_empty(), "the lookahead never passes the first row of the next stream");
+        if self.job.after.is_some_and(|after| after.stream == first.key.stream) {
             return Ok(true);
         }
         let mut bytes = first.frames_bytes as usize;
-        while bytes < self.packing.large_bytes()
-            && let Some(row) = self.look()?
+        while bytes < self.packing.dedicated_chunk_threshold_bytes()
+            && let Some(row) = self.read_row()?
         {
-            self.seen.push_back(row);
+            self.lookahead.push_back(row);
             if row.key.stream != first.key.stream {
                 break;
             }
             bytes += row.frames_bytes as usize;
         }
-        Ok(bytes >= self.packing.large_bytes())
+        Ok(bytes >= self.packing.dedicated_chunk_threshold_bytes())
     }
 
-    fn look(&mut self) -> Result<Option<Row>, String> {
-        let Self { cut, union, block, fetched, .. } = self;
-        let wants = |row: &Row| {
-            let is_behind = cut.after.is_none_or(|after| row.key > after);
-            row.key.group > cut.group
-                || (row.key.group == cut.group && row.place.file == FileId(cut.segment.0) && is_behind)
+    fn read_row(&mut self) -> Result<Option<Row>, String> {
+        let Self { job, union, block, fetched, .. } = self;
+        let is_relevant = |row: &Row| {
+            let is_after_start = job.after.is_none_or(|after| row.key > after);
+            row.key.group > job.group
+                || (row.key.group == job.group && row.location.file == FileId(job.segment.0) && is_after_start)
         };
         while let Some(rows) = union {
-            let has = |at: BlockAt| fetched.as_ref().filter(|(here, _)| *here == at).map(|(_, block)| block.clone());
-            match rows.step(has, wants, &mut LOOKS.clone()) {
-                Step::Need(at) => {
-                    let table = cut.tables.iter().find(|table| table.info().id == at.table);
+            let cached_block = |at: BlockId| {
+                fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
+            };
+            match rows.step(cached_block, is_relevant, &mut ROWS_PER_STEP.clone()) {
+                CursorStep::NeedBlock(at) => {
+                    let table = job.tables.iter().find(|table| table.info().id == at.table);
                     *fetched = Some((at, block(table.expect("the iterator reads only its own tables"), at)?));
                 }
-                Step::Paused => {}
-                Step::Found(row) if row.key.group == cut.group => return Ok(Some(row)),
-                Step::Found(_) | Step::Nothing => *union = None,
+                CursorStep::Paused => {}
+                CursorStep::Found(row) if row.key.group == job.group => return Ok(Some(row)),
+                CursorStep::Found(_) | CursorStep::Done => *union = None,
             }
         }
         Ok(None)
@@ -132,4 +134,4 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
 }
 
 /// Maximum rows that the table iterator examines per step.
-const LOOKS: u32 = 4096;
+const ROWS_PER_STEP: u32 = 4096;

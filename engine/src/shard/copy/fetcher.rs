@@ -10,11 +10,11 @@ use bytes::Bytes;
 use model::{GroupId, Position, StreamId};
 
 use crate::event::ReadLimits;
-use crate::format::extent::prove_from;
+use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::{RANGES_MAX, RecordRange};
 use crate::read::collect::Collector;
-use crate::read::whole::frames_between;
+use crate::read::whole::batches_to_frames;
 use crate::shard::replay::batch_op;
 
 /// Tracks the records that are missing from one page of streams.
@@ -24,14 +24,14 @@ pub(super) struct Fetcher {
     missing: BTreeMap<StreamId, (u64, Position)>,
     /// Streams that are in no outstanding request.
     ready: VecDeque<StreamId>,
-    in_flight: Vec<Request>,
+    in_flight: Vec<RangeRequest>,
     /// The number of requests that may be outstanding. It shrinks when responses are slow, because heartbeats queue
     /// behind them on the same connection.
     window: usize,
 }
 
 #[derive(Debug)]
-struct Request {
+struct RangeRequest {
     /// The start of the first range, which the response repeats.
     first: (StreamId, u64),
     streams: Vec<StreamId>,
@@ -76,7 +76,7 @@ impl Fetcher {
         };
         let ranges: Vec<_> = streams.iter().map(range).collect();
         let first = ranges.first().map(|first| (first.stream, first.from))?;
-        self.in_flight.push(Request { first, streams, sent_us: now_us });
+        self.in_flight.push(RangeRequest { first, streams, sent_us: now_us });
         Some(ranges)
     }
 
@@ -90,11 +90,14 @@ impl Fetcher {
 
     /// Returns the frames of a response that continue their streams, or `None` if the response is corrupt.
     pub(super) fn take_frames(&mut self, group: GroupId, bytes: &Bytes) -> Option<Vec<(FrameHeader, Bytes)>> {
-        let (frames, _) = prove_from(bytes, 0).ok()?;
+        let (frames, _) = verify_frames_from(bytes, 0).ok()?;
         let is_valid = |header: &FrameHeader, payload: &[u8]| {
             // The effects of commands are in the row, so no frame may carry their flag.
-            let is_copy = header.kind == FrameKind::Moved && (header.flags == 0 || header.is_gap());
-            is_copy && header.group == group && header.numbers_count > 0 && batch_op(header, payload, 0).is_some()
+            let is_snapshot_frame = header.kind == FrameKind::Moved && (header.flags == 0 || header.is_gap());
+            is_snapshot_frame
+                && header.group == group
+                && header.numbers_count > 0
+                && batch_op(header, payload, 0).is_some()
         };
         if !frames.iter().all(|(header, payload, _)| is_valid(header, payload)) {
             return None;
@@ -131,7 +134,7 @@ impl Fetcher {
         }
     }
 
-    fn requeue(&mut self, request: Request) {
+    fn requeue(&mut self, request: RangeRequest) {
         request.streams.into_iter().rev().for_each(|stream| self.ready.push_front(stream));
     }
 }
@@ -158,7 +161,7 @@ fn truncate(header: FrameHeader, payload: Bytes, tail: Position) -> Option<(Fram
     collector.offer(&header, &payload).ok()?;
     let collected = collector.finish();
     let end = Position { seq_num: collected.next_seq_num, ..tail };
-    let frames = frames_between((header.group, header.stream), &collected.batches, (from, end))?;
+    let frames = batches_to_frames((header.group, header.stream), &collected.batches, (from, end))?;
     frames.first().map(|(header, runs)| (*header, runs.concat().into()))
 }
 

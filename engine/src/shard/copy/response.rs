@@ -11,8 +11,8 @@ use model::{Failure, GroupId, Position, Rejected};
 
 use crate::event::{ReadBatch, ReadLimits, Reply};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::format::peer::{Copy, RecordRange};
-use crate::read::whole::{frames_between, gaps};
+use crate::format::peer::{RecordRange, SnapshotMessage};
+use crate::read::whole::{batches_to_frames, gap_frames};
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// The kind of request that a response belongs to.
@@ -20,18 +20,18 @@ use crate::stream::index::ENTRY_GAP_S_MAX;
 pub(super) enum RequestKind {
     /// [`Copy::FetchRanges`].
     Ranges,
-    /// [`Copy::WantsPlaces`], which gets the result of a single read.
-    Places,
-    /// [`Copy::WantsRecords`], which gets the result of a single read, and no placeholders.
+    /// [`Copy::FetchRecordsOrPlaceholders`], which gets the result of a single read.
+    Placeholders,
+    /// [`Copy::FetchRecords`], which gets the result of a single read, and no placeholders.
     Records,
 }
 
 /// A response that is being assembled.
 #[derive(Debug)]
-pub(super) struct Response {
+pub(super) struct RecordsResponse {
     pub(super) kind: RequestKind,
     group: GroupId,
-    parts: Vec<Part>,
+    parts: Vec<RangePart>,
     /// Positions of the parts that can take another read.
     ready: VecDeque<usize>,
     reads_count: usize,
@@ -44,7 +44,7 @@ pub(super) struct Response {
 
 /// The part of a response that belongs to one range.
 #[derive(Debug)]
-struct Part {
+struct RangePart {
     range: RecordRange,
     /// Frames for the sequence numbers from the start of the range up to `encoded_to`.
     encoded: Vec<Bytes>,
@@ -55,10 +55,10 @@ struct Part {
     is_unavailable: bool,
 }
 
-impl Response {
+impl RecordsResponse {
     /// Starts a response. `ranges` must not be empty.
     pub(super) fn new(kind: RequestKind, group: GroupId, ranges: Vec<RecordRange>, now_us: u64) -> Self {
-        let part = |range: RecordRange| Part {
+        let part = |range: RecordRange| RangePart {
             range,
             encoded: Vec::new(),
             encoded_to: range.from,
@@ -94,14 +94,14 @@ impl Response {
     pub(super) fn start_read(&mut self) -> Option<(usize, RecordRange, ReadLimits)> {
         let at = self.ready.pop_front()?;
         self.reads_count += 1;
-        let rest = self.rest(at);
+        let rest = self.remaining_range(at);
         let count = (self.kind == RequestKind::Ranges).then(|| rest.end.saturating_sub(rest.from));
         let batches = if self.concurrency() == 1 { BATCHES_MAX } else { 1 };
-        Some((at, rest, ReadLimits { count, batches, by_age: true, ..ReadLimits::default() }))
+        Some((at, rest, ReadLimits { count, batches, split_by_age: true, ..ReadLimits::default() }))
     }
 
     /// Returns the remainder of a part's range.
-    pub(super) fn rest(&self, at: usize) -> RecordRange {
+    pub(super) fn remaining_range(&self, at: usize) -> RecordRange {
         RecordRange { from: self.parts[at].reached.seq_num, ..self.parts[at].range }
     }
 
@@ -130,7 +130,7 @@ impl Response {
         let first = Position { seq_num: first.first_seq_num, timestamp: first.first_timestamp };
         self.add(at, reached, |part| {
             if part.encode(group) {
-                let trimmed = gaps((group, part.range.stream), Position { timestamp: 0, ..part.reached }, first);
+                let trimmed = gap_frames((group, part.range.stream), Position { timestamp: 0, ..part.reached }, first);
                 let headers = trimmed.chain(placeholders.iter().copied());
                 part.encoded.extend(headers.map(|header| Bytes::copy_from_slice(&header.encode())));
                 part.encoded_to = reached.seq_num;
@@ -146,7 +146,7 @@ impl Response {
     }
 
     /// Returns the message and its frames, or `None` if all reads failed transiently.
-    pub(super) fn finish(mut self) -> Option<(Copy, Vec<Bytes>)> {
+    pub(super) fn finish(mut self) -> Option<(SnapshotMessage, Vec<Bytes>)> {
         let first = self.parts.first().map(|part| (part.range.stream, part.range.from))?;
         let (mut frames, mut unavailable) = (Vec::new(), Vec::new());
         for part in &mut self.parts {
@@ -158,14 +158,14 @@ impl Response {
         }
         let has_result = !frames.is_empty() || !unavailable.is_empty();
         let message = match self.kind {
-            RequestKind::Ranges => Copy::Ranges { first, unavailable },
-            RequestKind::Places | RequestKind::Records => Copy::Records(first.0, first.1),
+            RequestKind::Ranges => SnapshotMessage::Ranges { first, unavailable },
+            RequestKind::Placeholders | RequestKind::Records => SnapshotMessage::Records(first.0, first.1),
         };
         has_result.then_some((message, frames))
     }
 
     /// Ends a read that got as far as `reached`. `push` stores the result, and returns its bytes and frames.
-    fn add(&mut self, at: usize, reached: Position, push: impl FnOnce(&mut Part) -> (usize, usize)) {
+    fn add(&mut self, at: usize, reached: Position, push: impl FnOnce(&mut RangePart) -> (usize, usize)) {
         if reached.seq_num <= self.parts[at].reached.seq_num {
             return self.add_unavailable(at);
         }
@@ -197,7 +197,7 @@ impl Response {
     }
 }
 
-impl Part {
+impl RangePart {
     /// Appends batches, and merges small ones: each frame costs the receiver an index entry. Returns the bytes and
     /// frames that were added.
     fn push_batches(&mut self, batches: Vec<ReadBatch>) -> (usize, usize) {
@@ -219,7 +219,8 @@ impl Part {
     /// Turns the batches into frames. Returns false, and marks the rest of the range unavailable, if one is malformed.
     fn encode(&mut self, group: GroupId) -> bool {
         let batches = std::mem::take(&mut self.batches);
-        let Some(frames) = frames_between((group, self.range.stream), &batches, (self.encoded_to, self.reached)) else {
+        let Some(frames) = batches_to_frames((group, self.range.stream), &batches, (self.encoded_to, self.reached))
+        else {
             self.is_unavailable = true;
             return false;
         };

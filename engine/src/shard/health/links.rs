@@ -10,14 +10,14 @@ use replication::ReplicaId;
 
 /// The state of the connections, by peer. Bounded by the cluster's membership.
 #[derive(Debug, Default)]
-pub(crate) struct Links {
-    links: BTreeMap<ReplicaId, Link>,
+pub(crate) struct PeerConnections {
+    links: BTreeMap<ReplicaId, PeerConnection>,
     /// The time of the first poll. Peers have [`TIMEOUT_US`] from then on to send their first message.
     started_us: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Link {
+struct PeerConnection {
     received_us: u64,
     /// The start of the current period without an interruption. A back-off moves it into the future.
     steady_from_us: u64,
@@ -25,14 +25,14 @@ struct Link {
     one_way_until_us: u64,
 }
 
-impl Links {
+impl PeerConnections {
     pub(super) fn start(&mut self, now_us: u64) {
         self.started_us.get_or_insert(now_us);
     }
 
     /// Records a message of any kind from `peer`.
     pub(crate) fn record_message(&mut self, now_us: u64, peer: ReplicaId) {
-        let new = Link { received_us: now_us, steady_from_us: now_us, one_way_until_us: 0 };
+        let new = PeerConnection { received_us: now_us, steady_from_us: now_us, one_way_until_us: 0 };
         let link = self.links.entry(peer).or_insert(new);
         if now_us - link.received_us > SILENCE_US_MAX {
             // The peer may have restarted, which ends any back-off.
@@ -59,7 +59,7 @@ impl Links {
 
     /// Returns whether `peer` can be expected to respond right now.
     pub(crate) fn is_responsive(&self, now_us: u64, peer: ReplicaId) -> bool {
-        let is_recent = |link: &Link| now_us.saturating_sub(link.received_us) <= SILENCE_US_MAX;
+        let is_recent = |link: &PeerConnection| now_us.saturating_sub(link.received_us) <= SILENCE_US_MAX;
         self.links.get(&peer).is_some_and(is_recent) && !self.is_one_way(now_us, peer)
     }
 

@@ -33,8 +33,8 @@ impl Nodes {
         nodes
     }
 
-    fn voters(&self, node: usize) -> Voters {
-        Voters::of(id(node), (0..self.health.len()).map(id).collect())
+    fn voters(&self, node: usize) -> ReplicaConfig {
+        ReplicaConfig::new(id(node), (0..self.health.len()).map(id).collect())
     }
 
     fn cut(&mut self, a: usize, b: usize) {

@@ -4,53 +4,53 @@
 use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
 
-use super::{Came, PendingRead, Waiting};
+use super::{PendingRead, ReadConsumer, ReadInput};
 use crate::event::{Effects, Follow, Now, Reply, ReplyTo};
 use crate::log::Lsn;
 use crate::read::waiters::Waiter;
 use crate::shard::Shard;
-use crate::shard::answer::busy;
-use crate::shard::append::{deleting, not_found};
-use crate::shard::follow::not_leading;
-use crate::shard::group::Ticket;
-use crate::stream::ahead::Outlook;
+use crate::shard::answer::busy_reply;
+use crate::shard::append::{not_found, stream_deleting};
+use crate::shard::follow::not_leader_reply;
+use crate::shard::group::ApplyPoint;
+use crate::stream::ahead::PendingStatus;
 
 impl Shard {
     pub(crate) fn follow(&mut self, now: Now, to: ReplyTo, follow: Follow, effects: &mut Effects) {
         let Follow { target, from_seq_num, limits } = &follow;
-        let place = match self.find(target) {
-            Ok(Some(place)) => place,
-            Ok(None) => return self.fail(to, (not_found(target), Ticket::AT_ONCE), effects),
-            Err(refusal) => return self.fail(to, refusal, effects),
+        let stream_ref = match self.find_stream(target) {
+            Ok(Some(stream_ref)) => stream_ref,
+            Ok(None) => return self.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects),
+            Err(failure) => return self.fail(to, failure, effects),
         };
-        self.attend(now, place);
-        let stream = self.stream(place).agreed;
-        if self.stream(place).outlook() == Outlook::Deleting {
-            return self.fail(to, (deleting(target), Ticket::AT_ONCE), effects);
+        self.mark_active_reader(now, stream_ref);
+        let stream = self.stream(stream_ref).applied;
+        if self.stream(stream_ref).status() == PendingStatus::Deleting {
+            return self.fail(to, (stream_deleting(target), ApplyPoint::IMMEDIATE), effects);
         }
         if *from_seq_num < stream.tail.seq_num {
-            self.peers.barrier.skip_confirmation(to);
+            self.peers.read_index.skip_confirmation(to);
             let read = PendingRead {
                 to,
                 target: target.clone(),
-                next: *from_seq_num,
+                next_seq_num: *from_seq_num,
                 seek: None,
                 limits: *limits,
                 may_follow: true,
-                goes_on: true,
-                piece: (Lsn(0), Lsn(0)),
-                within: 0,
-                at_least: 0,
+                is_continuation: true,
+                range: (Lsn(0), Lsn(0)),
+                entry_seq_num: 0,
+                bytes_min: 0,
                 is_cancelled: false,
-                found: None,
+                table_rows: None,
             };
-            return self.drive(read, Came::Nothing, effects);
+            return self.advance_read(read, ReadInput::Nothing, effects);
         }
         if planted!(self.waiters.len() >= self.config.readers_max, ReadersUnbounded => false) {
             self.stats.rejected_full_total += 1;
-            return effects.reply(to, busy());
+            return effects.reply(to, busy_reply());
         }
-        self.waiters.add((target.group, place.1), Waiter { to, follow });
+        self.waiters.add((target.group, stream_ref.1), Waiter { to, follow });
     }
 
     /// Cancels a follow, whether it is still waiting or its records are already being fetched.
@@ -59,10 +59,10 @@ impl Shard {
             self.waiters.cancel(to);
             self.woken.retain(|waiter| waiter.to != to);
         }
-        self.peers.borrows.cancel(to);
+        self.peers.repair_fetches.cancel(to);
         self.work.add(self.reads.len() as u64);
-        for waiting in self.reads.values_mut() {
-            if let Waiting::Log(read) | Waiting::Block(read, _) | Waiting::Tier(read) = waiting
+        for consumer in self.reads.values_mut() {
+            if let ReadConsumer::Log(read) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read) = consumer
                 && read.to == to
             {
                 read.is_cancelled = true;
@@ -71,7 +71,7 @@ impl Shard {
     }
 
     /// Queues the readers of a stream that has received records.
-    pub(crate) fn wake(&mut self, stream: (GroupId, StreamId)) {
+    pub(crate) fn wake_readers(&mut self, stream: (GroupId, StreamId)) {
         let woken_max = planted!(usize::MAX, FollowerNotWoken => 1);
         self.woken.extend(self.waiters.take(stream).into_iter().take(woken_max));
     }
@@ -81,26 +81,26 @@ impl Shard {
         while self.work.units() < WOKEN_WORK_MAX
             && let Some(Waiter { to, follow }) = self.woken.pop_front()
         {
-            let group = self.state.group(follow.target.group);
-            if group.is_some_and(|at| self.state.groups[at].lead.is_some()) {
+            let group = self.state.group_index(follow.target.group);
+            if group.is_some_and(|at| self.state.groups[at].leader_state.is_some()) {
                 self.follow(now, to, follow, effects);
             } else {
                 self.work.add(1);
-                effects.reply(to, not_leading());
+                effects.reply(to, not_leader_reply());
             }
         }
     }
 
     /// Wakes all readers of a group that this node no longer leads, so that they are redirected. They would miss new
     /// records if this node were partitioned or installed a snapshot.
-    pub(crate) fn send_readers_on(&mut self, group: GroupId) {
+    pub(crate) fn redirect_readers(&mut self, group: GroupId) {
         self.woken.extend(self.waiters.take_group(group));
     }
 
     /// Fails the readers that wait on a stream that is being deleted.
     pub(crate) fn close_readers(&mut self, stream: (GroupId, StreamId), effects: &mut Effects) {
         for Waiter { to, follow } in self.waiters.take(stream) {
-            effects.reply(to, Reply::Failed(deleting(&follow.target)));
+            effects.reply(to, Reply::Failed(stream_deleting(&follow.target)));
         }
     }
 }

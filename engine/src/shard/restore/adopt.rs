@@ -11,12 +11,12 @@ use std::cmp::Reverse;
 
 use model::mutation::Mutation;
 use model::{GroupId, Position, StreamId};
-use table::{Place, Row};
+use table::{FileOffset, Row};
 
 use crate::log::SegmentNo;
-use crate::read::cut::row_of;
+use crate::read::cut::row_for_frame;
 use crate::read::whole;
-use crate::stream::index::{Cold, StreamIndex};
+use crate::stream::index::{ColdSummary, StreamIndex};
 use crate::stream::state::Stream;
 
 /// A row of an intact chunk.
@@ -33,14 +33,14 @@ pub(super) struct Candidate {
 #[derive(Debug)]
 pub(super) struct Losses {
     /// The arrival times (Unix seconds) and the place of each missing chunk.
-    pub(super) chunks: Vec<((u32, u32), Place)>,
+    pub(super) chunks: Vec<((u32, u32), FileOffset)>,
     /// True if the newest catalog is missing or corrupt, so that any chunk may have been listed.
     pub(super) has_lost_catalog: bool,
 }
 
 /// The outcome for one stream.
 #[derive(Debug, Default)]
-pub(super) struct Adopted {
+pub(super) struct AdoptedRows {
     /// The rows of the stream in order, including placeholders for lost records.
     pub(super) rows: Vec<Row>,
     /// The number of lost records.
@@ -50,13 +50,18 @@ pub(super) struct Adopted {
 }
 
 /// Selects the rows of `stream`, and sets its tail and index accordingly.
-pub(super) fn adopt(group: GroupId, stream: &mut Stream, mut candidates: Vec<Candidate>, losses: &Losses) -> Adopted {
+pub(super) fn adopt(
+    group: GroupId,
+    stream: &mut Stream,
+    mut candidates: Vec<Candidate>,
+    losses: &Losses,
+) -> AdoptedRows {
     // Uploads of a restored server that has not written a catalog yet continue from where its restore ended.
     candidates.sort_unstable_by_key(|Candidate { row, restores_count, .. }| {
-        (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), row.place)
+        (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), row.location)
     });
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
-    let (owner, mut adopted) = ((group, stream.id), Adopted::default());
+    let (owner, mut adopted) = ((group, stream.id), AdoptedRows::default());
     let (mut end, mut arrived_s) = (Position { seq_num: stream.trim_point, timestamp: 0 }, 0);
     for Candidate { row, .. } in candidates {
         let first = row.key.first_seq_num;
@@ -66,10 +71,10 @@ pub(super) fn adopt(group: GroupId, stream: &mut Stream, mut candidates: Vec<Can
         if first > end.seq_num {
             let is_loss = first < listed_end || losses.has_lost_catalog;
             let missing = losses.chunk_between(arrived_s, row.arrived_s);
-            if let Some(at) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.place))) {
+            if let Some(at) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
                 adopted.add_lost(owner, (end, first), at);
             } else if Mutation::UploadGapTakenForTrim.is_on() {
-                (stream.trim_point, adopted) = (first, Adopted::default());
+                (stream.trim_point, adopted) = (first, AdoptedRows::default());
             } else {
                 adopted.abandoned.push(row);
                 continue;
@@ -95,7 +100,7 @@ pub(super) fn adopt(group: GroupId, stream: &mut Stream, mut candidates: Vec<Can
 
 impl Losses {
     /// Returns an arrival time and the place of a missing chunk with records from between two times (Unix seconds).
-    fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, Place)> {
+    fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, FileOffset)> {
         let since_s = from_s.min(to_s).saturating_sub(CLOCK_SKEW_S);
         let until_s = from_s.max(to_s).saturating_add(CLOCK_SKEW_S);
         let found = self.chunks.iter().find(|((first_s, last_s), _)| *first_s <= until_s && *last_s >= since_s);
@@ -103,18 +108,23 @@ impl Losses {
     }
 }
 
-impl Adopted {
+impl AdoptedRows {
     /// Adds placeholder rows for lost records. No intact chunk contains these records, so reading them fails.
-    fn add_lost(&mut self, owner: (GroupId, StreamId), (from, to): (Position, u64), (arrived_s, place): (u32, Place)) {
+    fn add_lost(
+        &mut self,
+        owner: (GroupId, StreamId),
+        (from, to): (Position, u64),
+        (arrived_s, place): (u32, FileOffset),
+    ) {
         self.lost_count += to - from.seq_num;
-        let gaps = whole::gaps(owner, from, Position { seq_num: to, ..from });
-        self.rows.extend(gaps.map(|gap| Row { place, arrived_s, ..row_of(&gap) }));
+        let gaps = whole::gap_frames(owner, from, Position { seq_num: to, ..from });
+        self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap) }));
     }
 }
 
 fn index_of(rows: &[Row]) -> StreamIndex {
-    let segments = rows.iter().map(|row| SegmentNo(row.place.file.0));
-    let cold = segments.clone().min().zip(segments.max()).map(|(first, last)| Cold {
+    let segments = rows.iter().map(|row| SegmentNo(row.location.file.0));
+    let cold = segments.clone().min().zip(segments.max()).map(|(first, last)| ColdSummary {
         first,
         last,
         metered_bytes: rows.iter().map(|row| u64::from(row.metered_bytes)).sum(),

@@ -21,7 +21,7 @@ use crate::log::{BLOCK_BYTES, Geometry, SegmentNo};
 use crate::shard::{EXTENT_BYTES_MIN, ShardConfig, segment_header};
 
 /// Builds the start of a log that contains only gap batches.
-pub(super) struct Gaps {
+pub(super) struct GapWriter {
     header: SegmentHeader,
     geometry: Geometry,
     pool: Arc<BufferPool>,
@@ -30,28 +30,28 @@ pub(super) struct Gaps {
     segments: Vec<(SegmentNo, Vec<u8>)>,
 }
 
-impl Gaps {
+impl GapWriter {
     /// Starts a log at `at`, which must be the start of a segment.
     pub(super) fn new(config: &ShardConfig, at: LogEnd) -> Self {
         let (header, geometry) = (segment_header(config), Geometry { segment_bytes: config.segment_bytes });
         let pool = BufferPool::new(EXTENT_BYTES_MIN, 1);
         let mut gaps = Self { header, geometry, pool, at, segments: Vec::new() };
-        gaps.begin(geometry.segment(at.end));
+        gaps.start_segment(geometry.segment(at.end));
         gaps
     }
 
-    fn begin(&mut self, segment: SegmentNo) {
+    fn start_segment(&mut self, segment: SegmentNo) {
         self.segments.push((segment, SegmentHeader { segment, ..self.header }.encode().to_vec()));
     }
 
     /// Writes gaps for the streams of a group, in the entries after `index`.
     pub(super) fn put(&mut self, group: GroupId, (term, index): (u64, u64), gaps: &[(StreamId, Position, Position)]) {
-        for (some, index) in gaps.chunks(GAPS_PER_EXTENT).zip(index + 1..) {
+        for (extent_gaps, index) in gaps.chunks(GAPS_PER_EXTENT).zip(index + 1..) {
             let mut open = OpenExtent::new(&self.pool);
             let mut frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0 };
-            for (stream, first, end) in some {
+            for (stream, first, end) in extent_gaps {
                 let gap = FrameHeader::new(FrameKind::Batch, group).gap(*stream, (*first, *end));
-                open.put_bytes(gap, &[]).cover(&mut frames);
+                open.put_bytes(gap, &[]).add_to_descriptor(&mut frames);
             }
             let entry = EntryPayload { term, index, descriptor: Some(frames) };
             open.put_bytes(FrameHeader::new(FrameKind::Entry, group), &entry.encode());
@@ -63,7 +63,7 @@ impl Gaps {
         let segment = self.geometry.segment(self.at.end);
         if self.at.end.plus(open.extent_bytes() as u64) > self.geometry.end(segment) {
             let next = SegmentNo(segment.0 + 1);
-            self.begin(next);
+            self.start_segment(next);
             self.at.end = self.geometry.start(next);
         }
         let (bytes, log) = open.seal(ExtentHeader::at(self.at, self.at.end, 0));

@@ -7,15 +7,15 @@
 //! The schedule is kept in memory. After a restart, every chunk is checked again after ten minutes.
 
 use model::StreamId;
-use tiering::{Chunk, Slice};
+use tiering::{Chunk, StreamRange};
 
 use crate::event::Now;
 
 /// The live part of a chunk.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct ChunkUsage {
     /// The first live sequence number of each stream that has one. The size of a chunk bounds the length.
-    floors: Vec<(StreamId, u64)>,
+    live_starts: Vec<(StreamId, u64)>,
     /// An estimate that assumes records of equal size within a stream.
     live_bytes: u64,
     live_records: u64,
@@ -33,20 +33,20 @@ pub(super) struct PurgeSchedule {
     rewrite: Option<(u64, u64)>,
 }
 
-impl Usage {
+impl ChunkUsage {
     /// Adds the records of one stream, which are live from `live_from` on, or not at all.
-    pub(super) fn add(&mut self, slice: &Slice, floor: Option<u64>) {
+    pub(super) fn add(&mut self, slice: &StreamRange, live_from: Option<u64>) {
         let all = slice.end_seq_num - slice.first_seq_num;
-        let live = floor.map_or(0, |floor| slice.end_seq_num - floor.max(slice.first_seq_num));
-        self.floors.extend(floor.map(|floor| (slice.stream, floor)));
+        let live = live_from.map_or(0, |live_from| slice.end_seq_num - live_from.max(slice.first_seq_num));
+        self.live_starts.extend(live_from.map(|live_from| (slice.stream, live_from)));
         self.live_bytes += slice.bytes.saturating_mul(live) / all.max(1);
         self.live_records += live;
         self.has_deleted |= live < all;
     }
 
     /// Returns the first live sequence number of each stream, ordered by stream.
-    pub(super) fn into_floors(self) -> Vec<(StreamId, u64)> {
-        self.floors
+    pub(super) fn into_live_starts(self) -> Vec<(StreamId, u64)> {
+        self.live_starts
     }
 }
 
@@ -65,14 +65,14 @@ impl PurgeSchedule {
     }
 
     /// Records the result of a check and schedules the next one. Returns true if the chunk must be rewritten now.
-    pub(super) fn decide_rewrite(&mut self, now: Now, chunk: &Chunk, usage: &Usage) -> bool {
+    pub(super) fn decide_rewrite(&mut self, now: Now, chunk: &Chunk, usage: &ChunkUsage) -> bool {
         self.live_records = usage.live_records;
         self.interval_us = (2 * self.interval_us).min(DAY_US);
         self.check_at_us = now.mono_us + self.interval_us;
         // A partly trimmed batch survives a rewrite, and must not cause another one.
         let is_unchanged = self.rewrite.is_some_and(|(_, live_records)| usage.live_records >= live_records);
         // A chunk without live records is dropped as a whole.
-        if !usage.has_deleted || is_unchanged || usage.floors.is_empty() {
+        if !usage.has_deleted || is_unchanged || usage.live_starts.is_empty() {
             return false;
         }
         let age_us = match self.rewrite {

@@ -8,43 +8,46 @@ use std::collections::BTreeMap;
 
 use crate::event::{Effects, Now};
 use crate::shard::group::Group;
-use crate::shard::tier::Work;
+use crate::shard::tier::UploadState;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
 impl Shard {
     /// Records, for each idle group that this node leads, that the tier has all of its records.
-    pub(super) fn tell_resting(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn poll_idle_groups(&mut self, now: Now, effects: &mut Effects) {
         let Self { tier, tables, state, .. } = self;
-        let is_left = |current: u64| tables.left().0 + 1 >= current;
+        let is_indexed_before = |current: u64| tables.indexed_through().0 + 1 >= current;
         // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
-        let has_rest = tier.filling.1.is_none() && self.space.current().is_some_and(|current| is_left(current.0));
-        let rests = |at: &usize| has_rest && rests(&state.groups[*at], *at, tables.left().0, &tier.works);
-        let mut resting = (0..state.groups.len()).filter(rests).peekable();
-        if self.config.voters.is_sole() || resting.peek().is_none() {
-            tier.rest_us = None;
+        let is_log_idle =
+            tier.filling.1.is_none() && self.space.current().is_some_and(|current| is_indexed_before(current.0));
+        let is_idle = |at: &usize| {
+            is_log_idle && needs_idle_entry(&state.groups[*at], *at, tables.indexed_through().0, &tier.uploads)
+        };
+        let mut idle_groups = (0..state.groups.len()).filter(is_idle).peekable();
+        if self.config.voters.is_single_node() || idle_groups.peek().is_none() {
+            tier.idle_check_us = None;
             return;
         }
-        if now.mono_us < *tier.rest_us.get_or_insert(now.mono_us + self.config.tier_flush_us) {
+        if now.mono_us < *tier.idle_check_us.get_or_insert(now.mono_us + self.config.tier_flush_us) {
             return;
         }
-        tier.rest_us = None;
-        let resting = resting.collect();
-        self.tell_whole(now, resting, effects);
+        tier.idle_check_us = None;
+        let idle_groups = idle_groups.collect();
+        self.mark_fully_tiered(now, idle_groups, effects);
     }
 
     /// Gives each group an entry stating that the tier is complete up to that same entry. No record may join the entry,
     /// so it is sealed immediately or withdrawn.
-    fn tell_whole(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
+    fn mark_fully_tiered(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
         groups.retain(|at| {
-            let has_room =
-                self.writer.has_slot() && self.writer.has_room_for(CONTROL_BYTES_MAX) && self.stage.has_room();
+            let has_capacity =
+                self.writer.has_slot() && self.writer.has_space_for(CONTROL_BYTES_MAX) && self.stage.has_capacity();
             let (applied_index, up_to) = (self.state.groups[*at].applied_index, self.state.groups[*at].next_index());
-            let is_told = has_room && up_to == applied_index + 1 && !self.stage.has_part(*at);
-            if is_told {
-                self.stage_control(*at, ControlOp::ChangeChunks { put: None, up_to, gone: Vec::new() }, None);
+            let is_staged = has_capacity && up_to == applied_index + 1 && !self.stage.has_part(*at);
+            if is_staged {
+                self.stage_control(*at, ControlOp::ChangeChunks { put: None, up_to, removed: Vec::new() }, None);
             }
-            is_told
+            is_staged
         });
         if !groups.is_empty() && !self.seal(now, effects) {
             groups.into_iter().for_each(|at| drop(self.stage.withdraw(at)));
@@ -54,8 +57,8 @@ impl Shard {
 
 /// Returns true if all records of a group that this node leads are in the tier, but its tiered index does not show that
 /// yet.
-fn rests(group: &Group, at: usize, left: u64, works: &BTreeMap<usize, Work>) -> bool {
-    let is_sure = group.applied_term == group.replica.term() && group.is_exact();
-    let is_stored = group.lead.as_ref().is_some_and(|lead| lead.stored_to.0 >= left);
-    is_sure && is_stored && !works.contains_key(&at) && group.applied_index > group.agreed.tiered.up_to
+fn needs_idle_entry(group: &Group, at: usize, indexed_through: u64, uploads: &BTreeMap<usize, UploadState>) -> bool {
+    let is_ready = group.applied_term == group.replica.term() && group.is_exact();
+    let is_stored = group.leader_state.as_ref().is_some_and(|lead| lead.uploaded_through.0 >= indexed_through);
+    is_ready && is_stored && !uploads.contains_key(&at) && group.applied_index > group.applied.tiered.up_to
 }

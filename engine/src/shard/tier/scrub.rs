@@ -22,7 +22,8 @@ pub(super) struct Scrub {
 impl Shard {
     /// Starts or continues a scrub if one is due.
     pub(super) fn scrub_journal(&mut self, now: Now, effects: &mut Effects) {
-        if self.config.class().is_none() || now.mono_us < *self.tier.scrub.at_us.get_or_insert(now.mono_us + PERIOD_US)
+        if self.config.class_group().is_none()
+            || now.mono_us < *self.tier.scrub.at_us.get_or_insert(now.mono_us + PERIOD_US)
         {
             return;
         }
@@ -31,7 +32,7 @@ impl Shard {
             None if self.tier.scrub.records_total == Some(self.stats.records_total) => true,
             None => {
                 let current = self.space.current().filter(|_| self.space.has_ready() && self.writer.may_seal());
-                if current.is_some() && self.leave_segment(now, effects) {
+                if current.is_some() && self.close_segment(now, effects) {
                     let scrub = &mut self.tier.scrub;
                     (scrub.last_segment, scrub.records_total) = (current, Some(self.stats.records_total));
                 }
@@ -48,16 +49,16 @@ impl Shard {
         if self.space.oldest().is_none_or(|oldest| oldest > last) {
             return true;
         }
-        if self.tier.through < last {
+        if self.tier.uploaded_through < last {
             return false;
         }
-        while let Some(next) = self.space.next_in_use(self.tier.let_go_to).filter(|next| *next <= last)
-            && self.space.let_go(next)
+        while let Some(next) = self.space.next_in_use(self.tier.evicted_through).filter(|next| *next <= last)
+            && self.space.evict(next)
         {
-            self.tier.let_go_to = next;
+            self.tier.evicted_through = next;
         }
         self.space.recycle_through(last);
-        if self.space.waits_for_checkpoint() && !self.checkpoint.is_being_made() {
+        if self.space.waits_for_checkpoint() && !self.checkpoint.is_in_progress() {
             self.begin_checkpoint(effects);
         }
         false

@@ -7,16 +7,16 @@ use std::cell::Cell;
 
 /// Waiting bytes by progress stamp, in units of `UNIT_BYTES`.
 #[derive(Default)]
-pub(super) struct Ages {
+pub(super) struct StallAges {
     units: [Cell<u32>; BUCKETS_COUNT as usize],
     total: Cell<u32>,
 }
 
 /// The time bucket of a charge's last progress, or `NONE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp(u8);
+pub(super) struct ProgressStamp(u8);
 
-impl Stamp {
+impl ProgressStamp {
     /// The charge does not wait for the client.
     pub(super) const NONE: Self = Self(u8::MAX);
 
@@ -26,15 +26,15 @@ impl Stamp {
     }
 }
 
-impl Ages {
-    pub(super) fn add(&self, stamp: Stamp, bytes: usize) {
+impl StallAges {
+    pub(super) fn add(&self, stamp: ProgressStamp, bytes: usize) {
         if let Some(bucket) = self.units.get(usize::from(stamp.0)) {
             bucket.set(bucket.get() + units(bytes));
             self.total.set(self.total.get() + units(bytes));
         }
     }
 
-    pub(super) fn sub(&self, stamp: Stamp, bytes: usize) {
+    pub(super) fn sub(&self, stamp: ProgressStamp, bytes: usize) {
         if let Some(bucket) = self.units.get(usize::from(stamp.0)) {
             bucket.set(bucket.get() - units(bytes));
             self.total.set(self.total.get() - units(bytes));
@@ -76,23 +76,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_get_older_until_they_move() {
-        let ages = Ages::default();
-        ages.add(Stamp::at(100), 1000);
-        ages.add(Stamp::NONE, 5000);
+    fn bytes_age_until_they_make_progress() {
+        let ages = StallAges::default();
+        ages.add(ProgressStamp::at(100), 1000);
+        ages.add(ProgressStamp::NONE, 5000);
         let older = |now, secs| ages.older_bytes(now, secs);
         assert_eq!((older(100, 0), older(103, 2), older(104, 2)), (0, 0, 1024));
         assert_eq!((older(160, 60), older(162, 60)), (0, 1024));
-        ages.sub(Stamp::at(100), 1000);
-        ages.add(Stamp::at(158), 1000);
+        ages.sub(ProgressStamp::at(100), 1000);
+        ages.add(ProgressStamp::at(158), 1000);
         assert_eq!((older(161, 2), older(162, 2), ages.all_bytes()), (0, 1024, 1024));
-        ages.sub(Stamp::at(158), 1000);
+        ages.sub(ProgressStamp::at(158), 1000);
         assert_eq!(ages.all_bytes(), 0);
     }
 
     #[test]
-    fn no_stamp_of_the_clock_is_none() {
-        assert!((0..1000).all(|now| Stamp::at(now) != Stamp::NONE && u32::from(Stamp::at(now).0) < BUCKETS_COUNT));
-        assert_ne!(Stamp::at(2 * 31), Stamp::at(2 * 32));
+    fn clock_stamps_never_equal_none() {
+        assert!(
+            (0..1000).all(|now| ProgressStamp::at(now) != ProgressStamp::NONE
+                && u32::from(ProgressStamp::at(now).0) < BUCKETS_COUNT)
+        );
+        assert_ne!(ProgressStamp::at(2 * 31), ProgressStamp::at(2 * 32));
     }
 }

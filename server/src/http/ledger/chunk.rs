@@ -6,23 +6,23 @@ use bytes::{Buf, Bytes};
 use super::Charge;
 
 /// A chunk of a response body, with its memory charge.
-pub(crate) struct Chunk {
+pub(crate) struct ResponseChunk {
     bytes: Bytes,
     charge: Option<Charge>,
     /// Bytes written since progress was last recorded.
-    taken: usize,
+    written_bytes: usize,
 }
 
-impl Chunk {
+impl ResponseChunk {
     /// Creates a chunk that stays charged until it is sent. The bytes count as waiting for the client from now on.
     #[must_use]
     pub(crate) fn new(bytes: Bytes, mut charge: Charge) -> Self {
-        charge.moved();
-        Self { bytes, charge: Some(charge), taken: 0 }
+        charge.record_progress();
+        Self { bytes, charge: Some(charge), written_bytes: 0 }
     }
 }
 
-impl Buf for Chunk {
+impl Buf for ResponseChunk {
     fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -33,12 +33,12 @@ impl Buf for Chunk {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        self.taken += count;
-        if self.taken >= PROGRESS_BYTES
+        self.written_bytes += count;
+        if self.written_bytes >= PROGRESS_BYTES
             && let Some(charge) = &mut self.charge
         {
-            self.taken = 0;
-            charge.moved();
+            self.written_bytes = 0;
+            charge.record_progress();
         }
     }
 
@@ -48,6 +48,6 @@ impl Buf for Chunk {
 }
 
 /// Approximate memory that h2 uses per unsent chunk, in addition to the data.
-pub(crate) const CHUNK_BYTES: usize = 512;
+pub(crate) const CHUNK_OVERHEAD_BYTES: usize = 512;
 /// Minimum write that counts as progress. Otherwise a client could hold memory forever by reading one byte at a time.
 const PROGRESS_BYTES: usize = 16 << 10;

@@ -7,56 +7,56 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::relief::STILL_SECS;
-use super::{Charge, Fit, Party, Pool, Purpose};
+use super::relief::STALL_SECS;
+use super::{BudgetClient, Charge, Fit, MemoryCategory, MemoryPool};
 
 /// The waiters of one pool.
 #[derive(Default)]
-pub(super) struct Line {
-    waiting: BTreeMap<u64, Waiter>,
-    next_ticket: u64,
+pub(super) struct WaitQueue {
+    waiting: BTreeMap<u64, QueueEntry>,
+    next_number: u64,
     /// The next scan starts at the first waiter with at least this number.
-    at: u64,
+    scan_from: u64,
     /// Bytes reserved for waiters that were woken but have not polled yet.
-    called_bytes: usize,
+    reserved_bytes: usize,
     /// True if the next waiter needs more than is free.
     is_blocked: bool,
 }
 
-pub(super) struct Waiter {
+pub(super) struct QueueEntry {
     waker: Waker,
-    pub(super) party: Rc<Party>,
+    pub(super) budget_client: Rc<BudgetClient>,
     pub(super) bytes: usize,
-    standing: Standing,
+    state: WaiterState,
     /// The second from which this waiter may trigger eviction.
-    pub(super) relief_from: u32,
+    pub(super) evict_from: u32,
 }
 
 /// The state of a queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Waits,
+enum WaiterState {
+    Waiting,
     /// Woken, with its bytes reserved.
-    Called,
+    Woken,
     /// Woken but did not poll, because its client is not reading. Skipped until it polls again.
-    Passed,
+    Skipped,
 }
 
 /// Handle for waiting on a pool. Leaves the queue on drop.
 #[derive(Default)]
-pub(crate) struct Turn {
-    ticket: Option<Ticket>,
+pub(crate) struct MemoryWaiter {
+    slot: Option<WaitSlot>,
     /// Seconds to wait before triggering eviction.
-    patience_secs: u32,
+    eviction_delay_secs: u32,
 }
 
-struct Ticket {
-    party: Rc<Party>,
-    pool: Pool,
+struct WaitSlot {
+    budget_client: Rc<BudgetClient>,
+    pool: MemoryPool,
     number: u64,
 }
 
-impl Line {
+impl WaitQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -68,128 +68,138 @@ impl Line {
 
     /// Reserves up to `free` bytes for the next waiters and returns their wakers. Scans a bounded number of entries,
     /// and resumes there on the next call.
-    pub(super) fn call(&mut self, free: usize, mut fit: impl FnMut(&Waiter, usize) -> Fit) -> Vec<Waker> {
-        let mut called = Vec::new();
-        let mut free = free.saturating_sub(self.called_bytes);
+    pub(super) fn wake_next(&mut self, free: usize, mut fit: impl FnMut(&QueueEntry, usize) -> Fit) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        let mut free = free.saturating_sub(self.reserved_bytes);
         self.is_blocked = false;
-        for _ in 0..self.waiting.len().min(LOOKED_AT_MAX) {
-            let Some((&number, waiter)) = first_from(&mut self.waiting, self.at) else { break };
-            if waiter.standing == Standing::Waits {
+        for _ in 0..self.waiting.len().min(SCAN_WAITERS_MAX) {
+            let Some((&number, waiter)) = first_from(&mut self.waiting, self.scan_from) else { break };
+            if waiter.state == WaiterState::Waiting {
                 match fit(waiter, free) {
                     Fit::Yes => {
-                        waiter.standing = Standing::Called;
-                        self.called_bytes += waiter.bytes;
+                        waiter.state = WaiterState::Woken;
+                        self.reserved_bytes += waiter.bytes;
                         free = free.saturating_sub(waiter.bytes);
-                        called.push(waiter.waker.clone());
+                        wakers.push(waiter.waker.clone());
                     }
-                    Fit::NoRoom => {
-                        self.at = number;
+                    Fit::PoolFull => {
+                        self.scan_from = number;
                         self.is_blocked = true;
                         break;
                     }
                     Fit::OverShare { .. } => {}
                 }
             }
-            self.at = number + 1;
+            self.scan_from = number + 1;
         }
-        called
+        wakers
     }
 
-    fn enter(&mut self, party: &Rc<Party>, bytes: usize, waker: Waker, relief_from: u32) -> u64 {
-        let number = self.next_ticket;
-        self.next_ticket += 1;
-        let (party, standing) = (Rc::clone(party), Standing::Waits);
-        self.waiting.insert(number, Waiter { waker, party, bytes, standing, relief_from });
+    fn push(&mut self, budget_client: &Rc<BudgetClient>, bytes: usize, waker: Waker, evict_from: u32) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        let (budget_client, state) = (Rc::clone(budget_client), WaiterState::Waiting);
+        self.waiting.insert(number, QueueEntry { waker, budget_client, bytes, state, evict_from });
         number
     }
 
     /// Puts a waiter back into the waiting state after a poll that got no memory.
-    fn stay(&mut self, number: u64, bytes: usize, waker: &Waker) {
+    fn requeue(&mut self, number: u64, bytes: usize, waker: &Waker) {
         let waiter = self.waiting.get_mut(&number).expect("a slot refers to a queued waiter");
         waiter.waker.clone_from(waker);
-        let asked_bytes = std::mem::replace(&mut waiter.bytes, bytes);
-        if std::mem::replace(&mut waiter.standing, Standing::Waits) == Standing::Called {
-            self.called_bytes -= asked_bytes;
+        let previous_bytes = std::mem::replace(&mut waiter.bytes, bytes);
+        if std::mem::replace(&mut waiter.state, WaiterState::Waiting) == WaiterState::Woken {
+            self.reserved_bytes -= previous_bytes;
         }
-        self.at = self.at.min(number);
+        self.scan_from = self.scan_from.min(number);
     }
 
-    fn leave(&mut self, number: u64) {
+    fn remove(&mut self, number: u64) {
         let waiter = self.waiting.remove(&number).expect("a slot refers to a queued waiter");
-        if waiter.standing == Standing::Called {
-            self.called_bytes -= waiter.bytes;
+        if waiter.state == WaiterState::Woken {
+            self.reserved_bytes -= waiter.bytes;
         }
         self.is_blocked &= !self.waiting.is_empty();
     }
 
     /// Cancels the reservations of waiters that were woken but have not polled.
-    pub(super) fn pass_over(&mut self) {
-        for waiter in self.waiting.values_mut().filter(|waiter| waiter.standing == Standing::Called) {
-            waiter.standing = Standing::Passed;
+    pub(super) fn expire_reservations(&mut self) {
+        for waiter in self.waiting.values_mut().filter(|waiter| waiter.state == WaiterState::Woken) {
+            waiter.state = WaiterState::Skipped;
         }
-        self.called_bytes = 0;
+        self.reserved_bytes = 0;
     }
 }
 
-fn first_from(waiting: &mut BTreeMap<u64, Waiter>, at: u64) -> Option<(&u64, &mut Waiter)> {
-    let from = if waiting.range(at..).next().is_some() { at } else { 0 };
+fn first_from(waiting: &mut BTreeMap<u64, QueueEntry>, scan_from: u64) -> Option<(&u64, &mut QueueEntry)> {
+    let from = if waiting.range(scan_from..).next().is_some() { scan_from } else { 0 };
     waiting.range_mut(from..).next()
 }
 
-impl Turn {
+impl MemoryWaiter {
     /// Creates a waiter for non-urgent work. It triggers eviction only after waiting as long as a client may stall.
-    pub(crate) fn patient() -> Self {
-        Self { ticket: None, patience_secs: STILL_SECS }
+    pub(crate) fn with_delayed_eviction() -> Self {
+        Self { slot: None, eviction_delay_secs: STALL_SECS }
     }
 
     /// Polls for a charge of `bytes`.
-    pub(crate) fn poll(&mut self, party: &Rc<Party>, purpose: Purpose, bytes: usize, cx: &Context<'_>) -> Poll<Charge> {
-        let pool = purpose.pool();
-        let level = party.ledger.at(pool);
-        let now = party.ledger.seconds();
-        let (may_go_first, relief_from) = match &self.ticket {
-            Some(ticket) => {
-                let line = level.line.borrow();
-                let waiter = line.waiting.get(&ticket.number).expect("a slot refers to a queued waiter");
-                (waiter.standing == Standing::Called, waiter.relief_from)
+    pub(crate) fn poll(
+        &mut self,
+        budget_client: &Rc<BudgetClient>,
+        category: MemoryCategory,
+        bytes: usize,
+        cx: &Context<'_>,
+    ) -> Poll<Charge> {
+        let pool = category.pool();
+        let pool_state = budget_client.budget.pool_state(pool);
+        let now = budget_client.budget.seconds();
+        let (is_eligible, evict_from) = match &self.slot {
+            Some(slot) => {
+                let queue = pool_state.wait_queue.borrow();
+                let waiter = queue.waiting.get(&slot.number).expect("a slot refers to a queued waiter");
+                (waiter.state == WaiterState::Woken, waiter.evict_from)
             }
-            None => (bytes <= super::SMALL_BYTES || !level.line.borrow().is_blocked, now + self.patience_secs),
+            None => (
+                bytes <= super::SMALL_BYTES || !pool_state.wait_queue.borrow().is_blocked,
+                now + self.eviction_delay_secs,
+            ),
         };
-        let fit = party.fit(pool, bytes);
-        if may_go_first && fit == Fit::Yes {
-            let charge = party.take(purpose, bytes);
+        let fit = budget_client.fit(pool, bytes);
+        if is_eligible && fit == Fit::Yes {
+            let charge = budget_client.force_charge(category, bytes);
             self.leave();
             return Poll::Ready(charge);
         }
-        if fit.wants_relief() && relief_from <= now {
-            party.ledger.press(pool);
+        if fit.needs_eviction() && evict_from <= now {
+            budget_client.budget.request_eviction(pool);
         }
-        match &self.ticket {
-            Some(ticket) => level.line.borrow_mut().stay(ticket.number, bytes, cx.waker()),
+        match &self.slot {
+            Some(slot) => pool_state.wait_queue.borrow_mut().requeue(slot.number, bytes, cx.waker()),
             None => {
-                let number = level.line.borrow_mut().enter(party, bytes, cx.waker().clone(), relief_from);
-                self.ticket = Some(Ticket { party: Rc::clone(party), pool, number });
+                let number =
+                    pool_state.wait_queue.borrow_mut().push(budget_client, bytes, cx.waker().clone(), evict_from);
+                self.slot = Some(WaitSlot { budget_client: Rc::clone(budget_client), pool, number });
             }
         }
         // Rescan: this waiter may fit now, or may be the one that blocks the queue.
-        party.ledger.call(pool);
+        budget_client.budget.wake_waiters(pool);
         Poll::Pending
     }
 
     /// Leaves the queue.
     pub(crate) fn leave(&mut self) {
-        if let Some(Ticket { party, pool, number }) = self.ticket.take() {
-            party.ledger.at(pool).line.borrow_mut().leave(number);
-            party.ledger.call(pool);
+        if let Some(WaitSlot { budget_client, pool, number }) = self.slot.take() {
+            budget_client.budget.pool_state(pool).wait_queue.borrow_mut().remove(number);
+            budget_client.budget.wake_waiters(pool);
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for MemoryWaiter {
     fn drop(&mut self) {
         self.leave();
     }
 }
 
 /// Maximum number of waiters that are examined each time memory is released.
-const LOOKED_AT_MAX: usize = 32;
+const SCAN_WAITERS_MAX: usize = 32;
