@@ -219,7 +219,7 @@ pub async fn locate<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: W
         }
         distant_count += usize::from(distance_s > 0);
         if distant_count > DISTANT_CHUNKS_MAX {
-            return Err(Failure::NotNow(format!("{} among the {DISTANT_CHUNKS_MAX} nearest in time", lost(wanted))));
+            return Err(Failure::Lost(format!("{} among the {DISTANT_CHUNKS_MAX} nearest in time", lost(wanted))));
         }
         match locate_in(source, chunk, wanted).await {
             Ok(Some(located)) => return Ok(located),
@@ -380,8 +380,8 @@ pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) 
     format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
 }
 
-/// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails as
-/// retriable, because an incomplete search does not prove that the record is lost.
+/// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails
+/// permanently, because a retry would search the same chunks.
 const DISTANT_CHUNKS_MAX: usize = 512;
 /// The folder of catalogs and notes.
 pub(crate) const CATALOGS: &str = "catalog";

@@ -200,10 +200,10 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn search_for_a_missing_record_is_bounded_and_does_not_report_a_loss() {
+async fn search_for_a_missing_record_is_bounded_and_fails_permanently() {
     let (weather, shelf) = shelf_of_small_chunks(std::iter::repeat_n(StreamId(2), 600)).await;
     let read = shelf.read(Wanted { arrived_s: 300, ..Wanted::one(GROUP, STREAM, 0) }, |_| Some(())).await;
-    assert!(matches!(read, Err(Failure::NotNow(_))), "{read:?}");
+    assert!(matches!(read, Err(Failure::Lost(_))), "{read:?}");
     assert_eq!(weather.reads_count(), 1 + 512);
 }
 
