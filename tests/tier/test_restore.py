@@ -275,9 +275,9 @@ def listed_tails(lab):
 
 @pytest.mark.full
 @pytest.mark.timeout(0)
-def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab):
-    """`RESTORE_ROUNDS` sets the number of rounds. Each continues on the server that the previous one restored."""
-    rounds_count, rounds_per_bucket, unfinished_count = int(os.environ.get("RESTORE_ROUNDS", "3")), 3, 0
+def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab, rounds):
+    """Each round continues on the server that the previous one restored."""
+    rounds_count, rounds_per_bucket, unfinished_count = rounds(default=3, full=6), 3, 0
     generator = random.Random()
 
     def delay(request):
