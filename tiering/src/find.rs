@@ -246,7 +246,7 @@ pub async fn locate<S: ChunkSource + Sync>(
         }
         distant_count += usize::from(distance_s > 0);
         if distant_count > DISTANT_CHUNKS_MAX {
-            return Err(TierError::Unavailable(format!(
+            return Err(TierError::Lost(format!(
                 "{} (searched only the {DISTANT_CHUNKS_MAX} chunks nearest in time)",
                 record_not_found(query)
             )));
@@ -419,8 +419,8 @@ pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) 
     format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
 }
 
-/// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails as
-/// retryable, because an incomplete search does not establish that the record is lost.
+/// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails
+/// permanently, because a retry would search the same chunks.
 const DISTANT_CHUNKS_MAX: usize = 512;
 /// The folder of catalogs and notes.
 pub(crate) const CATALOGS: &str = "catalog";

@@ -208,11 +208,11 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn search_for_a_missing_record_is_bounded_and_does_not_report_a_loss() {
+async fn search_for_a_missing_record_is_bounded_and_fails_permanently() {
     let (store, cache) = cache_with_small_chunks(std::iter::repeat_n(StreamId(2), 600)).await;
     let read =
         cache.read(TierQuery { arrived_s: 300, ..TierQuery::single_record(GROUP, STREAM, 0) }, |_| Some(())).await;
-    assert!(matches!(read, Err(TierError::Unavailable(_))), "{read:?}");
+    assert!(matches!(read, Err(TierError::Lost(_))), "{read:?}");
     assert_eq!(store.reads_count(), 1 + 512);
 }
 
