@@ -1,27 +1,27 @@
 //! JSON request and response bodies (docs/reference/s2-compatibility.md).
 
-mod ahead;
 mod append;
 mod config;
-mod first;
+mod legacy_append;
 mod location;
 mod object;
 mod patch;
+mod precheck;
 mod read;
 mod request;
 mod resource;
-mod resources;
+mod resource_spec;
 mod strict;
 mod time;
 mod token;
 
-pub use ahead::decompress_input;
 pub use append::append_input;
 pub use config::{basin_config, resolved_stream_config, stream_config, stream_config_header};
-pub use first::{legacy_append_ack, legacy_append_input};
+pub use legacy_append::{legacy_append_ack, legacy_append_input};
 pub use location::{LocationInfo, is_location, location_info, location_list, parse_location};
 pub use object::Object;
 pub use patch::{parse_basin_reconfiguration, parse_stream_reconfiguration};
+pub use precheck::decompress_input;
 pub use read::{append_ack, read_batch, tail_response};
 pub(crate) use read::{corrupt_records, put_read_batch, read_batch_bytes};
 pub use request::{
@@ -29,13 +29,11 @@ pub use request::{
     parse_ensure_stream,
 };
 pub use resource::{BasinInfo, StreamInfo, basin_info, basin_list, cipher_name, stream_info, stream_list};
-pub use resources::{BasinResource, ResourceSpec, ResourceSpecError, StreamResource, parse_resources};
-
-pub use time::rfc3339;
-pub use token::{IssueAccessToken, access_token_list, issued_access_token, parse_issue_access_token};
-
+pub use resource_spec::{BasinResource, ResourceSpec, ResourceSpecError, StreamResource, parse_resources};
 use schemars::SchemaGenerator;
 use serde_json::Value;
+pub use time::rfc3339;
+pub use token::{IssueAccessToken, access_token_list, issued_access_token, parse_issue_access_token};
 
 use crate::status::{ApiError, Code};
 
@@ -55,8 +53,8 @@ pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
 pub(crate) fn response_schemas() -> Vec<(&'static str, Value)> {
     let mut schemas = vec![
         ("AppendInput", append::input_schema()),
-        ("FirstFormInput", first::input_schema()),
-        ("FirstFormAck", first::ack_schema()),
+        ("FirstFormInput", legacy_append::input_schema()),
+        ("FirstFormAck", legacy_append::ack_schema()),
         ("LocationInfo", location::response_schema()),
     ];
     schemas.extend(config::response_schemas());

@@ -4,27 +4,26 @@
 //! The crate is pure: it has no I/O, clock, randomness or async code. Any input yields a value or an [`ApiError`],
 //! never a panic, and all decoded data is bounded by `model::limits`.
 
-mod components;
 pub mod compression;
-mod cut;
 pub mod grpc;
 pub mod json;
+mod json_writer;
+mod length_prefix;
 pub mod negotiate;
+mod openapi_schemas;
 pub mod proto;
 pub mod query;
 pub mod s2s;
 pub mod schema;
 pub mod sse;
 pub mod status;
-mod text;
 pub mod usage;
 
-use model::{FencingToken, Position};
-
-pub use components::components;
 pub use compression::Compression;
+pub use json_writer::Format;
+use model::{FencingToken, Position};
+pub use openapi_schemas::components;
 pub use status::{ApiError, Code};
-pub use text::Format;
 
 /// The preconditions of an append.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

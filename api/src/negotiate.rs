@@ -3,8 +3,8 @@
 //! Only the first media type of a list is considered. A value that cannot be parsed is treated as absent.
 
 use crate::compression::{COMPRESSED_BYTES_MIN, Compression};
+use crate::json_writer::Format;
 use crate::status::{ApiError, Code};
-use crate::text::Format;
 
 /// The encoding of a unary request or response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

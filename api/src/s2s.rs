@@ -13,11 +13,10 @@ use bytes::Bytes;
 use model::Batch;
 use model::limits::FRAME_PAYLOAD_BYTES_MAX;
 
-use crate::AppendConditions;
 use crate::compression::{Compression, Decompressor};
-use crate::cut::FrameSplitter;
-use crate::proto;
+use crate::length_prefix::FrameSplitter;
 use crate::status::{ApiError, Code, ErrorBody};
+use crate::{AppendConditions, proto};
 
 /// A received frame, after decompression.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! Tests of s2s framing with arbitrary chunk boundaries, and against byte-exact samples of the protocol.
 
+use model::Position;
 use proptest::prelude::*;
 
 use super::*;
 use crate::AppendAck;
 use crate::compression::Compressor;
-use model::Position;
 
 fn regular(payload: &[u8], compression: Compression, reconnect_advised: bool) -> (Vec<u8>, Frame) {
     let mut compressor = Compressor::new(compression);

@@ -4,9 +4,9 @@ use model::stored::StoredRecords;
 use model::{Failure, Position};
 
 use crate::json::{corrupt_records, put_read_batch, read_batch_bytes};
+use crate::json_writer::{Format, JsonWriter};
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::{ApiError, Code};
-use crate::text::{Format, JsonWriter};
 
 /// The `id` of a batch event: the progress of the read, accumulated across resumptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -3,11 +3,10 @@
 //! Each code has a fixed HTTP status, because S2's clients recognize a code only together with that status.
 
 use model::{Failure, FencingToken, Position, Rejected, Unavailable};
-
 use serde_json::{Value, json};
 
+use crate::json_writer::JsonWriter;
 use crate::schema::{self, object};
-use crate::text::JsonWriter;
 
 /// Generates `Code` and its metadata from one table. Each doc comment must be a single line, and is also the OpenAPI
 /// description.

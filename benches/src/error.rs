@@ -1,7 +1,6 @@
 //! Client errors. The report groups failures by message, so messages must not identify individual requests.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use api::ApiError;
 

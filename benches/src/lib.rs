@@ -10,11 +10,10 @@
 //! `millrace verify` also uses this crate's HTTP/1.1 client.
 
 mod args;
+mod baseline;
 mod client;
 mod context;
 mod error;
-mod fleet;
-mod floor;
 mod machine;
 mod null_server;
 mod pace;
@@ -29,6 +28,7 @@ mod settings;
 mod stats;
 mod tls;
 mod unit;
+mod workers;
 
 pub use args::{BenchArgs, Scenario, parse_duration};
 pub use client::Connection;

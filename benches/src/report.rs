@@ -249,7 +249,7 @@ pub(crate) const LEGEND: &str = "ratio = value / baseline. The `better` column a
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::floor::Baseline;
+    use crate::baseline::Baseline;
 
     fn measure(name: &str, value: f64, baseline: f64) -> Measurement {
         Measurement {

@@ -1,16 +1,15 @@
 //! Orchestration of a benchmark run: executes each repetition of each scenario between two baseline measurements, then
 //! prints the report.
 
-use std::fs;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fs, thread};
 
 use crate::args::{BenchArgs, Scenario};
+use crate::baseline::{self, Baseline, BaselineKind, BaselineMeter};
 use crate::client::{self, admin};
 use crate::context::Context;
-use crate::floor::{self, Baseline, BaselineKind, BaselineMeter};
 use crate::machine::Machine;
 use crate::process;
 use crate::progress::{self, ProgressPrinter, RunProgress};
@@ -171,7 +170,7 @@ impl BenchRun {
         let cpu = CpuMeter::start(settings.server_pid);
         let mut measures = scenario.run(&context);
         cpu.read_into(&mut measures);
-        let baseline = floor::average(before, self.measure_baseline(kind, label));
+        let baseline = baseline::average(before, self.measure_baseline(kind, label));
         for measure in measures.iter_mut().filter(|measure| measure.floor.is_none()) {
             measure.floor.clone_from(&baseline);
         }

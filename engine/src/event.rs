@@ -3,25 +3,25 @@
 //! Drivers deliver [`Event`]s and execute [`Effect`]s. Workers send [`Op`]s and receive [`Reply`]s. All of these are
 //! plain data, so the simulator can replace any driver.
 
+mod effect;
 mod reply;
 mod request;
-mod seam;
 
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
+pub use self::effect::{
+    CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
+};
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply};
 pub use self::request::{
     Append, ClassRequest, Follow, LastAdministrator, LeadershipCommand, LeaseRequest, Op, Origin, Read, ReadLimits,
     ReadStart, ReplyTo, Request, SessionId, StreamSpec, Target, UsageScope,
 };
-pub use self::seam::{
-    CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
-};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::peer::PeerMessage;
-pub use crate::log::space::PrepareFailure;
-pub use crate::log::tables::{MergeJob, TableDone, TableJob};
-pub use crate::log::tier::{
+pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
+pub use crate::log::segments::PrepareFailure;
+pub use crate::log::tier_job::{
     BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange, TierDone, TierJob,
     UploadJob, UploadedChunk, VerifiedFrames, WriteThrough,
 };

@@ -15,8 +15,8 @@ pub mod entry;
 pub mod extent;
 pub mod frame;
 pub mod health;
+pub mod lsn;
 pub mod peer;
-pub mod place;
 pub mod segment;
 
 /// The format version that this build writes. It reads all earlier versions. See docs/reference/formats.md for the

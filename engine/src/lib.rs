@@ -6,13 +6,13 @@
 //! Code below `driver` is deterministic, and never blocks, reads a clock or touches a file. Code in `driver` makes no
 //! decisions about streams or the log.
 
-pub mod class;
 pub mod driver;
 pub mod event;
 pub mod format;
 pub mod log;
 pub mod metadata;
+pub mod peer_codec;
 pub mod read;
 pub mod shard;
+pub mod storage_class;
 pub mod stream;
-pub mod wire;

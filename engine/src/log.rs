@@ -3,10 +3,10 @@
 
 pub mod buffer;
 pub mod extent;
+pub mod index_job;
 pub mod recovery;
-pub mod space;
-pub mod tables;
-pub mod tier;
+pub mod segments;
+pub mod tier_job;
 pub mod writer;
 
-pub use crate::format::place::{BLOCK_BYTES, Geometry, Lsn, SegmentNo, round_up};
+pub use crate::format::lsn::{BLOCK_BYTES, Geometry, Lsn, SegmentNo, round_up};

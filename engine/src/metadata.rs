@@ -1,7 +1,7 @@
 //! The applied state of the metadata group: the basins, ordered by name, and their configurations.
 
-pub(crate) mod ahead;
-pub(crate) mod drops;
+pub(crate) mod basin_deletion;
+pub(crate) mod pending;
 pub mod tokens;
 
 use std::collections::BTreeMap;

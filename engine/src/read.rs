@@ -1,11 +1,11 @@
 //! Building blocks of the read path: the tail cache, frame iteration, read limits and waiting readers.
 
-pub(crate) mod begin;
 pub mod cache;
+pub mod chunk_writer;
 pub mod collect;
-pub mod cut;
+pub mod frame_iter;
+pub(crate) mod raw_frames;
 pub mod spans;
-pub mod trimmed;
+pub(crate) mod start_position;
+pub mod trim_grace;
 pub mod waiters;
-pub mod walk;
-pub(crate) mod whole;

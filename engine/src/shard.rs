@@ -16,99 +16,32 @@
 //! - `tier`: uploads to object storage, reads from it, and its compaction and garbage collection.
 //! - `recovery`: checkpoints, log replay, restore from the tier and offline inspection.
 
-mod answer;
-mod append;
-mod askers;
-mod barrier;
-mod behind;
-mod borrow;
-mod checkpoint;
-mod class;
-mod cleaner;
 mod control;
-mod copy;
-mod durable;
-mod expired;
-mod fate;
-mod follow;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod group;
-mod handover;
-mod health;
-mod inspect;
-mod kept;
-mod lease;
-mod log_retention;
-mod outcome_cache;
-mod probe;
+mod index;
+mod raft;
 mod read;
-mod recover;
-mod replay;
-mod restore;
-mod shortage;
-mod shown;
-mod stage;
+mod recovery;
 mod state;
-mod storage;
-mod tables;
+mod step_budget;
 mod tier;
 mod timer;
-mod tokens;
-mod told;
-mod work;
+mod write;
 
 #[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod cipher_tests;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod class_tests;
-#[cfg(test)]
 #[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
-mod damage_tests;
-#[cfg(test)]
-mod deletion_tests;
-#[cfg(test)]
-#[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
-mod follow_tests;
-#[cfg(test)]
-mod format_tests;
-#[cfg(test)]
-mod identity_tests;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod lease_tests;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod read_tests;
-#[cfg(test)]
-#[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
-mod rig;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod room_tests;
-#[cfg(test)]
-mod snapshot_tests;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod storage_tests;
-#[cfg(test)]
-#[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
-mod suffix_tests;
+mod test_harness;
 #[cfg(test)]
 #[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
 mod tests;
-#[cfg(test)]
-#[allow(clippy::wildcard_enum_match_arm)]
-mod tier_tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 
 use model::config::MeteredClass;
 use model::limits::BATCH_RECORDS_MAX;
-use model::mutation::planted;
+use model::planted_bugs::planted;
 use model::{Routes, ShardId};
 pub use replication::ReplicaConfig;
 use table::TableId;
@@ -119,35 +52,38 @@ use crate::event::{
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
-use crate::log::space::SegmentManager;
+use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogWriter, seal_bytes_max};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
-use crate::read::trimmed::TrimGrace;
+use crate::read::trim_grace::TrimGrace;
 use crate::read::waiters::{Waiter, Waiters};
-use crate::shard::append::PendingFailure;
-use crate::shard::checkpoint::Checkpointer;
-use crate::shard::class::CreateTokens;
-use crate::shard::cleaner::Cleaner;
-pub(crate) use crate::shard::fate::OUTCOME_CACHE_BYTES;
-use crate::shard::follow::ReplicationState;
-use crate::shard::group::{ApplyPoint, Group};
-pub use crate::shard::handover::GroupsStatus;
-pub use crate::shard::inspect::{
-    BasinReport, ExtentReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
-};
-use crate::shard::read::ReadConsumer;
-pub use crate::shard::restore::{RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, noted_basins, restore};
-pub use crate::shard::shown::{
+use crate::shard::control::claims::CreateTokens;
+use crate::shard::index::cleaner::Cleaner;
+use crate::shard::index::tables::Tables;
+pub(crate) use crate::shard::raft::forwarded_appends::OUTCOME_CACHE_BYTES;
+pub use crate::shard::raft::leader_transfer::GroupsStatus;
+use crate::shard::raft::replicate::ReplicationState;
+pub use crate::shard::raft::status::{
     LatencyHistogram, LedGroupStatus, ReplicationLatencies, ReplicationStatus, SnapshotProgress,
 };
-use crate::shard::stage::{InFlightExtent, StagingArea};
+use crate::shard::read::ReadConsumer;
+use crate::shard::recovery::checkpoint::Checkpointer;
+pub use crate::shard::recovery::inspect::{
+    BasinReport, ExtentReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
+};
+pub use crate::shard::recovery::restore::{
+    RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, noted_basins, restore,
+};
 use crate::shard::state::ShardState;
-use crate::shard::tables::Tables;
+use crate::shard::state::group::{ApplyPoint, Group};
+use crate::shard::step_budget::StepBudget;
+pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
 use crate::shard::timer::{BackgroundTask, Timer};
-use crate::shard::work::StepBudget;
-pub use crate::shard::work::{LongestSteps, StepKind};
+use crate::shard::write::append;
+use crate::shard::write::append::PendingFailure;
+use crate::shard::write::stage::{InFlightExtent, StagingArea};
 
 /// The configuration and resource limits of a shard. All sizes are in bytes.
 #[derive(Debug, Clone)]
@@ -598,7 +534,7 @@ impl Shard {
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
                 let lists = self.state.groups.iter().map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = control::merge_lists(lists, limit);
-                self.work.add((1 + page.len() as u64) * work::LIST_COST);
+                self.work.add((1 + page.len() as u64) * step_budget::LIST_COST);
                 effects.reply(to, Reply::Streams(page, has_more));
             }
             Op::MeterStorage(scope) => self.meter_storage(to, scope, effects),

@@ -4,12 +4,12 @@
 //! admits appends against the *pending* state, which includes entries that are not yet durable.
 
 pub mod admit;
-pub(crate) mod ahead;
 pub mod catalog;
-pub(crate) mod gone;
+pub(crate) mod checkpoint_row;
+pub(crate) mod deleted_basins;
 pub mod index;
 pub mod lease;
 pub mod op;
-pub(crate) mod row;
+pub(crate) mod pending;
 pub mod state;
 pub(crate) mod token_codec;

@@ -2,7 +2,7 @@
 //! also run it on stable Rust.
 
 /// Included by path, because the server is a binary crate and cannot be a dependency.
-#[path = "../../server/src/http/frames.rs"]
+#[path = "../../server/src/http/conn/h2_flood_guard.rs"]
 mod frame_meter;
 mod frames;
 mod grpc;

@@ -79,7 +79,7 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sealed::encrypt;
+    use crate::encrypted::encrypt;
 
     /// Returns a batch of one plaintext record with a header, and one command.
     fn batch() -> Batch {

@@ -5,25 +5,25 @@
 
 pub mod claim;
 pub mod config;
-pub mod failure;
+pub mod encrypted;
+pub mod error;
 mod fields;
 pub mod forwarded;
 pub mod info;
 pub mod lease;
 pub mod limits;
-pub mod mutation;
 pub mod name;
 pub mod operation;
 pub mod placement;
+pub mod planted_bugs;
 pub mod position;
 pub mod record;
-pub mod sealed;
 pub mod stored;
 pub mod token;
 pub mod varint;
 
 pub use config::{BasinConfig, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
-pub use failure::{Failure, Outcome, Rejected, Unavailable};
+pub use error::{Failure, Outcome, Rejected, Unavailable};
 pub use info::{BasinChange, BasinInfo, StreamInfo};
 pub use lease::LeaseInfo;
 pub use name::{BasinName, FencingToken, InvalidName, NamePrefix, StreamName};

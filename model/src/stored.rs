@@ -10,13 +10,12 @@
 //! An encrypted record has the single field `2A len encrypted` instead of headers and body (see `crate::sealed`). It
 //! must be decrypted before it is sent to a reader.
 
+pub use crate::fields::{BODY, HEADER, SEQ_NUM, TIMESTAMP, header_bytes, parse_header};
 use crate::fields::{NAME, RECORD, VALUE, encrypted_metered_bytes, field_bytes, number_bytes};
 use crate::limits::BATCH_RECORDS_MAX;
 use crate::position::Position;
 use crate::record::{Batch, Command, RecordSpan, parse_command};
 use crate::varint::{self, Fields, Value};
-
-pub use crate::fields::{BODY, HEADER, SEQ_NUM, TIMESTAMP, header_bytes, parse_header};
 
 const TAIL: u8 = 0x12;
 const ENCRYPTED: u8 = 0x2a;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use crate::limits::{BASIN_NAME_BYTES, STREAM_NAME_BYTES_MAX, TOKEN_ID_BYTES_MAX};
 use crate::name::{BasinName, InvalidName, NamePrefix, StreamName};
-
 pub use crate::operation::{OpGroups, Operation, Operations, ReadWrite};
 
 /// An access token ID: 1 to 96 bytes of UTF-8 without NUL, and neither `.` nor `..`.

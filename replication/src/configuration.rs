@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 
 use crate::replica::ReplicaId;
 

@@ -6,8 +6,8 @@
 //! The interface enforces Raft's persistence order. The caller must write each [`Output::Persist`] in a single extent.
 //! Messages that depend on the write are released only when the caller passes its number to [`Replica::on_persisted`].
 
-mod amends;
 mod heartbeat;
+mod rejoin;
 mod retention;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,11 +15,11 @@ use std::fmt;
 
 use raft::prelude::{ConfState, Message as RaftMessage};
 use raft::{Config, RawNode, StateRole};
+use rejoin::Rejoin;
 
 use crate::entry::{Descriptor, EntryHeader, HardState};
 use crate::log::RaftLogStorage;
 use crate::message::{Message, MessageKind, to_entry_header, to_raft_entry};
-use amends::Rejoin;
 
 /// The ID of a replica. IDs are never reused: a node that has lost its disk gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,14 +2,14 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use engine::driver::wall;
-pub(crate) use engine::driver::wall::now_ms;
+use engine::driver::cluster_clock;
+pub(crate) use engine::driver::cluster_clock::now_ms;
 
 /// Returns a health condition if the system clock is skewed from the cluster clock.
 #[must_use]
 pub(crate) fn skew_condition() -> Option<String> {
-    let (cluster_ms, machine_ms) = (wall::cluster_ms()?, wall::system_ms());
-    let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > wall::SKEW_MS_MAX)?;
+    let (cluster_ms, machine_ms) = (cluster_clock::cluster_ms()?, cluster_clock::system_ms());
+    let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > cluster_clock::SKEW_MS_MAX)?;
     let (seconds, direction) = (skew_ms / 1000, if machine_ms > cluster_ms { "ahead of" } else { "behind" });
     Some(format!(
         "the system clock is {seconds} s {direction} the other nodes, so this node uses the cluster clock instead. \

@@ -2,23 +2,15 @@
 //!
 //! Outgoing peer connections are in [`crate::peers`]. See docs/guides/deploy-cluster.md.
 
-pub(crate) mod command;
-mod configurations;
-mod door;
-mod founding;
-mod grow;
-mod init;
+pub(crate) mod admin;
+mod bootstrap;
 mod join;
-mod lead;
 mod lost_state;
-mod replace;
-mod resize;
-mod same_tier;
-mod seat;
-mod seen;
-mod status;
-mod strangers;
+mod node_address;
+mod peer_server;
+mod promote_learners;
 mod tier_owner;
+mod unauthenticated;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,24 +18,24 @@ use std::sync::Arc;
 use engine::driver::{Leaders, NodeConfig, init_directory, regroup_directory};
 use replication::{ReplicaConfig, ReplicaId};
 
-pub(crate) use self::door::PeerServer;
-use self::founding::Bootstrap;
-pub(crate) use self::grow::promote_learners;
+pub(crate) use self::admin::tier_check::compare_tiers_periodically as watch_tiers;
+use self::bootstrap::Bootstrap;
 pub(crate) use self::lost_state::restart_on_lost_state;
-pub(crate) use self::same_tier::compare_tiers_periodically as watch_tiers;
-use crate::listen_address::bind;
+pub(crate) use self::peer_server::PeerServer;
+pub(crate) use self::promote_learners::promote_learners;
 use crate::peers::Peers;
-use crate::peers::certified::PeerCertificates;
-use crate::peers::change::Reconfiguration;
-use crate::peers::clocks::PeerClocks;
+use crate::peers::clock_sync::PeerClocks;
 use crate::peers::compression::PeerCompression;
 use crate::peers::connectivity::Connectivity;
 use crate::peers::identity::{Identity, JoinSecret};
-use crate::peers::lives::Incarnations;
+use crate::peers::incarnation::Incarnations;
 use crate::peers::membership::{MarkerFile, Membership, NodeId};
+use crate::peers::mtls::PeerCertificates;
+use crate::peers::reconfig::Reconfiguration;
 use crate::peers::traffic::Traffic;
-use crate::process;
 use crate::settings::Settings;
+use crate::settings::listen_address::bind;
+use crate::telemetry::process;
 use crate::tier::TierClaim;
 
 /// The mode in which this process runs: standalone, or as a member of a cluster.
@@ -105,8 +97,8 @@ impl ClusterMode {
         let membership = match recorded {
             Some(membership) => {
                 if let Some(member) = membership.member(me) {
-                    seat::ensure_not_running(member, &settings.data)?;
-                    if !seat::may_route_to(&member.address, address) {
+                    node_address::ensure_not_running(member, &settings.data)?;
+                    if !node_address::may_route_to(&member.address, address) {
                         tracing::warn!(
                             member_address = %member.address,
                             listen_address = %address,

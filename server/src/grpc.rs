@@ -8,16 +8,16 @@
 //! need no worker state, so they use tonic's stock services.
 
 pub(crate) mod account;
+pub(crate) mod anonymous;
+pub(crate) mod append_start;
 pub(crate) mod basin;
 pub(crate) mod body;
-pub(crate) mod foreign;
-mod foreign_body;
-pub(crate) mod guests;
 pub(crate) mod lease;
-pub(crate) mod opening;
-pub(crate) mod refused;
 pub(crate) mod rpc;
+pub(crate) mod status;
 pub(crate) mod stream;
+mod tonic_body;
+pub(crate) mod tonic_services;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,6 +27,7 @@ use api::compression::Compressor;
 use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, decode_single_message};
 use api::grpc::{metadata, stream_name};
 use api::{ApiError, Code, Compression};
+use body::GrpcBody;
 use bytes::Bytes;
 use engine::event::BasinInfo;
 use http::header::CONTENT_TYPE;
@@ -34,26 +35,25 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName, Unavailable};
+use rpc::Rpc;
+use status::CallError;
 use tokio::time::Instant;
 
-use crate::access::Access;
+use crate::auth::Access;
 use crate::http::Worker;
-use crate::http::answer::{HttpResponse, header};
-use crate::http::inflow::RequestBody;
-use crate::http::ledger::chunk::CHUNK_OVERHEAD_BYTES;
-use crate::http::ledger::{Charge, MemoryCategory, memory_busy_error};
+use crate::http::conn::timeouts::ClientConnection;
 use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
-use crate::http::payload::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
+use crate::http::memory::chunk::CHUNK_OVERHEAD_BYTES;
+use crate::http::memory::{Charge, MemoryCategory, memory_busy_error};
 use crate::http::read_session::ReadSession;
-use crate::http::watch::ClientConnection;
-use crate::meters::Meter;
-use crate::phase::ShutdownPhase;
-use crate::resource::Caller;
+use crate::http::request_body::RequestBody;
+use crate::http::response::{HttpResponse, header};
+use crate::http::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
 use crate::route::GRPC_OTHER_ROW;
-use crate::router::Router;
-use body::GrpcBody;
-use refused::CallError;
-use rpc::Rpc;
+use crate::service::Caller;
+use crate::shard_client::router::Router;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::usage::Meter;
 
 /// Returns true if the request is a gRPC call.
 #[must_use]
@@ -94,7 +94,7 @@ impl CallOutput {
 /// Handles a call. Returns its metrics row, the equivalent HTTP status, and the response.
 pub(crate) async fn serve(
     worker: &Rc<Worker>,
-    tonic_services: &foreign::TonicServices,
+    tonic_services: &tonic_services::TonicServices,
     connection: &Rc<ClientConnection>,
     parts: &Parts,
     body: RequestBody,
@@ -105,7 +105,7 @@ pub(crate) async fn serve(
         return with_metrics_labels(rpc.map_or(GRPC_OTHER_ROW, Rpc::metrics_row), Err(error.into()));
     }
     let Some(rpc) = rpc else {
-        let result = foreign::serve(worker, tonic_services, connection, parts, body).await;
+        let result = tonic_services::serve(worker, tonic_services, connection, parts, body).await;
         return with_metrics_labels(GRPC_OTHER_ROW, result);
     };
     with_metrics_labels(rpc.metrics_row(), handle_call(worker, connection, parts, body, rpc).await)

@@ -2,6 +2,7 @@
 
 pub(crate) mod caught_up;
 pub(crate) mod events;
+pub(crate) mod log_usage;
 pub(crate) mod readiness;
 
 use std::fmt::Write as _;
@@ -12,8 +13,8 @@ use engine::shard::ShardStats;
 
 use self::readiness::Readiness;
 use crate::certificates::CertificateWatcher;
-use crate::trouble::TierHealth;
-use crate::{clock, fill};
+use crate::clock;
+use crate::telemetry::tier_health::TierHealth;
 
 /// A handle to the health state of the shards, the tier and the certificates.
 #[derive(Clone)]
@@ -82,7 +83,7 @@ impl Health {
     /// Returns one line for each condition that needs an operator's attention. Empty if the node is healthy.
     #[must_use]
     pub(crate) fn conditions(&self) -> Vec<String> {
-        let mut lines = fill::conditions(&self.shards());
+        let mut lines = log_usage::conditions(&self.shards());
         lines.extend(self.tier.conditions());
         let unavailable = self.unavailable_classes().into_iter();
         lines.extend(unavailable.map(|class| format!("storage class {class} is unavailable: check its buckets")));

@@ -1,45 +1,42 @@
 //! The HTTP layer of a worker: connections, routes and sessions. All state here belongs to one thread.
 
-pub(crate) mod about;
-pub(crate) mod answer;
 pub(crate) mod append;
 pub(crate) mod append_session;
+pub(crate) mod append_throttle;
 pub(crate) mod append_wire;
-pub(crate) mod bad_head;
 pub(crate) mod catch_up;
+pub(crate) mod conn;
 pub(crate) mod control;
 pub(crate) mod cursor;
-pub(crate) mod frames;
-pub(crate) mod in_line;
-pub(crate) mod inflow;
-pub(crate) mod intake;
 pub(crate) mod lease;
-pub(crate) mod ledger;
 pub(crate) mod limits;
+pub(crate) mod memory;
+pub(crate) mod openapi;
 pub(crate) mod origin;
-pub(crate) mod payload;
-pub(crate) mod pieces;
 pub(crate) mod read;
 pub(crate) mod read_session;
-pub(crate) mod send_turns;
+pub(crate) mod request_body;
+pub(crate) mod response;
+pub(crate) mod response_body;
+pub(crate) mod root;
 pub(crate) mod session;
 pub(crate) mod tokens;
 pub(crate) mod usage;
-pub(crate) mod watch;
-pub(crate) mod watched_io;
+pub(crate) mod write_buf;
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::admission::RateLimiter;
-use crate::health::Health;
-use crate::health::caught_up::CaughtUpCheck;
-use crate::metrics::WorkerMetrics;
-use crate::phase::ShutdownPhase;
-use crate::resource::Services;
 use origin::OriginPolicy;
 use session::SessionRegistry;
-use watch::ConnectionMonitor;
+
+use crate::health::Health;
+use crate::health::caught_up::CaughtUpCheck;
+use crate::http::conn::timeouts::ConnectionMonitor;
+use crate::rate_limit::RateLimiter;
+use crate::service::Services;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::telemetry::metrics::WorkerMetrics;
 
 /// The state that the connections of one worker share.
 pub(crate) struct Worker {

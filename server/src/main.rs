@@ -1,55 +1,33 @@
 //! The `millrace` binary: the server, which serves the S2 API from the engine's shards, and the tools that operate,
 //! benchmark, verify and inspect it.
 
-mod access;
-mod admission;
+mod auth;
 mod certificates;
+mod cli;
 mod clock;
 mod cluster;
-mod descriptors;
-mod drain;
-mod encryption;
-mod fill;
-mod front;
 mod grpc;
 mod health;
-mod host;
 mod http;
-mod inspect;
-mod limited;
-mod listen_address;
-mod log;
-mod memory;
-mod meters;
-mod metrics;
-mod node;
-mod openapi;
 mod peers;
-mod phase;
-mod pipe;
-mod process;
-mod purpose;
-mod reload;
-mod resource;
-mod restore;
+mod rate_limit;
 mod route;
-mod router;
+mod service;
 mod settings;
-mod signals;
+mod shard_client;
+mod shutdown_phase;
 mod size;
-mod sizing;
-mod start;
-mod store;
+mod telemetry;
 mod tier;
-mod tier_tool;
-mod tls;
-mod trouble;
-mod verify;
+mod usage;
 mod version;
+mod worker;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+
+use crate::cli::{broken_pipe, drain, inspect, restore, serve, sizing, verify};
 
 /// Every commit allocates and frees extents of varying sizes, for which the system allocator would call the kernel each
 /// time.
@@ -79,9 +57,9 @@ enum Command {
     /// Rebuild a data directory from object storage after all disks are lost
     Restore(restore::RestoreArgs),
     /// List, verify and estimate the cost of the data in object storage
-    Tier(tier_tool::TierArgs),
+    Tier(cli::tier::TierArgs),
     /// Create, change and inspect a cluster
-    Cluster(cluster::command::ClusterArgs),
+    Cluster(cluster::admin::command::ClusterArgs),
     /// Run concurrent clients against a server, and check that the responses are linearizable
     Verify(verify::VerifyArgs),
 }
@@ -99,23 +77,23 @@ fn main() -> ExitCode {
         | Command::Bench(_)
         | Command::Cluster(_)
         | Command::Verify(_) => {
-            pipe::exit_on_broken_pipe();
+            broken_pipe::exit_on_broken_pipe();
         }
     }
     match command {
         Command::Serve(args) => match args.load().and_then(sizing::apply) {
-            Ok(loaded) => node::serve(&loaded),
-            Err(error) => node::exit_with_error(node::EXIT_SETTINGS, &error),
+            Ok(loaded) => serve::serve(&loaded),
+            Err(error) => serve::exit_with_error(serve::EXIT_SETTINGS, &error),
         },
         Command::Drain(args) => drain::drain(&args),
         Command::Inspect(args) => inspect::inspect(&args),
         Command::Restore(args) => restore::restore(&args),
-        Command::Tier(args) => tier_tool::tier(&args),
+        Command::Tier(args) => cli::tier::tier(&args),
         Command::Bench(args) => {
             benches::run(benches::Program { version: version::VERSION, commit: version::COMMIT }, *args)
         }
         Command::Sim(args) => sim::run_command(&args),
-        Command::Cluster(args) => cluster::command::run(&args),
+        Command::Cluster(args) => cluster::admin::command::run(&args),
         Command::Verify(args) => verify::verify(args),
     }
 }

@@ -4,24 +4,24 @@
 //! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerServer`) only
 //! responds. See docs/concepts/replication.md.
 
-pub(crate) mod asks;
-pub(crate) mod certified;
-pub(crate) mod change;
+pub(crate) mod atomic_file;
 pub(crate) mod channel;
-pub(crate) mod clocks;
+pub(crate) mod clock_sync;
 pub(crate) mod compression;
+pub(crate) mod connection;
 pub(crate) mod connectivity;
+pub(crate) mod forward;
 pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod inbox;
+pub(crate) mod incarnation;
 pub(crate) mod keepalive;
-pub(crate) mod link;
-pub(crate) mod lives;
 pub(crate) mod membership;
+pub(crate) mod mtls;
 pub(crate) mod outbox;
+pub(crate) mod reconfig;
 pub(crate) mod traffic;
-pub(crate) mod whole_file;
 
 use std::io;
 use std::sync::Arc;
@@ -30,18 +30,18 @@ use std::time::Duration;
 use engine::driver::Leaders;
 use replication::ReplicaId;
 
-use self::change::Reconfiguration;
 use self::channel::Channel;
-use self::clocks::PeerClocks;
+use self::clock_sync::PeerClocks;
 use self::compression::PeerCompression;
+pub(crate) use self::connection::PeerConnectionPool;
 use self::connectivity::Connectivity;
 use self::identity::Identity;
-pub(crate) use self::link::PeerConnectionPool;
-use self::lives::{Incarnation, IncarnationCheck, Incarnations};
+use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
 use self::membership::{Member, Membership, NodeId};
 use self::outbox::Outbox;
+use self::reconfig::Reconfiguration;
 use self::traffic::Traffic;
-use crate::process;
+use crate::telemetry::process;
 
 /// A worker's view of its cluster.
 #[derive(Clone)]

@@ -5,9 +5,10 @@
 
 mod check;
 mod file;
-mod shown;
+pub(crate) mod listen_address;
+mod parse;
+mod print;
 mod warnings;
-mod written;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,16 +20,16 @@ use serde::Deserialize;
 pub(crate) use self::check::WORKER_BYTES_MIN;
 pub(crate) use self::file::SettingsFile;
 use self::file::read_file;
-pub(crate) use self::shown::ResolvedSetting;
-use self::shown::{Source, ToToml, UNSET};
-use self::written::ParseSetting;
-use crate::access::root_setting::{RootToken, RootTokenFile};
-use crate::admission::setting::NameLimits;
+use self::parse::ParseSetting;
+pub(crate) use self::print::ResolvedSetting;
+use self::print::{Source, ToToml, UNSET};
+use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::http::origin::AllowedOrigins;
-use crate::listen_address::{ListenAddress, PeerListen};
-use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
+use crate::rate_limit::setting::NameLimits;
+use crate::settings::listen_address::{ListenAddress, PeerListen};
 use crate::size::ByteSize;
+use crate::telemetry::log::LogFormat;
 
 /// Declares each setting once, under its help heading, and generates the struct of final values, the flags and
 /// environment variables, and the keys of the settings file.
@@ -574,5 +575,4 @@ fn collect_warnings(settings: &Settings, file: Option<&SettingsFile>) -> Vec<Str
 }
 
 #[cfg(test)]
-#[path = "settings_tests.rs"]
 mod tests;

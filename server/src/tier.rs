@@ -1,15 +1,15 @@
 //! The tier service: runs the shards' tier jobs (uploads, reads, catalogs, compaction, deletion) against object
 //! storage, on dedicated threads.
 
-mod behind;
 mod check;
-mod claim;
-pub(crate) mod contents;
+mod concurrency;
 mod health_probe;
 mod journal;
+pub(crate) mod listing;
+mod low_priority;
+mod ownership;
 pub(crate) mod rebuild;
-mod store;
-mod turns;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ use tiering::inventory::superseded_catalogs;
 use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::lineage::{awaits_confirmation, restores_between};
 use tiering::progress::{self, Progress};
-use tiering::shelf::ReadCache;
+use tiering::read_cache::ReadCache;
 use tiering::zones::{STRAGGLER_MIB_MAX, Zones};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name};
 use tokio::io::AsyncWriteExt;
@@ -40,14 +40,14 @@ use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::settings::Settings;
-use crate::tier::behind::{ChunkUploader, run_at_low_priority};
+use crate::telemetry::tier_health::{TierHealth, TierOperation};
 use crate::tier::check::BucketCheck;
-pub(crate) use crate::tier::claim::TierClaim;
-use crate::tier::contents::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::tier::concurrency::ConcurrencyLimiter;
 use crate::tier::health_probe::LastProbe;
-use crate::tier::store::ChunkMemory;
-use crate::tier::turns::ConcurrencyLimiter;
-use crate::trouble::{TierHealth, TierOperation};
+use crate::tier::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::tier::low_priority::{ChunkUploader, run_at_low_priority};
+pub(crate) use crate::tier::ownership::TierClaim;
+use crate::tier::upload::ChunkMemory;
 
 /// The catalog upload in progress for each shard, with its term.
 ///

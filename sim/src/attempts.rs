@@ -5,11 +5,11 @@ mod leases;
 use std::collections::BTreeMap;
 
 use engine::event::SessionId;
+pub(crate) use leases::{LeaseOperation, LeaseRequests, SentLeaseRequest};
 use model::{BasinId, Command, StreamId, StreamName};
 
 use crate::payload::Attempt;
 use crate::violation::{Rule, Violation, violated};
-pub(crate) use leases::{LeaseOperation, LeaseRequests, SentLeaseRequest};
 
 /// An in-flight append.
 #[derive(Debug, Clone)]

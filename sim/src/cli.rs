@@ -16,8 +16,8 @@ use crate::coverage::{Coverage, Fault};
 use crate::history::write_jsonl;
 use crate::plan::Plan;
 use crate::run::{RunResult, catch_panics, run};
+use crate::single_node::RunCounts;
 use crate::trace::TraceSink;
-use crate::world::RunCounts;
 
 /// Settings of `millrace sim`.
 #[derive(Debug, Clone, Args)]

@@ -7,7 +7,7 @@ use engine::event::{
     CheckpointPart, ChunkMergeJob, ChunkStreams, Event, LogReadId, PrepareFailure, SegmentRange, TableDone, TableJob,
     TierJob, UploadJob, UploadedChunk, VerifiedFrames,
 };
-use engine::log::tables::build;
+use engine::log::index_job::build;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};

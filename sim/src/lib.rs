@@ -9,22 +9,22 @@ mod cli;
 mod cluster;
 mod coverage;
 mod disk;
-mod ends;
 pub mod history;
 #[cfg(feature = "mutations")]
 mod mutants;
 mod node;
+mod oracle;
 mod payload;
 mod plan;
+mod recovered_shard;
 mod restore;
 mod rng;
 mod run;
-mod scratch;
+mod single_node;
 mod swarm;
+mod tier_jobs;
 mod trace;
-mod truth;
 mod violation;
-mod world;
 mod zones;
 
 pub use cli::{SimArgs, run_command};
@@ -33,9 +33,9 @@ pub use coverage::{Coverage, CoveragePoint, Fault, Phase};
 pub use mutants::{MutantArgs, mutants_command};
 pub use plan::Plan;
 pub use run::{RunResult, catch_panics, run};
+pub use single_node::{RunCounts, SingleNodeSim};
 pub use trace::{Trace, TraceEntry, TraceSink};
 pub use violation::{Rule, Violation};
-pub use world::{RunCounts, SingleNodeSim};
 
 #[cfg(test)]
 mod tests {

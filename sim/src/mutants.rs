@@ -11,8 +11,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-
-use model::mutation::{Mutation, choose};
+use model::planted_bugs::{Mutation, choose};
 
 use crate::cluster::operator::Procedure;
 use crate::coverage::Fault;

@@ -1,6 +1,6 @@
 //! Tests that each planted bug is in its declared file, and that only one is enabled at a time.
 
-use model::mutation::{Mutation, choose};
+use model::planted_bugs::{Mutation, choose};
 
 #[test]
 fn each_bug_is_planted_in_its_declared_file() {

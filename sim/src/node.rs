@@ -10,8 +10,8 @@ use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
 
 use crate::coverage::{Fault, Phase};
 use crate::disk::{Disk, DiskJobId};
+use crate::oracle::ShardOracle;
 use crate::swarm::Swarm;
-use crate::truth::ShardOracle;
 
 /// The clocks of a node.
 #[derive(Debug, Clone, Copy)]

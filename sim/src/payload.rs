@@ -2,11 +2,10 @@
 //! remaining bytes are derived from those.
 
 use bytes::Bytes;
-use model::Batch;
 use model::config::Cipher;
 use model::record::{BatchBuilder, Span};
-use model::sealed;
 use model::stored::StoredRecord;
+use model::{Batch, encrypted};
 
 /// Identifies one append attempt. It is unique within a run.
 pub(crate) type Attempt = u64;
@@ -94,7 +93,7 @@ pub(crate) fn encrypt(batch: &Batch, cipher: Option<Cipher>) -> Batch {
         out.extend(plaintext.iter().map(|byte| byte ^ key));
         Ok::<(), std::convert::Infallible>(())
     };
-    match sealed::encrypt(batch, cipher, 1, encrypt_record) {
+    match encrypted::encrypt(batch, cipher, 1, encrypt_record) {
         Ok(batch) => batch,
         Err(never) => match never {},
     }
@@ -117,7 +116,7 @@ pub(crate) fn identify(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Opt
         (Some(_), None) | (None, Some(_)) => return None,
     };
     let key = key_of(cipher);
-    let (metered_bytes, envelope) = (sealed::metered_bytes(sealed)?, sealed.get(4..)?);
+    let (metered_bytes, envelope) = (encrypted::metered_bytes(sealed)?, sealed.get(4..)?);
     let plaintext: Vec<u8> = envelope.strip_prefix(&[key])?.iter().map(|byte| byte ^ key).collect();
     // The plaintext is just `22 len body`, because generated records have no headers. The length takes one to three
     // bytes.

@@ -6,9 +6,9 @@ use std::panic::{self, AssertUnwindSafe};
 use crate::coverage::Coverage;
 use crate::history::History;
 use crate::plan::Plan;
+use crate::single_node::{RunCounts, SingleNodeSim};
 use crate::trace::{Trace, TraceEntry, TraceSink};
 use crate::violation::{Rule, Violation};
-use crate::world::{RunCounts, SingleNodeSim};
 
 /// The result of a run.
 #[derive(Debug, Clone)]

@@ -10,9 +10,9 @@
 
 use std::sync::Arc;
 
-use crate::coding::{decode, encode};
-use crate::layout::{BLOCK_BYTES, Fence, TableDecodeError, TableId, u16_at, u32_at};
+use crate::footer::{BLOCK_BYTES, Fence, TableDecodeError, TableId, u16_at, u32_at};
 use crate::row::{Key, Row};
+use crate::row_codec::{decode, encode};
 
 /// A verified block: its checksum matches, and its rows are valid, sorted and consistent with the table's fence.
 #[derive(Debug, Clone)]

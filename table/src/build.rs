@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt;
 
 use crate::block::BlockBuilder;
-use crate::layout::{
+use crate::footer::{
     BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, FOOTER_BYTES, Fence, FileStats, Footer, TableId, TableSummary, tail_bytes,
 };
 use crate::manifest::TableInfo;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::block::Block;
 use crate::cursor::BlockId;
-use crate::layout::BLOCK_BYTES;
+use crate::footer::BLOCK_BYTES;
 
 /// A deterministic cache of table blocks: the same sequence of calls always retains the same blocks.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::block::{Block, BlockRows};
-use crate::layout::TableId;
+use crate::footer::TableId;
 use crate::row::{Key, Row};
 use crate::seek::Seek;
 use crate::table::Table;

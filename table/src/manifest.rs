@@ -14,7 +14,7 @@ use std::error::Error;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use crate::layout::{
+use crate::footer::{
     BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, Footer, KEY_BYTES, TableDecodeError, TableId, VERSION, key_at, put_key,
     put_u32, put_u64, tail_bytes, u32_at, u64_at,
 };

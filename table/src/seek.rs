@@ -2,7 +2,7 @@
 
 use model::{GroupId, StreamId};
 
-use crate::layout::Fence;
+use crate::footer::Fence;
 use crate::row::{Key, Row};
 
 /// Selects the first row of a stream that extends past `from_seq_num` and satisfies `goal`.

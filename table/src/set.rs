@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::build::TableBuilder;
-use crate::layout::TableId;
+use crate::footer::TableId;
 use crate::lookup::Lookup;
 use crate::manifest::{Manifest, MergePlan};
 use crate::merge::Merge;

@@ -1,7 +1,7 @@
 //! The in-memory part of a table: 32 bytes per block and per file, enough to find the block for any key.
 
 use crate::block::Block;
-use crate::layout::{
+use crate::footer::{
     BLOCK_BYTES, FOOTER_BYTES, Fence, FileStats, Footer, INDEX_ENTRY_BYTES, TableDecodeError, TableSummary, tail_bytes,
 };
 use crate::manifest::TableInfo;

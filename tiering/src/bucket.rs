@@ -25,15 +25,15 @@ use tokio::task::JoinSet;
 use url::Url;
 
 use crate::chunk::{ChunkId, OpenChunk};
-use crate::create::{CreateOutcome, Sink, create};
-use crate::directory::Directory;
-pub use crate::directory::WritePacer;
+use crate::conditional_put::{CreateOutcome, Sink, create};
+use crate::direct_io::Directory;
+pub use crate::direct_io::WritePacer;
 use crate::failures::{Monitor, Operation};
-use crate::find::{CATALOGS, TierError, chunk_name, parse_chunk_name};
 use crate::gate::BucketGate;
 use crate::hedge::LatencyEstimate;
 use crate::inventory::{CatalogObject, split_catalogs_and_notes};
 use crate::listing::CompleteListings;
+use crate::lookup::{CATALOGS, TierError, chunk_name, parse_chunk_name};
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 

@@ -5,11 +5,10 @@
 //! a stream evicts nothing. The contents do not survive a restart.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use model::GroupId;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::find::TierError;
+use crate::lookup::TierError;
 
 /// Decides whether a bucket may be used. Requests wait while no decision exists. Clones share the decision.
 #[derive(Debug, Clone)]

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::GroupId;
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkId};
-use crate::find::{CATALOGS, TierError, chunk_name};
 use crate::lineage::{awaits_confirmation, restores_between};
+use crate::lookup::{CATALOGS, TierError, chunk_name};
 
 /// Read access to a tier. Every method fails if the bucket is unavailable.
 pub trait InventoryStore {

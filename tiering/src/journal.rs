@@ -9,11 +9,11 @@
 //!
 //! A new owner finds every committed write, and previous owners are fenced so that they cannot commit again.
 
-mod contents;
+pub mod admin;
 mod fence;
+mod format;
 #[cfg(test)]
 mod tests;
-pub mod tools;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,11 +26,11 @@ use bytes::Bytes;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use self::contents::{Blob, FileWrite, JournalObject, Slot, StoredFile};
 use self::fence::{SlotListing, Slots};
+use self::format::{Blob, FileWrite, JournalObject, Slot, StoredFile};
 use crate::bucket::Bucket;
-use crate::create::{Sink as _, create};
-use crate::find::TierError;
+use crate::conditional_put::{Sink as _, create};
+use crate::lookup::TierError;
 use crate::progress;
 use crate::zones::Zones;
 
@@ -193,7 +193,7 @@ impl Journal {
                 let read = move || {
                     let mut part =
                         vec![0; usize::try_from(PART_BYTES.min(bytes - offset)).expect("a part fits in memory")];
-                    file.read_exact_at(&mut part, offset).map(|()| contents::append_checksum(part))
+                    file.read_exact_at(&mut part, offset).map(|()| format::append_checksum(part))
                 };
                 let part = spawn_blocking(read).await.map_err(|error| failed(&error))?;
                 let part = part.map_err(|error| failed(&error))?;
@@ -343,7 +343,7 @@ impl JournalDownload {
             match self {
                 Self::Object(slot) => Ok(location.slots.read(slot, &missing_zones).await?.writes),
                 Self::Part { object, name, offset } => {
-                    let bytes = contents::strip_checksum(&location.home.get_object(&object).await?);
+                    let bytes = format::strip_checksum(&location.home.get_object(&object).await?);
                     let bytes = bytes.ok_or_else(|| TierError::Lost(format!("{object} is corrupt")))?;
                     Ok(vec![FileWrite { name, offset, bytes }])
                 }

@@ -11,14 +11,19 @@ pub mod bucket;
 mod chunk;
 mod chunk_index;
 mod chunk_list;
-mod create;
+mod conditional_put;
 #[cfg(feature = "bucket")]
-mod directory;
+mod direct_io;
 #[cfg(feature = "bucket")]
 pub mod disk_cache;
 #[cfg(feature = "bucket")]
 pub mod failures;
-mod find;
+#[cfg(test)]
+#[cfg(feature = "bucket")]
+mod fault_tests;
+#[cfg(test)]
+#[cfg(feature = "bucket")]
+mod faulty_store;
 #[cfg(feature = "bucket")]
 pub mod gate;
 #[cfg(feature = "bucket")]
@@ -29,31 +34,26 @@ pub mod journal;
 pub mod lineage;
 #[cfg(feature = "bucket")]
 mod listing;
+mod lookup;
 mod memory;
 mod merge;
 mod pages;
 #[cfg(feature = "bucket")]
 pub mod progress;
 #[cfg(feature = "bucket")]
-mod readers;
+pub mod read_cache;
 #[cfg(feature = "bucket")]
-pub mod shelf;
+mod readahead;
 #[cfg(feature = "bucket")]
 mod transport;
-#[cfg(test)]
-#[cfg(feature = "bucket")]
-mod weather;
-#[cfg(test)]
-#[cfg(feature = "bucket")]
-mod weather_tests;
 #[cfg(feature = "bucket")]
 pub mod zones;
 
 pub use chunk::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, OpenChunk, ROW_BYTES};
 pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
-pub use create::{CreateOutcome, Sink, WriteQuorum, create};
-pub use find::{
+pub use conditional_put::{CreateOutcome, Sink, WriteQuorum, create};
+pub use lookup::{
     ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError, TierQuery,
     chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,
 };

@@ -12,7 +12,7 @@ use model::{GroupId, StreamId};
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
-use crate::find::{
+use crate::lookup::{
     ChunkRegistry, ChunkSource, FoundFrames, StreamRange, TierError, TierQuery, chunk_name, find_frames, list_streams,
     read_frames, read_rows,
 };

@@ -7,7 +7,7 @@ use model::GroupId;
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkBuilder, ChunkId};
-use crate::find::{TierError, chunk_name};
+use crate::lookup::{TierError, chunk_name};
 use crate::memory::MemoryChunkStore;
 use crate::pages::Compression;
 

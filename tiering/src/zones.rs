@@ -8,8 +8,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
-use crate::create::{WriteQuorum, create};
-use crate::find::TierError;
+use crate::conditional_put::{WriteQuorum, create};
+use crate::lookup::TierError;
 use crate::progress;
 
 /// A set of buckets that replicate the same objects.

@@ -1,12 +1,11 @@
 //! Checks that in-place decoding agrees with prost.
 
-use model::varint;
+use model::{Position, varint};
 use proptest::prelude::*;
 use prost::Message as _;
 
 use super::v1alpha::{AppendRecord as Record, AppendRequest, AppendResponse, Header};
 use super::*;
-use model::Position;
 
 fn message(input: v1alpha::AppendInput) -> Bytes {
     AppendRequest { input: Some(input) }.encode_to_vec().into()

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use model::config::{BasinReconfiguration, Patch, StreamReconfiguration};
 use model::{BasinConfig, RetentionPolicy, StreamConfig, TimestampingMode};
+use v1alpha::stream_config::{DeleteOnEmpty, InfiniteRetention, RetentionPolicy as Retention, Timestamping};
 
 use super::{invalid, v1alpha};
 use crate::status::ApiError;
-use v1alpha::stream_config::{DeleteOnEmpty, InfiniteRetention, RetentionPolicy as Retention, Timestamping};
 
 /// Decodes a stream configuration.
 ///

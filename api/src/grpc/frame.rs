@@ -9,7 +9,7 @@
 use bytes::Bytes;
 
 use crate::compression::{Compression, Compressor, Decompressor};
-use crate::cut::FrameSplitter;
+use crate::length_prefix::FrameSplitter;
 use crate::status::{ApiError, Code};
 
 /// Maximum size in bytes of a client's message, both on the wire and decompressed.

@@ -142,13 +142,13 @@ mod tests {
     use model::limits::BATCH_RECORDS_MAX;
     use proptest::prelude::*;
     use prost::Message as _;
+    use v1alpha::read_output::Output;
 
     use super::super::frame::HEAD_BYTES;
     use super::*;
     use crate::compression::Compressor;
     use crate::proto::{self, AppendRecord};
     use crate::{AppendConditions, Compression};
-    use v1alpha::read_output::Output;
 
     fn decoded(outgoing: OutgoingMessage) -> v1alpha::ReadSessionResponse {
         let framed = outgoing.into_frame(&mut Compressor::new(Compression::None));

@@ -4,10 +4,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
+use v1alpha::error_detail::Cause;
 
 use super::v1alpha;
 use crate::status::{ApiError, Code, ErrorBody};
-use v1alpha::error_detail::Cause;
 
 /// The gRPC status codes that the server returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

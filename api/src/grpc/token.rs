@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use model::token::{OpGroups, Operation, Operations, ReadWrite, ResourceSet};
 use model::{AccessToken, Scope, TokenId};
+use v1alpha::resource_set::Matching;
 
 use super::{bad_name, invalid, v1alpha};
 use crate::json::IssueAccessToken;
 use crate::status::ApiError;
-use v1alpha::resource_set::Matching;
 
 /// Decodes a request to issue an access token.
 ///

@@ -14,11 +14,10 @@ use model::{Batch, BatchBuilder, FencingToken};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Value, json};
 
-use crate::AppendConditions;
-use crate::proto;
+use crate::json_writer::Format;
 use crate::schema::{self, fencing_token, list_of, nullable, object, text, with_optional};
 use crate::status::{ApiError, Code};
-use crate::text::Format;
+use crate::{AppendConditions, proto};
 
 /// Decodes an `AppendInput`.
 ///

@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::object::Object;
 use super::resource::cipher_name;
 use super::strict::NoUnknownFields;
+use crate::json_writer::JsonWriter;
 use crate::schema::{self, boolean, nullable, object, one_of, text};
 use crate::status::{ApiError, Code};
-use crate::text::JsonWriter;
 
 /// Decodes the `s2-stream-config` header.
 ///

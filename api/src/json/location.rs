@@ -6,9 +6,9 @@ use model::limits::LOCATION_BYTES_MAX;
 use serde_json::Value;
 
 use super::bad_json;
+use crate::json_writer::JsonWriter;
 use crate::schema::{self, boolean, list_of, object, text};
 use crate::status::{ApiError, Code};
-use crate::text::JsonWriter;
 
 /// A location in which basins can be created.
 #[derive(Debug, Clone, PartialEq, Eq)]

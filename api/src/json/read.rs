@@ -6,8 +6,8 @@ use model::{Failure, Position};
 use serde_json::{Value, json};
 
 use crate::AppendAck;
+use crate::json_writer::{Format, JsonWriter};
 use crate::schema::{self, list_of, object, text, with_optional};
-use crate::text::{Format, JsonWriter};
 
 /// Encodes an `AppendAck`.
 #[must_use]

@@ -7,8 +7,8 @@ use model::{BasinName, StreamName};
 use serde_json::Value;
 
 use super::time::rfc3339;
+use crate::json_writer::JsonWriter;
 use crate::schema::{self, nullable, object, one_of, text, time};
-use crate::text::JsonWriter;
 
 /// The description of a basin in API responses.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use super::object::Object;
 use super::resource::list;
 use super::strict::NoUnknownFields;
 use super::time::{parse_rfc3339, rfc3339_ns};
+use crate::json_writer::JsonWriter;
 use crate::schema::{self, boolean, list_of, nullable, object, text, time};
 use crate::status::{ApiError, Code};
-use crate::text::JsonWriter;
 
 /// POST `/access-tokens`.
 #[derive(Debug, Clone, PartialEq, Eq)]

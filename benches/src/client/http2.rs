@@ -12,9 +12,8 @@ use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 
-use super::grpc;
 use super::socket::Socket;
-use super::{ClientError, Result, Target};
+use super::{ClientError, Result, Target, grpc};
 use crate::settings::{Endpoint, HttpVersion};
 
 /// Body of a request.

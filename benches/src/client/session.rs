@@ -8,12 +8,11 @@ use hyper::body::Incoming;
 use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::sync::mpsc;
 
-use super::codec;
 use super::codec::Ack;
 use super::grpc::{self, MessageSplitter};
 use super::http2::{RequestBody, RequestHead};
 use super::socket::Socket;
-use super::{ClientError, Result, Target, http1, http2};
+use super::{ClientError, Result, Target, codec, http1, http2};
 use crate::payload::Payload;
 use crate::settings::{Endpoint, Protocol};
 

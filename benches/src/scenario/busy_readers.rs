@@ -8,10 +8,10 @@ use super::unary::{self, UnaryLoad};
 use super::{Context, Measurement, catch_up};
 use crate::client::session::Transport;
 use crate::client::{Result, Target, admin};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::recorder::{MeasurementWindow, Recorder};
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let stream = catch_up::prepare_stream(context);
@@ -39,7 +39,7 @@ fn append_with_readers(context: &Context<'_>, readers: usize, records: u64) -> L
     let payload = Payload::single(settings.record_bytes_or(1 << 10));
     let load = UnaryLoad { protocol: settings.unary, in_flight: 1, record_bytes: 0, streams: 1 };
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
-    fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
+    workers::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
         let done = if worker.index == 0 {
             // The appender has its own thread, so that the readers' client-side work does not delay it.
             let alone = WorkerContext { index: 0, count: 1, recorder: Rc::clone(&worker.recorder) };

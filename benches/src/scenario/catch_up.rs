@@ -12,11 +12,11 @@ use crate::client::pipeline::{self, SessionEnd};
 use crate::client::read::ReadVerifier;
 use crate::client::session::Transport;
 use crate::client::{ClientError, Result, Target};
-use crate::fleet::{self, WorkerContext};
 use crate::pace::Pace;
 use crate::payload::Payload;
 use crate::recorder::{Failures, MeasurementWindow, Recorder};
 use crate::unit::Unit;
+use crate::workers::{self, WorkerContext};
 
 /// The stream that the scenario reads.
 pub(super) struct PreparedStream {
@@ -34,7 +34,7 @@ pub(super) fn prepare_stream(context: &Context<'_>) -> PreparedStream {
         PreparedStream { records: batches * payload.size.records, mib_per_second: None, failures: Failures::default() };
     if context.repetition == 0 {
         context.progress.set_label("writing the stream to read");
-        let outcome = fleet::run(context, MeasurementWindow::unbounded(), 1, async |worker| {
+        let outcome = workers::run(context, MeasurementWindow::unbounded(), 1, async |worker| {
             write(context, &payload, batches, &worker).await
         });
         written.mib_per_second = Some(outcome.mib_per_second());
@@ -48,7 +48,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     context.progress.set_label("catch-up: reading");
     let sessions = context.settings.concurrency.unwrap_or(1);
     let outcome =
-        fleet::run(context, MeasurementWindow::unbounded(), context.settings.threads.min(sessions), async |worker| {
+        workers::run(context, MeasurementWindow::unbounded(), context.settings.threads.min(sessions), async |worker| {
             if let Err(error) = read_parts(context, written.records, sessions, &worker).await {
                 worker.recorder.failed(&error);
             }

@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use super::{Context, Measurement};
 use crate::client::session::Transport;
 use crate::client::{ClientError, Result, Target};
-use crate::fleet::{self, WorkerContext};
 use crate::process;
 use crate::recorder::{MeasurementWindow, OperationSize};
 use crate::unit::Unit;
+use crate::workers::{self, WorkerContext};
 
 /// State shared between the measuring thread and the threads that hold the readers.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let state = IdleTailsState::default();
     // Worker 0 only measures, and mostly sleeps.
     let workers_count = settings.threads + 1;
-    let outcome = fleet::run(context, MeasurementWindow::unbounded(), workers_count, async |worker| {
+    let outcome = workers::run(context, MeasurementWindow::unbounded(), workers_count, async |worker| {
         if worker.index == 0 {
             let cpu = measure(context, workers_count - 1, &state, &worker).await;
             state.is_done.store(true, Ordering::Relaxed);

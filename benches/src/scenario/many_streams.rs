@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 use super::{Context, Measurement};
 use crate::client::unary::{Channel, Request};
 use crate::client::{Result, Target};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::process;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 /// A load that appends to `streams` streams in round-robin order.
 #[derive(Debug, Clone, Copy)]
@@ -88,7 +88,7 @@ fn run_round_robin(context: &Context<'_>, load: RoundRobinLoad) -> LoadOutcome<(
         None => MeasurementWindow::unbounded(),
     };
     let payload = Payload::single(settings.record_bytes_or(100));
-    fleet::run(context, window, settings.threads.min(load.in_flight), async |worker| {
+    workers::run(context, window, settings.threads.min(load.in_flight), async |worker| {
         if let Err(error) = appends(context, load, &payload, &worker).await {
             worker.recorder.failed(&error);
         }

@@ -10,10 +10,10 @@ use super::unary::{self, UnaryLoad};
 use super::{Context, Measurement};
 use crate::client::session::{FrameWriter, MessageReader, Transport};
 use crate::client::{Result, Target};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::process;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 /// State shared between the threads that hold the sessions and the measuring thread.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let state = Arc::<OpenSessionsState>::default();
     let (with_sessions, rss_with, open) = std::thread::scope(|scope| {
         let holding = scope.spawn(|| {
-            fleet::run(context, MeasurementWindow::unbounded(), settings.threads, async |worker| {
+            workers::run(context, MeasurementWindow::unbounded(), settings.threads, async |worker| {
                 if let Err(error) = hold(context, &state, &worker).await {
                     worker.recorder.failed(&error);
                 }

@@ -8,10 +8,10 @@ use super::{Context, Measurement};
 use crate::client::pipeline::{self, SessionEnd};
 use crate::client::session::Transport;
 use crate::client::{Result, Target};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 /// The number of sessions, each on its own stream, and the number of batches that each keeps in flight.
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +60,7 @@ fn measured_in_mib(name: &str, outcome: &LoadOutcome<()>) -> Measurement {
 pub(super) fn drive(context: &Context<'_>, load: SessionLoad, payload: &Payload) -> LoadOutcome<()> {
     let settings = context.settings;
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
-    fleet::run(context, window, settings.threads.min(load.sessions), async |worker| {
+    workers::run(context, window, settings.threads.min(load.sessions), async |worker| {
         if let Err(error) = sessions(context, load, payload, &worker).await {
             worker.recorder.failed(&error);
         }

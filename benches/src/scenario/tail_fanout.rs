@@ -13,10 +13,10 @@ use crate::client::pipeline::{self, SessionEnd};
 use crate::client::read::ReadVerifier;
 use crate::client::session::{MessageReader, Transport};
 use crate::client::{ClientError, Result, Target, admin};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::recorder::MeasurementWindow;
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 /// State shared between the writer's thread and the readers' thread.
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ fn append_with(context: &Context<'_>, payload: &Payload, readers: usize) -> Load
     let target = Target::new(&context.basin, format!("fanout-{readers}"));
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
     let state = FanoutState::default();
-    fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
+    workers::run(context, window, if readers == 0 { 1 } else { 2 }, async |worker| {
         let result = if worker.index == 0 {
             let end = write(context, payload, &target, readers, &state, &worker).await;
             // Release the readers even after an error. They fail if nothing was written.

@@ -10,11 +10,11 @@ use crate::client::read::ReadVerifier;
 use crate::client::session::{MessageReader, Transport};
 use crate::client::unary::{Channel, Request};
 use crate::client::{ClientError, Result, Target};
-use crate::fleet::{self, WorkerContext};
 use crate::payload::Payload;
 use crate::recorder::{MeasurementWindow, OperationSize};
 use crate::stats::Latencies;
 use crate::unit::Unit;
+use crate::workers::{self, WorkerContext};
 
 /// The progress of the tailing reader.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ struct DeliveryProgress {
 pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
     let settings = context.settings;
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
-    let outcome = fleet::run(context, window, 1, async |worker| {
+    let outcome = workers::run(context, window, 1, async |worker| {
         let mut deliveries = Latencies::new();
         if let Err(error) = tail(context, &worker, window, &mut deliveries).await {
             worker.recorder.failed(&error);

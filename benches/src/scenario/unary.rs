@@ -5,11 +5,11 @@ use tokio::task::JoinSet;
 use super::{Context, Measurement};
 use crate::client::unary::{Channel, Request};
 use crate::client::{Result, Target, admin};
-use crate::fleet::{self, LoadOutcome, WorkerContext};
 use crate::payload::Payload;
 use crate::recorder::MeasurementWindow;
 use crate::settings::Protocol;
 use crate::unit::Unit;
+use crate::workers::{self, LoadOutcome, WorkerContext};
 
 /// The parameters of a unary append load.
 #[derive(Debug, Clone, Copy)]
@@ -55,13 +55,13 @@ pub(super) fn small_load(context: &Context<'_>) -> UnaryLoad {
 pub(super) fn drive(context: &Context<'_>, load: UnaryLoad) -> LoadOutcome<()> {
     let settings = context.settings;
     let payload = Payload::single(load.record_bytes);
-    let creation = fleet::run(context, MeasurementWindow::unbounded(), 1, async |worker| {
+    let creation = workers::run(context, MeasurementWindow::unbounded(), 1, async |worker| {
         if let Err(error) = create_streams(context, load).await {
             worker.recorder.failed(&error);
         }
     });
     let window = MeasurementWindow::lasting(settings.warmup, settings.duration);
-    let mut outcome = fleet::run(context, window, settings.threads.min(load.in_flight), async |worker| {
+    let mut outcome = workers::run(context, window, settings.threads.min(load.in_flight), async |worker| {
         if let Err(error) = appends(context, load, &payload, &worker).await {
             worker.recorder.failed(&error);
         }

@@ -9,7 +9,7 @@
 //! The host group ([`model::Routes::host_of`]) only selects the node that tries to open the shard. The journal's
 //! fencing guarantees that two nodes never both acknowledge writes.
 
-mod life;
+mod runner;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -20,15 +20,15 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use model::{BasinId, GroupId, ShardId, Unavailable};
 
-use self::life::{ClassRunner, RunnerOutput};
+use self::runner::{ClassRunner, RunnerOutput};
+use super::abort::ExitOnPanic;
+use super::context::ShardContext;
 use super::doorbell::sleep_on;
-use super::guard::ExitOnPanic;
 use super::journal::{CreateJournal, JournalHandle};
 use super::mailbox::ShardResponse;
-use super::seat::ShardContext;
-use crate::class::{ClassResponse, InFlightRequests};
 use crate::event::{ClassRequest, Event, GroupEnvelope, GroupMessage, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::{ShardConfig, ShardStats};
+use crate::storage_class::{ClassResponse, InFlightRequests};
 
 /// Everything needed to open a storage-class shard.
 #[derive(Debug, Clone)]

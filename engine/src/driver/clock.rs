@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::wall;
+use super::cluster_clock;
 use crate::event::Now;
 use crate::shard::StepKind;
 
@@ -30,7 +30,7 @@ impl Clock {
     /// Returns the monotonic time and the wall-clock time.
     #[must_use]
     pub fn now(&self) -> Now {
-        Now { mono_us: self.mono_us(), wall_ms: wall::now_ms() }
+        Now { mono_us: self.mono_us(), wall_ms: cluster_clock::now_ms() }
     }
 }
 

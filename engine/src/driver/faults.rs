@@ -27,12 +27,11 @@
 //! A slow blocking operation sleeps. With io_uring the completion is delayed instead, so that the shard keeps running
 //! as it would with a slow device.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use io_uring::IoUring;
 use io_uring::cqueue::Entry;

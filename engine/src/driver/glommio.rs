@@ -21,11 +21,11 @@ use ::glommio::timer::Timer;
 use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use rustix::fd::{AsFd, OwnedFd};
 
-use super::carry::{EventLoop, IdleAction, StateMachine};
-use super::device::DurabilityOp;
+use super::context::ShardContext;
 use super::doorbell::Doorbell;
-use super::ring::LogRing;
-use super::seat::ShardContext;
+use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::io::probe::DurabilityOp;
+use super::io::uring::LogRing;
 
 /// Creates an executor for a shard.
 pub(super) fn executor() -> Result<LocalExecutor, String> {

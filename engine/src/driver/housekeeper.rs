@@ -25,16 +25,16 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use rustix::fs::FallocateFlags;
 
+use super::abort::ExitOnPanic;
 #[cfg(feature = "faults")]
 use super::faults::{self, FaultPoint};
-use super::files::{
+use super::index_builder::IndexBuilder;
+use super::io::request::Completion;
+use super::io::segment_files::{
     LogDir, OpenMode, SegmentFile, create_private_file, is_out_of_space, is_resource_exhausted, open_log_file,
     remove_if_exists,
 };
-use super::guard::ExitOnPanic;
 use super::mailbox::Inbox;
-use super::tables::IndexBuilder;
-use super::transfer::Completion;
 use crate::event::{CheckpointPart, Event, PrepareFailure, TableJob};
 use crate::log::buffer::AlignedBuf;
 use crate::log::{Lsn, SegmentNo};

@@ -14,15 +14,15 @@ use std::task::Waker;
 
 use model::ShardId;
 
-use super::carry::{EventLoop, IdleAction, StateMachine};
-use super::files::SegmentFiles;
-use super::guard::ExitOnPanic;
+use super::abort::ExitOnPanic;
+use super::context::{ShardContext, ShardSetup};
+use super::event_loop::{EventLoop, IdleAction, StateMachine};
 use super::housekeeper::Housekeeper;
-use super::report::StartError;
-use super::ring::LogRing;
-use super::seat::{ShardContext, ShardSetup};
+use super::io::request::Device;
+use super::io::segment_files::SegmentFiles;
+use super::io::uring::LogRing;
+use super::startup_report::StartError;
 use super::threads::HelperThreads;
-use super::transfer::Device;
 
 /// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

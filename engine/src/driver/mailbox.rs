@@ -25,9 +25,9 @@ use replication::ReplicaId;
 
 use super::clock::Clock;
 use super::doorbell::Doorbell;
+use super::io::request::Completion;
+use super::io::throttle::Throttle;
 use super::peers::{PeerInbox, PeerLanes};
-use super::throttle::Throttle;
-use super::transfer::Completion;
 use crate::event::{Event, GroupEnvelope, GroupMessage, Op, Reply, ReplyTo, Request};
 
 /// A message from a shard to a worker.

@@ -12,7 +12,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::*;
 use crate::driver::HostedIdleAction;
-use crate::driver::clerk::TestMachine;
+use crate::driver::test_machine::TestMachine;
 use crate::event::{Append, Follow, Op, ReadLimits, Reply, StreamSpec, Target, UsageScope};
 
 const DRIVERS: [Driver; 3] = [Driver::Inline, Driver::Glommio, Driver::Threads];

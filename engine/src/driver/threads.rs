@@ -9,13 +9,13 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use crossbeam_queue::ArrayQueue;
 
-use super::carry::{EventLoop, IdleAction, StateMachine};
-use super::device::DurabilityOp;
+use super::abort::ExitOnPanic;
+use super::context::ShardContext;
 use super::doorbell::wait_for;
-use super::guard::ExitOnPanic;
+use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::io::probe::DurabilityOp;
+use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::mailbox::Inbox;
-use super::seat::ShardContext;
-use super::transfer::{Completion, Device, ExtentWrite, LogRead};
 use crate::log::writer::IN_FLIGHT_MAX;
 
 /// Runs a started shard until it is stopped.

@@ -16,10 +16,10 @@ use rustix::io::Errno;
 use table::{Block, BlockId, Table, TableId};
 use tiering::{ChunkOptions, TierError};
 
-use super::files::{LogDir, OpenMode, SegmentFiles, open_log_file};
+use super::index_builder::TableReadahead;
+use super::io::segment_files::{LogDir, OpenMode, SegmentFiles, open_log_file};
+use super::io::throttle::Throttle;
 use super::mailbox::Inbox;
-use super::tables::TableReadahead;
-use super::throttle::Throttle;
 use crate::event::{BucketAccess, Event, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;

@@ -13,7 +13,7 @@ use tiering::inventory::CatalogSummary;
 use crate::format::checkpoint::{CheckpointEnd, PieceKind, PieceWriter, next_piece};
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
-use crate::format::place::Lsn;
+use crate::format::lsn::Lsn;
 
 /// Returns the header of a catalog.
 #[must_use]

@@ -30,7 +30,7 @@ use model::{BasinId, GroupId, ShardId};
 use replication::HardState;
 
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::format::place::{LogEnd, Lsn, SegmentNo};
+use crate::format::lsn::{LogEnd, Lsn, SegmentNo};
 
 /// The kinds of piece that this version writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

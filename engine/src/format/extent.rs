@@ -13,10 +13,10 @@
 //! `durable_lsn` records how much of the log was durable when this extent was built. An invalid extent below that
 //! position is corrupt, while one at or above it may be a torn write.
 
-use model::mutation::planted;
+use model::planted_bugs::planted;
 
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameDecodeError, FrameHeader};
-use crate::format::place::{LogEnd, Lsn, round_up};
+use crate::format::lsn::{LogEnd, Lsn, round_up};
 
 /// The header of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

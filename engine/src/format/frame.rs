@@ -11,7 +11,7 @@
 //! contains no log position, so every replica stores identical bytes (ADR 0013). Rarely used fields are in the payload
 //! (see `BatchPayload`).
 
-use model::mutation::planted;
+use model::planted_bugs::planted;
 use model::stored::PayloadKind;
 use model::{GroupId, Position, StreamId};
 

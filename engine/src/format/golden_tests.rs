@@ -13,7 +13,7 @@ use crate::format::codec::Reader;
 use crate::format::entry::{EntryPayload, decode_hard_state};
 use crate::format::extent::{ExtentHeader, VerifiedFrame, verify_frames};
 use crate::format::frame::{FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, FrameKind};
-use crate::format::place::{LogEnd, Lsn, SegmentNo};
+use crate::format::lsn::{LogEnd, Lsn, SegmentNo};
 use crate::format::segment::SegmentHeader;
 use crate::stream::op::ControlOp;
 

@@ -175,10 +175,10 @@ impl PeerMessage {
                 w.u64(*applied_index).raw(pieces);
             }
             Self::Snapshot(SnapshotMessage::FetchRecords(stream, from)) => {
-                drop(w.u8(FETCH_RECORDS).u64(stream.0).u64(*from))
+                w.u8(FETCH_RECORDS).u64(stream.0).u64(*from);
             }
             Self::Snapshot(SnapshotMessage::FetchRecordsOrPlaceholders(stream, from)) => {
-                drop(w.u8(FETCH_RECORDS_OR_PLACEHOLDERS).u64(stream.0).u64(*from))
+                w.u8(FETCH_RECORDS_OR_PLACEHOLDERS).u64(stream.0).u64(*from);
             }
             Self::Snapshot(SnapshotMessage::Records(stream, from)) => drop(w.u8(RECORDS).u64(stream.0).u64(*from)),
             Self::Snapshot(SnapshotMessage::FetchRanges(ranges)) => {

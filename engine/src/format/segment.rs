@@ -11,7 +11,7 @@ use model::ShardId;
 
 use crate::format::FORMAT;
 use crate::format::codec::Reader;
-use crate::format::place::{BLOCK_BYTES, SegmentNo};
+use crate::format::lsn::{BLOCK_BYTES, SegmentNo};
 
 /// A segment's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use replication::Descriptor;
 
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::format::place::{LogEnd, round_up};
+use crate::format::lsn::{LogEnd, round_up};
 use crate::log::buffer::{AlignedBuf, BufferPool};
 
 /// An extent that is being filled in memory.

@@ -8,9 +8,8 @@
 use std::fmt;
 use std::ops::Range;
 
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, StreamId};
-
 use table::TableInfo;
 
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, VerifiedFrame, verify_frames};

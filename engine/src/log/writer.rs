@@ -8,15 +8,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 
 use crate::format::entry::{ENTRY_BYTES, HARD_STATE_BYTES};
 use crate::format::extent::ExtentHeader;
 use crate::format::frame::FRAME_HEADER_BYTES;
-pub use crate::format::place::LogEnd;
+pub use crate::format::lsn::LogEnd;
 use crate::log::buffer::BufferPool;
 use crate::log::extent::OpenExtent;
-use crate::log::space::SegmentManager;
+use crate::log::segments::SegmentManager;
 use crate::log::{Geometry, Lsn};
 
 /// An extent whose write is in flight.

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use model::Position;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, FRAME_PAYLOAD_BYTES_MAX};
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::stored::StoredRecords;
 use smallvec::SmallVec;
 

@@ -10,7 +10,7 @@ use crate::format::batch::UnsupportedBatch;
 use crate::log::Lsn;
 use crate::read::cache::TailCache;
 use crate::read::collect::{Collector, Flow, UnreadableFrame};
-use crate::read::walk::{FrameIter, FrameStep};
+use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
 
 /// The source of log bytes for a scan.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::event::{Follow, ReplyTo};
 use model::{GroupId, StreamId};
+
+use crate::event::{Follow, ReplyTo};
 
 /// The waiting readers of a shard.
 #[derive(Debug, Default)]

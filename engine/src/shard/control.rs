@@ -3,10 +3,15 @@
 //!
 //! See `docs/reference/s2-compatibility.md` for their semantics.
 
+pub(crate) mod claims;
+pub(crate) mod lease;
+pub(crate) mod tokens;
+pub(crate) mod usage;
+
 use std::sync::Arc;
 
 use model::config::{BasinConfig, BasinReconfiguration, ResolvedStreamConfig, StreamConfig, StreamReconfiguration};
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, BasinName, Failure, GroupId, Rejected};
 
 use crate::event::{
@@ -14,12 +19,12 @@ use crate::event::{
 };
 use crate::metadata::Basin;
 use crate::shard::Shard;
-use crate::shard::append::{PendingFailure, StreamRef, WritePurpose, not_found, stream_deleting};
-use crate::shard::group::ApplyPoint;
+use crate::shard::state::group::ApplyPoint;
 use crate::shard::state::now_s;
 use crate::shard::timer::BackgroundTask;
-use crate::stream::ahead::PendingStatus;
+use crate::shard::write::append::{PendingFailure, StreamRef, WritePurpose, not_found, stream_deleting};
 use crate::stream::op::ControlOp;
+use crate::stream::pending::PendingStatus;
 use crate::stream::state::Stream;
 
 impl Shard {

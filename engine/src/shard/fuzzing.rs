@@ -5,10 +5,10 @@ use model::ShardId;
 
 use crate::format::codec::Writer;
 use crate::format::frame::FrameHeader;
-use crate::shard::checkpoint::load;
-use crate::shard::replay;
+use crate::shard::recovery::checkpoint::load;
+use crate::shard::recovery::replay;
+use crate::stream::checkpoint_row::put_row;
 use crate::stream::op::BatchOp;
-use crate::stream::row::put_row;
 
 /// Decodes a checkpoint and re-encodes each of its rows. `expected` is the directory ID, shard and segment size.
 ///

@@ -4,11 +4,12 @@
 //! from the tail cache, the log or the tier. It replies with as many records as its limits allow. See
 //! `docs/reference/s2-compatibility.md` for the semantics.
 
-mod waiting;
+pub(crate) mod reply;
+mod tailing;
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{Failure, Position};
 use replication::ReplicaId;
 use smallvec::SmallVec;
@@ -20,19 +21,19 @@ use crate::event::{
 use crate::format::batch::UnsupportedBatch;
 use crate::format::frame::{FrameHeader, TIERED};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
-use crate::read::begin::resolve_start;
 use crate::read::collect::Collector;
 use crate::read::spans::{LogSource, ScanOutcome, gather};
-use crate::read::trimmed::RetainedTrims;
+use crate::read::start_position::resolve_start;
+use crate::read::trim_grace::RetainedTrims;
 use crate::shard::Shard;
-use crate::shard::answer::{busy_reply, empty_read_reply, read_reply, reply_at_tail};
-use crate::shard::append::{PendingFailure, StreamRef, not_found, stream_deleting};
-use crate::shard::expired::ExpirySearch;
-use crate::shard::group::ApplyPoint;
-use crate::shard::tables::TABLE_BLOCK_BYTES;
-use crate::shard::work::READ_COST;
-use crate::stream::ahead::{PendingStatus, StreamView};
+use crate::shard::index::retention::ExpirySearch;
+use crate::shard::index::tables::TABLE_BLOCK_BYTES;
+use crate::shard::read::reply::{busy_reply, empty_read_reply, read_reply, reply_at_tail};
+use crate::shard::state::group::ApplyPoint;
+use crate::shard::step_budget::READ_COST;
+use crate::shard::write::append::{PendingFailure, StreamRef, not_found, stream_deleting};
 use crate::stream::index::IndexEntry;
+use crate::stream::pending::{PendingStatus, StreamView};
 use crate::stream::state::Stream;
 
 /// A read in progress.

@@ -1,20 +1,22 @@
 //! The replicated state machine: applies committed operations to a shard's groups. Normal operation and recovery use
 //! the same code.
 
+pub(crate) mod group;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use model::mutation::planted;
+use model::planted_bugs::planted;
 use model::{BasinId, BasinName, GroupId, StreamId};
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, TokenChange};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
-use crate::read::trimmed::Trim;
-use crate::shard::group::Group;
+use crate::read::trim_grace::Trim;
+use crate::shard::state::group::Group;
 use crate::shard::tier::SegmentEnds;
-use crate::stream::gone::DeletedBasins;
+use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};

@@ -1,10 +1,25 @@
 //! End-to-end tests of a shard on an in-memory disk: acknowledgement, visibility, durability and deletion.
 
+mod claims;
+mod corruption;
+mod deletion;
+mod disk_pressure;
+mod encryption;
+mod format;
+mod identity;
+mod lease;
+mod log_suffix;
+mod read;
+mod replication;
+mod snapshot;
+mod tier;
+mod usage;
+
 use model::config::{BasinConfig, StreamConfig};
 use model::{Failure, Position, Rejected, RetentionPolicy, Unavailable};
 use proptest::prelude::*;
 
-use super::rig::*;
+use super::test_harness::*;
 use super::*;
 use crate::event::*;
 use crate::stream::op::ControlOp;

@@ -11,22 +11,22 @@
 //! The rows of evicted segments stay in the tables. They record which records exist and how old they are, and reads
 //! fetch the frames from the tier. See ADR 0023.
 
+mod backpressure;
 mod catalog;
-mod collect;
-mod merge;
-mod pace;
+mod compaction;
+mod gc;
+mod idle_groups;
 mod purge;
 mod read;
-mod rest;
 mod scrub;
-pub(crate) mod through;
+pub(crate) mod write_through;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::GroupId;
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, IndexedChunkList};
@@ -34,19 +34,19 @@ use tiering::{Chunk, ChunkId, ChunkListUpdate, IndexedChunkList};
 use crate::event::{Effect, Effects, Now};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
-use crate::log::tier::{RepairFrames, TierDone, TierJob, UploadJob, UploadedChunk};
-use crate::read::cut::row_for_frame;
-use crate::shard::append::full_threshold_bytes;
-use crate::shard::borrow::RowRewriter;
-use crate::shard::group::Group;
+use crate::log::tier_job::{RepairFrames, TierDone, TierJob, UploadJob, UploadedChunk};
+use crate::read::chunk_writer::row_for_frame;
+use crate::shard::raft::read_repair::RowRewriter;
 use crate::shard::state::ShardState;
+use crate::shard::state::group::Group;
+use crate::shard::tier::backpressure::TierBackpressure;
 use crate::shard::tier::catalog::CatalogUploads;
-use crate::shard::tier::collect::GarbageCollector;
-use crate::shard::tier::merge::Compactor;
-use crate::shard::tier::pace::TierBackpressure;
+use crate::shard::tier::compaction::Compactor;
+use crate::shard::tier::gc::GarbageCollector;
 use crate::shard::tier::scrub::Scrub;
-use crate::shard::tier::through::WriteThroughState;
+use crate::shard::tier::write_through::WriteThroughState;
 use crate::shard::timer::earliest;
+use crate::shard::write::append::full_threshold_bytes;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 

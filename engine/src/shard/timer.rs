@@ -1,15 +1,15 @@
 //! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
 
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, StreamId};
 
 use crate::event::{Effect, Effects, Now};
 use crate::shard::control::METADATA;
 use crate::shard::state::now_s;
-use crate::shard::work::STAGE_COST;
+use crate::shard::step_budget::STAGE_COST;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
-use crate::stream::ahead::PendingStatus;
 use crate::stream::op::ControlOp;
+use crate::stream::pending::PendingStatus;
 use crate::stream::state::Stream;
 
 /// An operation to stage once the open extent has space.
@@ -126,7 +126,12 @@ impl Shard {
         }
     }
 
-    fn process_due_stream(&mut self, now: Now, (group, id): crate::shard::append::StreamRef, effects: &mut Effects) {
+    fn process_due_stream(
+        &mut self,
+        now: Now,
+        (group, id): crate::shard::write::append::StreamRef,
+        effects: &mut Effects,
+    ) {
         let index = self.state.groups[group].next_index();
         let Some(stream) = self.state.groups[group].view(id) else {
             // The stream's basin is deleted, and the stream with it.
@@ -171,7 +176,7 @@ impl Shard {
     }
 
     /// Records that the operation for a stream's deadline is pending.
-    fn mark_deadline_pending(&mut self, (group, id): crate::shard::append::StreamRef, index: u64) {
+    fn mark_deadline_pending(&mut self, (group, id): crate::shard::write::append::StreamRef, index: u64) {
         let (pending, applied) = self.state.groups[group].pending_and_applied();
         pending.streams.mark_deadline_handled(&applied.catalog, id, index);
     }

@@ -3,10 +3,10 @@
 
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::limits::BATCH_RECORDS_MAX;
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{Batch, Command, FencingToken, Position, Rejected};
 
-use crate::stream::ahead::StreamView;
+use crate::stream::pending::StreamView;
 
 /// The preconditions of an append.
 #[derive(Debug, Clone, Copy)]

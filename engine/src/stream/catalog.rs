@@ -5,7 +5,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
-use model::mutation::Mutation;
+use model::planted_bugs::Mutation;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use crate::stream::state::Stream;
@@ -408,7 +408,7 @@ const CONFIGS_PRUNE_MIN: usize = 1024;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::ahead::PendingStreams;
+    use crate::stream::pending::PendingStreams;
 
     fn stream(catalog: &mut Catalog, basin: u64, name: &str) -> StreamId {
         let id = PendingStreams::default().allocate(catalog).expect("an ID is available");

@@ -7,7 +7,7 @@
 //! Once a segment's table has been built, its entries are evicted from memory. For these *cold* records, a stream keeps
 //! only their range of segments and their size.
 
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
 use table::{FileId, FileOffset, Key, Row};

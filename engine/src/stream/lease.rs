@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use model::StreamId;
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 
 use crate::event::LeaseInfo;
 use crate::format::codec::{Malformed, Reader, Writer};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use model::config::{Cipher, ResolvedStreamConfig};
-use model::mutation::{Mutation, planted};
+use model::planted_bugs::{Mutation, planted};
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;

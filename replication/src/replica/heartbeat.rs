@@ -9,9 +9,9 @@
 //! SnapshotNeeded, because that follower discards its log on purpose. Version 0.2.0 always omits it. Without the term,
 //! the follower commits only if its log is known to match the leader's. See ADR 0036.
 
-use model::mutation::planted;
+use model::planted_bugs::planted;
 
-use super::amends::Rejoin;
+use super::rejoin::Rejoin;
 use super::{Replica, ReplicaId};
 use crate::message::Message;
 

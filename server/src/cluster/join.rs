@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::init::init;
-use super::seat::{NodeAddress, fetch_status};
+use super::admin::init::init;
+use super::node_address::{NodeAddress, fetch_status};
 use crate::peers::identity::JoinSecret;
 use crate::peers::membership::NodeId;
 use crate::settings::Settings;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::PeerServer;
-use crate::process;
+use crate::telemetry::process;
 
 /// Waits until a replica detects lost state, and then restarts the node as non-voting.
 pub(crate) async fn restart_on_lost_state(server: Rc<PeerServer>) {

@@ -12,9 +12,9 @@ use v1alpha::{
     ListBasinsRequest, ReconfigureBasinRequest, RevokeAccessTokenRequest,
 };
 
-use super::refused::CallError;
+use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::resource::request_token;
+use crate::service::request_token;
 
 impl GrpcCall<'_> {
     pub(super) fn list_basins(&self, message: Bytes) -> Result<CallOutput, CallError> {

@@ -10,9 +10,9 @@ use v1alpha::{
     CreateStreamRequest, DeleteStreamRequest, GetStreamConfigRequest, ListStreamsRequest, ReconfigureStreamRequest,
 };
 
-use super::refused::CallError;
+use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::resource::request_token;
+use crate::service::request_token;
 
 impl GrpcCall<'_> {
     pub(super) async fn list_streams(&self, message: Bytes) -> Result<CallOutput, CallError> {

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use tokio::time::{Instant, Sleep};
 
-use super::foreign_body::TonicBody;
-use super::opening::AppendStart;
-use super::refused::{CallError, trailers};
-use crate::access::Access;
+use super::append_start::AppendStart;
+use super::status::{CallError, trailers};
+use super::tonic_body::TonicBody;
+use crate::auth::Access;
 use crate::http::append_session::AppendSession;
-use crate::http::ledger::Charge;
-use crate::http::ledger::chunk::ResponseChunk;
+use crate::http::memory::Charge;
+use crate::http::memory::chunk::ResponseChunk;
 use crate::http::read_session::ReadSession;
 
 /// The body of a gRPC response.

@@ -8,9 +8,9 @@ use model::token::Operation;
 use v1alpha::error_detail::Cause;
 use v1alpha::{AcquireRequest, InspectRequest, ReleaseRequest, RenewRequest};
 
-use super::refused::CallError;
+use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::resource::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
+use crate::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
 impl GrpcCall<'_> {
     pub(super) async fn acquire_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {

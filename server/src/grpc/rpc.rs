@@ -1,7 +1,8 @@
 //! The methods of the `s2.v1alpha` package and their paths.
 
-use crate::route::{APPEND_SESSION_ROW, READ_SESSION_ROW, Route};
 use http::Method;
+
+use crate::route::{APPEND_SESSION_ROW, READ_SESSION_ROW, Route};
 
 /// A gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,18 +11,18 @@ use engine::event::ReadBatch;
 use model::token::Operation;
 use v1alpha::{CheckTailRequest, ReadRequest, ReadSessionRequest};
 
+use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
-use super::opening::AppendStart;
-use super::refused::CallError;
+use super::status::CallError;
 use super::{CallOutput, GrpcCall};
 use crate::http::append::{AppendRequestOptions as Conditions, append_batch};
 use crate::http::append_wire::ack;
-use crate::http::inflow::RequestBody;
-use crate::http::ledger::MemoryCategory;
+use crate::http::memory::MemoryCategory;
 use crate::http::read::{self, UnaryRead, read_unary_batch};
 use crate::http::read_session::{self, GrpcReadEncoder};
-use crate::meters::Meter;
-use crate::router::check_not_deleting;
+use crate::http::request_body::RequestBody;
+use crate::shard_client::router::check_not_deleting;
+use crate::usage::Meter;
 
 /// An append needs at least one of these operations. Its records determine which ones.
 const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Health;
 use super::readiness::{NotReady, commit_index, has_applied};
-use crate::resource::join_all;
-use crate::router::Router;
-use crate::store::ShardClient;
+use crate::service::join_all;
+use crate::shard_client::ShardClient;
+use crate::shard_client::router::Router;
 
 /// Runs the checks of one worker. The endpoint needs no token, so concurrent requests share a check.
 #[derive(Debug, Default)]

@@ -13,12 +13,12 @@ use engine::event::{Op, Reply};
 use model::GroupId;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::access::Access;
+use crate::auth::Access;
 use crate::peers::Peers;
 use crate::peers::membership::NodeId;
-use crate::resource::join_all;
-use crate::router::Router;
-use crate::store::{ELECTION_TIME_MAX, ShardClient};
+use crate::service::join_all;
+use crate::shard_client::router::Router;
+use crate::shard_client::{ELECTION_TIME_MAX, ShardClient};
 
 /// Probe results, shared by all workers.
 #[derive(Debug)]

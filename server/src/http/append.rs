@@ -11,22 +11,22 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use model::{BasinName, Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
 
 use super::Worker;
-use super::answer::{self, HttpResponse, header};
 use super::append_session::AppendSession;
 use super::append_wire::{AppendWire, ack};
-use super::inflow::RequestBody;
-use super::ledger::BudgetClient;
+use super::conn::timeouts::ClientConnection;
 use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
-use super::payload::ResponseContent;
-use super::watch::ClientConnection;
-use crate::access::Access;
-use crate::encryption::{self, RecordCipher};
-use crate::meters::Meter;
-use crate::resource::Caller;
-use crate::resource::basins::auto_create_basin;
+use super::memory::BudgetClient;
+use super::request_body::RequestBody;
+use super::response::{self, HttpResponse, header};
+use super::response_body::ResponseContent;
+use crate::auth::Access;
 use crate::route;
-use crate::router::{check_not_deleting, stream_spec};
-use crate::store::unexpected_reply;
+use crate::service::Caller;
+use crate::service::basins::auto_create_basin;
+use crate::service::encryption::{self, RecordCipher};
+use crate::shard_client::router::{check_not_deleting, stream_spec};
+use crate::shard_client::unexpected_reply;
+use crate::usage::Meter;
 
 /// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
@@ -92,7 +92,7 @@ pub(crate) async fn append(
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
     };
-    Ok((6, answer::full(StatusCode::OK, output.content_type(), body)))
+    Ok((6, response::full(StatusCode::OK, output.content_type(), body)))
 }
 
 /// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if
@@ -124,7 +124,7 @@ pub(crate) async fn legacy_append(
     let stream = locate()?;
     let input = input?;
     let appended = append_batch(worker, connection, &stream, &options, input).await?;
-    Ok(answer::json(StatusCode::OK, json::legacy_append_ack(&ack(&appended))))
+    Ok(response::json(StatusCode::OK, json::legacy_append_ack(&ack(&appended))))
 }
 
 /// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
@@ -304,7 +304,7 @@ async fn open_session(
         Ok((slot, (target, record_cipher))) => {
             let body = (body, AppendWire::s2s());
             let session = AppendSession::new(worker, connection, slot, target, (access, record_cipher), body);
-            Ok(answer::streaming("s2s/proto", ResponseContent::Append(Box::new(session))))
+            Ok(response::streaming("s2s/proto", ResponseContent::Append(Box::new(session))))
         }
         Err(error) => Err((body, error)),
     }

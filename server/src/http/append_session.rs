@@ -25,20 +25,19 @@ use http_body::Body;
 use model::{Failure, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
-use super::Worker;
+use super::append_throttle::AppendThrottle;
 use super::append_wire::{self, AppendWire, ack};
-use super::in_line::AppendThrottle;
-use super::inflow::RequestBody;
-use super::ledger::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
-use super::ledger::{Charge, MemoryCategory};
-use super::limits;
+use super::conn::timeouts::ClientConnection;
+use super::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::memory::{Charge, MemoryCategory};
+use super::request_body::RequestBody;
 use super::session::SessionSlot;
-use super::watch::ClientConnection;
-use crate::access::Access;
-use crate::admission::LimitKeys;
-use crate::encryption::RecordCipher;
-use crate::phase::ShutdownPhase;
-use crate::store::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
+use super::{Worker, limits};
+use crate::auth::Access;
+use crate::rate_limit::LimitKeys;
+use crate::service::encryption::RecordCipher;
+use crate::shard_client::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
+use crate::shutdown_phase::ShutdownPhase;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;

@@ -1,5 +1,6 @@
 //! Wire formats of an append session: s2s frames or gRPC messages.
 
+use api::compression::Compressor;
 use api::grpc::append::{self, AppendInput};
 use api::grpc::frame::MessageDecoder;
 use api::s2s::{self, Flags, Frame, FrameDecoder};
@@ -7,8 +8,6 @@ use api::{ApiError, AppendAck, AppendConditions, Code, Compression, proto};
 use bytes::{Bytes, BytesMut};
 use engine::event::Appended;
 use model::Batch;
-
-use api::compression::Compressor;
 
 /// Returns the ack of a durable append.
 #[must_use]

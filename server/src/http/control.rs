@@ -11,12 +11,11 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use model::{BasinName, ResolvedStreamConfig, StreamName};
 
-use super::Worker;
-use super::answer::{self, HttpResponse, header};
-use super::usage;
-use crate::access::Access;
-use crate::resource::{Caller, request_token};
+use super::response::{self, HttpResponse, header};
+use super::{Worker, usage};
+use crate::auth::Access;
 use crate::route::decode_segment;
+use crate::service::{Caller, request_token};
 
 /// A control-plane request with its complete body.
 pub(crate) struct ControlRequest<'a> {
@@ -59,7 +58,7 @@ impl ControlRequest<'_> {
         if self.parts.method == Method::GET {
             let (basins, has_more) = self.caller().list_basins(ListQuery::parse_basins(self.query())?);
             let basins: Vec<_> = basins.iter().map(|b| self.basin_to_json(b)).collect();
-            return Ok(answer::json(StatusCode::OK, json::basin_list(&basins, has_more)));
+            return Ok(response::json(StatusCode::OK, json::basin_list(&basins, has_more)));
         }
         let token = request_token(self.headers())?;
         let spec = json::parse_create_basin(self.required_json()?)?;
@@ -73,7 +72,7 @@ impl ControlRequest<'_> {
         match self.parts.method {
             Method::GET => {
                 let config = self.caller().basin_config(&name)?;
-                Ok(answer::json(StatusCode::OK, json::basin_config(&config)))
+                Ok(response::json(StatusCode::OK, json::basin_config(&config)))
             }
             Method::PUT => {
                 let spec = json::parse_ensure_basin(self.optional_json()?)?;
@@ -87,11 +86,11 @@ impl ControlRequest<'_> {
             Method::PATCH => {
                 let change = json::parse_basin_reconfiguration(self.required_json()?)?;
                 let basin = self.caller().reconfigure_basin(name, change).await?;
-                Ok(answer::json(StatusCode::OK, json::basin_config(&basin.config)))
+                Ok(response::json(StatusCode::OK, json::basin_config(&basin.config)))
             }
             _ => {
                 self.caller().delete_basin(name).await?;
-                Ok(answer::empty(StatusCode::ACCEPTED))
+                Ok(response::empty(StatusCode::ACCEPTED))
             }
         }
     }
@@ -101,7 +100,7 @@ impl ControlRequest<'_> {
         if self.parts.method == Method::GET {
             let page = ListQuery::parse_streams(self.query())?;
             let (streams, has_more) = self.caller().list_streams(basin, page).await?;
-            return Ok(answer::json(StatusCode::OK, json::stream_list(&streams, has_more)));
+            return Ok(response::json(StatusCode::OK, json::stream_list(&streams, has_more)));
         }
         let token = request_token(self.headers())?;
         let spec = json::parse_create_stream(self.required_json()?)?;
@@ -125,7 +124,7 @@ impl ControlRequest<'_> {
             }
             _ => {
                 self.caller().delete_stream(basin, name).await?;
-                Ok(answer::empty(StatusCode::ACCEPTED))
+                Ok(response::empty(StatusCode::ACCEPTED))
             }
         }
     }
@@ -141,12 +140,12 @@ impl ControlRequest<'_> {
             (Some(basin), None) => usage::basin(self.caller(), basin, self.query()).await?,
             (Some(basin), Some(stream)) => usage::stream(self.caller(), &basin, stream, self.query()).await?,
         };
-        Ok(answer::json(StatusCode::OK, api::usage::response(&metrics)))
+        Ok(response::json(StatusCode::OK, api::usage::response(&metrics)))
     }
 
     /// Handles `/locations`.
     pub(crate) fn locations(&self) -> HttpResponse {
-        answer::json(StatusCode::OK, json::location_list(&[self.location_to_json()]))
+        response::json(StatusCode::OK, json::location_list(&[self.location_to_json()]))
     }
 
     /// Handles `/locations/default`. The server has one location, and PUT accepts only that one.
@@ -154,7 +153,7 @@ impl ControlRequest<'_> {
         if self.parts.method == Method::PUT {
             self.caller().check_location(Some(&json::parse_location(self.required_json()?)?))?;
         }
-        Ok(answer::json(StatusCode::OK, json::location_info(&self.location_to_json())))
+        Ok(response::json(StatusCode::OK, json::location_info(&self.location_to_json())))
     }
 
     fn location_to_json(&self) -> json::LocationInfo {
@@ -204,11 +203,11 @@ fn provision_response(status: StatusCode, provision: Provision, body: String) ->
         Provision::Updated => "updated",
         Provision::Noop => "noop",
     };
-    let mut response = answer::json(status, body);
+    let mut response = response::json(status, body);
     response.headers_mut().insert("s2-provision-result", HeaderValue::from_static(result));
     response
 }
 
 fn stream_config_response(config: &ResolvedStreamConfig) -> HttpResponse {
-    answer::json(StatusCode::OK, json::resolved_stream_config(config))
+    response::json(StatusCode::OK, json::resolved_stream_config(config))
 }

@@ -16,10 +16,10 @@ use model::{Failure, Position, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
 use super::catch_up::{CatchUp, CatchUpProgress, CatchUpRate};
-use super::ledger::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
-use crate::access::Access;
-use crate::store::leader_wait::LeaderWait;
-use crate::store::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
+use super::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
+use crate::auth::Access;
+use crate::shard_client::leader_wait::LeaderWait;
+use crate::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
 
 /// Maximum batches in one read reply from a shard.
 pub(crate) const READ_BATCHES: usize = 4;

@@ -13,9 +13,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::answer::{self, HttpResponse, header};
-use crate::resource::Caller;
-use crate::resource::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
+use super::response::{self, HttpResponse, header};
+use crate::service::Caller;
+use crate::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
 /// Handles a request to `/v1/streams/{stream}/lease`.
 ///
@@ -36,22 +36,22 @@ pub(crate) async fn serve(
         LeaseOutcome::Acquired(lease, token) => {
             let mut lease_json = lease_to_json(&lease);
             lease_json["token"] = token.as_str().into();
-            answer::json(StatusCode::OK, lease_json.to_string())
+            response::json(StatusCode::OK, lease_json.to_string())
         }
-        LeaseOutcome::Renewed(lease) => answer::json(StatusCode::OK, lease_to_json(&lease).to_string()),
-        LeaseOutcome::Released => answer::empty(StatusCode::NO_CONTENT),
+        LeaseOutcome::Renewed(lease) => response::json(StatusCode::OK, lease_to_json(&lease).to_string()),
+        LeaseOutcome::Released => response::empty(StatusCode::NO_CONTENT),
         LeaseOutcome::Inspected(lease) => {
-            answer::json(StatusCode::OK, json!({ "lease": lease.as_ref().map(lease_to_json) }).to_string())
+            response::json(StatusCode::OK, json!({ "lease": lease.as_ref().map(lease_to_json) }).to_string())
         }
         LeaseOutcome::Held(lease) => {
             let mut body = lease_to_json(&lease);
             body["code"] = "lease_held".into();
             body["message"] = strip_prefix(held_message(&name, &lease)).into();
-            answer::json(StatusCode::CONFLICT, body.to_string())
+            response::json(StatusCode::CONFLICT, body.to_string())
         }
         LeaseOutcome::Lost => {
             let body = json!({ "code": "lease_lost", "message": strip_prefix(lost_message(&name)) });
-            answer::json(StatusCode::CONFLICT, body.to_string())
+            response::json(StatusCode::CONFLICT, body.to_string())
         }
     })
 }

@@ -13,10 +13,10 @@ use http_body::Body;
 use model::{Failure, Unavailable};
 
 use super::Worker;
-use super::inflow::RequestBody;
-use super::ledger::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
-use super::watch::ClientConnection;
-use crate::phase::ShutdownPhase;
+use super::conn::timeouts::ClientConnection;
+use super::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
+use super::request_body::RequestBody;
+use crate::shutdown_phase::ShutdownPhase;
 
 /// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
 pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;

@@ -17,22 +17,22 @@ use model::{Failure, Position, Rejected, ShardId, StreamName, Unavailable};
 use tokio::time::Instant;
 
 use super::Worker;
-use super::answer::{self, HttpResponse, header};
 use super::append::{S2_FORMAT, stream_config_header};
+use super::conn::timeouts::ClientConnection;
 use super::cursor::{BATCH_BYTES_MAX, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
-use super::ledger::{BudgetClient, Charge, MemoryCategory};
-use super::payload::ResponseContent;
+use super::memory::{BudgetClient, Charge, MemoryCategory};
 use super::read_session::{ReadSession, ReadWire};
+use super::response::{self, HttpResponse, header};
+use super::response_body::ResponseContent;
 use super::session::SessionSlot;
-use super::watch::ClientConnection;
-use crate::access::Access;
-use crate::encryption::{self, RecordCipher};
-use crate::meters::Meter;
-use crate::phase::ShutdownPhase;
-use crate::resource::Caller;
+use crate::auth::Access;
 use crate::route;
-use crate::router::{check_not_deleting, stream_spec};
-use crate::store::unexpected_reply;
+use crate::service::Caller;
+use crate::service::encryption::{self, RecordCipher};
+use crate::shard_client::router::{check_not_deleting, stream_spec};
+use crate::shard_client::unexpected_reply;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::usage::Meter;
 
 /// Handles GET `/streams/{stream}/records/tail`.
 ///
@@ -44,7 +44,7 @@ pub(crate) async fn check_tail(
     stream: StreamName,
 ) -> Result<HttpResponse, ApiError> {
     let tail = caller.check_tail(basin, stream).await?;
-    Ok(answer::json(StatusCode::OK, json::tail_response(tail)))
+    Ok(response::json(StatusCode::OK, json::tail_response(tail)))
 }
 
 /// A read whose start position has been resolved.
@@ -105,7 +105,7 @@ pub(crate) async fn read(
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
     let opened = open_read(caller, headers, basin, stream, query, (&budget_client, MemoryCategory::Sessions)).await?;
     let session = start_session((worker, access), connection, basin, (slot, opened), wire);
-    Ok((route::READ_SESSION_ROW, answer::streaming(content_type, ResponseContent::Read(Box::new(session)))))
+    Ok((route::READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
 }
 
 /// Creates the session for an opened read.
@@ -330,7 +330,7 @@ async fn unary_response(
     let (body, is_zero_copy) = encode(batch, tail, wire, format)?;
     // A body that shares the shard's buffers is charged for all the memory that it pins.
     charge.resize(if is_zero_copy { charge.bytes().max(body.len()) } else { body.len() });
-    let mut response = answer::full(StatusCode::OK, wire.content_type(), body);
+    let mut response = response::full(StatusCode::OK, wire.content_type(), body);
     response.body_mut().set_charge(charge);
     Ok(response)
 }

@@ -18,14 +18,14 @@ use model::{BasinId, BasinName, Failure, Position, Unavailable};
 
 use super::Worker;
 use super::cursor::{ReadCursor, ReadStep};
-use super::ledger::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
-use super::ledger::{Charge, MemoryCategory};
-use super::pieces::WriteBuffer;
+use super::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::memory::{Charge, MemoryCategory};
 use super::session::SessionSlot;
+use super::write_buf::WriteBuffer;
 use crate::clock::now_ms;
-use crate::encryption::RecordCipher;
-use crate::meters::Meter;
-use crate::phase::ShutdownPhase;
+use crate::service::encryption::RecordCipher;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::usage::Meter;
 
 /// Encoding pauses once this many bytes are ready to send.
 const READY_BYTES_MAX: usize = 128 << 10;

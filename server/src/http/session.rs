@@ -9,10 +9,10 @@ use std::task::{Context, Waker};
 
 use api::{ApiError, Code};
 
-use super::watch::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
-use crate::access::Access;
-use crate::admission::{LimitKeys, SessionPermit};
-use crate::metrics::WorkerMetrics;
+use super::conn::timeouts::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
+use crate::auth::Access;
+use crate::rate_limit::{LimitKeys, SessionPermit};
+use crate::telemetry::metrics::WorkerMetrics;
 
 /// The open sessions of a worker.
 pub(crate) struct SessionRegistry {

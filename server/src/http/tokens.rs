@@ -5,8 +5,8 @@ use api::{ApiError, Code, json};
 use http::StatusCode;
 use model::TokenId;
 
-use super::answer::{self, HttpResponse};
 use super::control::ControlRequest;
+use super::response::{self, HttpResponse};
 use crate::route::decode_segment;
 
 impl ControlRequest<'_> {
@@ -16,19 +16,19 @@ impl ControlRequest<'_> {
     /// This and the following handlers return the errors that the S2 API defines.
     pub(crate) fn list_tokens(&self) -> Result<HttpResponse, ApiError> {
         let (tokens, has_more) = self.caller().list_tokens(&ListQuery::parse_tokens(self.query())?);
-        Ok(answer::json(StatusCode::OK, json::access_token_list(&tokens, has_more)))
+        Ok(response::json(StatusCode::OK, json::access_token_list(&tokens, has_more)))
     }
 
     /// Handles POST `/access-tokens`. This is the only response that contains a secret.
     pub(crate) async fn issue_token(&self) -> Result<HttpResponse, ApiError> {
         let secret = self.caller().issue_token(json::parse_issue_access_token(self.required_json()?)?).await?;
-        Ok(answer::json(StatusCode::CREATED, json::issued_access_token(secret.reveal())))
+        Ok(response::json(StatusCode::CREATED, json::issued_access_token(secret.reveal())))
     }
 
     /// Handles DELETE `/access-tokens/{id}`.
     pub(crate) async fn revoke_token(&self, segment: &str) -> Result<HttpResponse, ApiError> {
         let id = TokenId::try_from(&*decode_segment(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0))?;
         self.caller().revoke_token(id).await?;
-        Ok(answer::empty(StatusCode::NO_CONTENT))
+        Ok(response::empty(StatusCode::NO_CONTENT))
     }
 }

@@ -8,11 +8,10 @@ use model::config::MeteredClass::{Express, Native, Standard};
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName};
 
-use crate::meters::meter::MeterScope;
-use crate::meters::meter::minute_now;
-use crate::meters::query::{MeterQuery, MeterSelection, UsageSeries};
-use crate::meters::{Meter, storage};
-use crate::resource::{Caller, Services};
+use crate::service::{Caller, Services};
+use crate::usage::meter::{MeterScope, minute_now};
+use crate::usage::query::{MeterQuery, MeterSelection, UsageSeries};
+use crate::usage::{Meter, storage};
 
 /// Returns a metric set of the account.
 ///

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::wire::EncodedFrame;
+use engine::peer_codec::EncodedFrame;
 use rustix::net::sockopt;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -24,9 +24,9 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::certified::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
 use super::frame::{self, PEER_TIMEOUT};
 use super::identity::{Fingerprint, Identity};
+use super::mtls::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
 
 /// A bidirectional byte stream, with or without TLS.
 pub(crate) type Channel = Box<dyn Duplex>;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::compression::{Compression, Compressor};
 use clap::ValueEnum;
-use engine::wire::{DeltaCodec, EncodedFrame};
+use engine::peer_codec::{DeltaCodec, EncodedFrame};
 use serde::Deserialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;

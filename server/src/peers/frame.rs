@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::wire::EncodedFrame;
+use engine::peer_codec::EncodedFrame;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The encoding of a frame's body.

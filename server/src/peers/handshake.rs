@@ -7,17 +7,17 @@
 use std::io;
 use std::time::Duration;
 
+use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
-use engine::wire::EncodedFrame;
 use replication::{AcceptedConfigurations, ConfigurationId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-use super::clocks::ClockReading;
+use super::clock_sync::ClockReading;
 use super::frame;
 use super::identity::Fingerprint;
-use super::lives::Incarnation;
+use super::incarnation::Incarnation;
 use super::membership::{ClusterId, Membership, NodeId};
 use crate::version;
 

@@ -2,11 +2,10 @@
 //!
 //! There is no certificate authority, and nothing expires.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,7 +17,7 @@ use subtle::ConstantTimeEq as _;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::whole_file;
+use super::atomic_file;
 
 /// A node's self-signed certificate and its private key.
 #[derive(Debug)]
@@ -97,7 +96,7 @@ impl Identity {
             let generated =
                 rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).map_err(|error| failed(&error))?;
             let text = generated.cert.pem() + &generated.signing_key.serialize_pem();
-            whole_file::write_atomically(data, FILE, &text).map_err(|error| failed(&error))?;
+            atomic_file::write_atomically(data, FILE, &text).map_err(|error| failed(&error))?;
         }
         let certificate = CertificateDer::from_pem_file(&path).map_err(|error| failed(&error))?;
         let key = PrivateKeyDer::from_pem_file(&path).map_err(|error| failed(&error))?;

@@ -4,7 +4,7 @@ use std::io;
 
 use api::compression::{Compression, Decompressor};
 use bytes::Bytes;
-use engine::wire::DeltaCodec;
+use engine::peer_codec::DeltaCodec;
 use tokio::io::{AsyncRead, BufReader};
 
 use super::compression::offload_if_large;

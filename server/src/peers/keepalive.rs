@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use engine::wire::EncodedFrame;
+use engine::peer_codec::EncodedFrame;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::handshake::ProtocolVersions;

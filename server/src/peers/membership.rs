@@ -1,16 +1,14 @@
 //! Cluster membership, which every node stores in its data directory, and the marker files that restrict a node's role.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, fs, io};
 
 use replication::{Configuration, ReplicaId};
 use serde::{Deserialize, Serialize};
 
+use super::atomic_file;
 use super::identity::Fingerprint;
-use super::whole_file;
 
 /// The nodes of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +141,7 @@ impl Membership {
             toml::to_string(self).map_err(io::Error::other)?
         );
         let checksum = crc32c::crc32c(covered.as_bytes());
-        whole_file::write_atomically(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
+        atomic_file::write_atomically(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
     }
 
     /// Returns the membership in which `successor` replaces `lost`.
@@ -302,7 +300,7 @@ impl MarkerFile {
     /// If the file cannot be written.
     pub(crate) fn create(&self) -> io::Result<()> {
         let (folder, name) = (self.path.parent(), self.path.file_name().and_then(|name| name.to_str()));
-        whole_file::write_atomically(
+        atomic_file::write_atomically(
             folder.expect("a marker is in a data directory"),
             name.expect("a marker has a file name"),
             "",

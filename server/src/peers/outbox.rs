@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use engine::wire::{DeltaCodec, EncodedFrame};
+use engine::peer_codec::{DeltaCodec, EncodedFrame};
 use model::GroupId;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::sync::Notify;

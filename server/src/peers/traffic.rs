@@ -7,7 +7,7 @@ use std::sync::Arc;
 use replication::ReplicaId;
 
 use super::membership::NodeId;
-use crate::metrics::Counter;
+use crate::telemetry::metrics::Counter;
 
 /// One worker's traffic counters, by peer.
 #[derive(Debug, Default)]

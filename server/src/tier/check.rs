@@ -15,10 +15,10 @@ use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::gate::BucketGate;
 use tokio::sync::watch;
 
-use super::claim::TierClaim;
-use super::contents::class_shards_count;
+use super::listing::class_shards_count;
+use super::ownership::TierClaim;
 use crate::peers::identity::random;
-use crate::trouble::TierHealth;
+use crate::telemetry::tier_health::TierHealth;
 
 /// The checks of one bucket.
 pub(super) struct BucketCheck {

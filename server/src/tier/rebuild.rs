@@ -13,8 +13,8 @@ use tiering::bucket::Bucket;
 use tiering::inventory::load_group;
 use tiering::journal::Journal;
 
-use super::contents::{BucketStore, failure_message};
 use super::journal::{apply, file_name_of, journal_locations};
+use super::listing::{BucketStore, failure_message};
 use crate::peers::identity::random;
 
 /// Rebuilds the journal and prints a report. Each stream skips `skipped` sequence numbers.

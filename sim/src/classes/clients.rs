@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use engine::class::{ClassRouter, RoutingStep};
 use engine::event::{
     Append, Op, Provision, Read, ReadLimits, ReadStart, Reply, ReplyTo, Request, SessionId, StreamSpec, Target,
 };
+use engine::storage_class::{ClassRouter, RoutingStep};
 use model::claim::CreateToken;
 use model::config::MeteredClass;
 use model::{BasinName, Failure, GroupId, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable};

@@ -5,9 +5,9 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use engine::class::{ClassResponse, InFlightRequests};
 use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierJob};
 use engine::shard::{Shard, ShardConfig};
+use engine::storage_class::{ClassResponse, InFlightRequests};
 use model::{GroupId, Routes, Unavailable};
 
 use super::{ClassEvent, ClassSim, ClassViolation, NAME_SHARD, NODES};

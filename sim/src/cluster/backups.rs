@@ -5,7 +5,7 @@
 //! receives their messages until it has restarted as non-voting, and must not commit the stale entries meanwhile.
 
 use super::clients::STREAMS;
-use super::holds::DurableLog;
+use super::durable_log::DurableLog;
 use super::{Cluster, ClusterEvent};
 use crate::disk::Disk;
 

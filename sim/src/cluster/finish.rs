@@ -14,7 +14,7 @@ use super::clients::{STREAMS, StreamOutcomes};
 use super::{Cluster, ClusterNode, ClusterViolation, PendingClusterRequest};
 use crate::disk::Disk;
 use crate::payload::{self, Attempt};
-use crate::scratch::RecoveredShard;
+use crate::recovered_shard::RecoveredShard;
 
 impl Cluster {
     /// Ends all faults and verifies that groups serve, replicas converge and acknowledged records are readable. Then

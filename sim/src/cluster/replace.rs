@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use engine::log::Geometry;
 use replication::{ReplicaConfig, ReplicaId};
 
+use super::durable_log::DurableLog;
 use super::grow::Growth;
-use super::holds::DurableLog;
 use super::{Cluster, ClusterEvent, ClusterNode};
 use crate::disk::Disk;
 use crate::payload::Attempt;

@@ -11,7 +11,7 @@ use engine::event::{Op, SessionId};
 use model::{Failure, Unavailable};
 
 use super::clients::{AppendOutcome, STREAMS, SessionInputId, StreamOutcomes, THINK_US};
-use super::passed::NodeIncarnation;
+use super::forwarded::NodeIncarnation;
 use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
 use crate::payload::Attempt;
 

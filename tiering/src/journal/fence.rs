@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::contents::{JournalObject, Slot};
+use super::format::{JournalObject, Slot};
 use crate::bucket::Bucket;
-use crate::create::{CreateOutcome, Sink as _};
-use crate::find::TierError;
+use crate::conditional_put::{CreateOutcome, Sink as _};
+use crate::lookup::TierError;
 use crate::zones::Zones;
 
 /// The slots of a journal.

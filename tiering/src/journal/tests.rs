@@ -11,7 +11,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 
 use super::*;
-use crate::weather::{Fault, FaultyStore};
+use crate::faulty_store::{Fault, FaultyStore};
 
 struct TestBuckets {
     zones: Vec<(Arc<FaultyStore>, Bucket)>,
@@ -252,10 +252,10 @@ proptest! {
         contents.files.insert("table".into(), StoredFile::Whole { bytes: 8, blob: Blob { epoch: 1, number: 1 } });
         contents.writes.push(FileWrite { name: "log".into(), offset: 1, bytes: "a".into() });
         prop_assert_eq!(JournalObject::decode(&contents.encode()), Some(contents.clone()));
-        let mut bytes = contents::strip_checksum(&contents.encode()).unwrap().to_vec();
+        let mut bytes = format::strip_checksum(&contents.encode()).unwrap().to_vec();
         let at = at.index(bytes.len());
         if cut { bytes.truncate(at) } else { bytes[at] = byte }
-        let read = JournalObject::decode(&contents::append_checksum(bytes));
+        let read = JournalObject::decode(&format::append_checksum(bytes));
         prop_assert!(read.is_none_or(|read| !cut && read.files.keys().all(|name| !name.contains('/'))));
     }
 }

@@ -12,7 +12,7 @@ use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::Shard;
-use crate::shard::work::ENCODED_BYTES_PER_UNIT;
+use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Shard {
             return;
         }
         catalogs.at_us = now.mono_us + CHECK_INTERVAL_US;
-        let is_due = |(at, group): &(usize, &crate::shard::group::Group)| {
+        let is_due = |(at, group): &(usize, &crate::shard::state::group::Group)| {
             let (index, at_us) = catalogs.last.get(at).copied().unwrap_or((0, 0));
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();

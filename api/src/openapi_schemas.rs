@@ -1,0 +1,51 @@
+//! The OpenAPI schemas of requests, responses, metric sets and errors.
+//!
+//! Request schemas are derived from the structs that decode the requests. Response schemas are written by hand next to
+//! their encoders. They list every key but allow additional keys, so that generated clients keep working with newer
+//! servers.
+
+use serde_json::{Map, Value, json};
+
+use crate::schema::{generator, object, text};
+use crate::{Code, json, usage};
+
+/// Returns the schemas for `#/components/schemas`, by name.
+#[must_use]
+pub fn components() -> Map<String, Value> {
+    let mut generator = generator();
+    json::describe_requests(&mut generator);
+    let mut schemas = generator.take_definitions(true);
+    for (name, schema) in json::response_schemas() {
+        let previous = schemas.insert(name.to_owned(), schema);
+        assert!(previous.is_none(), "duplicate schema name {name}");
+    }
+    schemas.insert("MetricSetResponse".to_owned(), usage::response_schema());
+    schemas.insert("Error".to_owned(), error_schema());
+    schemas
+}
+
+/// Returns the schema of an error response, which lists every error code.
+fn error_schema() -> Value {
+    let codes: Vec<&str> = Code::ALL.iter().map(|code| code.as_str()).collect();
+    let mut description = String::from(
+        "An error response. `code` is machine-readable and always has the same HTTP status. `message` is \
+         human-readable. The codes are:\n",
+    );
+    for code in Code::ALL {
+        description += &format!("\n- `{}` ({}): {}", code.as_str(), code.status(), code.description());
+    }
+    object(
+        &description,
+        [
+            ("code", json!({ "type": "string", "enum": codes })),
+            (
+                "message",
+                text("A human-readable description of the error and how to resolve it. The wording may change."),
+            ),
+        ],
+    )
+}
+
+#[cfg(test)]
+#[path = "openapi_schemas_tests.rs"]
+mod tests;

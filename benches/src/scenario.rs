@@ -1,0 +1,168 @@
+//! The benchmark scenarios, their baselines and their results.
+
+mod busy_readers;
+mod catch_up;
+mod idle_tails;
+mod many_streams;
+mod null;
+mod open_sessions;
+mod sessions;
+mod tail_fanout;
+mod tail_latency;
+mod unary;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::args::Scenario;
+use crate::baseline::{Baseline, BaselineKind};
+use crate::context::Context;
+use crate::recorder::Failures;
+use crate::settings::Settings;
+use crate::stats::LatencySummary;
+use crate::unit::Unit;
+use crate::workers::LoadOutcome;
+
+/// One result of one repetition.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Measurement {
+    pub(crate) name: String,
+    pub(crate) value: f64,
+    pub(crate) unit: Unit,
+    pub(crate) floor: Option<Baseline>,
+    pub(crate) latency: Option<LatencySummary>,
+    pub(crate) failures: u64,
+    pub(crate) failure_kinds: BTreeMap<String, u64>,
+    /// Additional values, by name.
+    pub(crate) extra: BTreeMap<String, f64>,
+}
+
+impl Measurement {
+    pub(crate) fn new(name: impl Into<String>, value: f64, unit: Unit) -> Self {
+        Self {
+            name: name.into(),
+            value,
+            unit,
+            floor: None,
+            latency: None,
+            failures: 0,
+            failure_kinds: BTreeMap::new(),
+            extra: BTreeMap::new(),
+        }
+    }
+
+    /// Adds the latencies, failures and generator CPU use of `outcome`.
+    fn with_outcome<T>(mut self, outcome: &LoadOutcome<T>) -> Self {
+        self.latency = outcome.load.latencies.summary();
+        self.add_failures(&outcome.load.failures);
+        self.extra.insert("operations".to_owned(), outcome.load.operations as f64);
+        self.extra.insert("seconds".to_owned(), outcome.seconds);
+        let cores = outcome.cpu.as_secs_f64() / outcome.elapsed.as_secs_f64();
+        self.extra.insert("generator_cpu_cores".to_owned(), cores);
+        if outcome.load.operations > 0 {
+            // Assumes that the threads were as busy outside the window as within it.
+            let us_per_operation = cores * outcome.seconds * 1e6 / outcome.load.operations as f64;
+            self.extra.insert("generator_us_per_op".to_owned(), us_per_operation);
+        }
+        if outcome.load.unsent > 0 {
+            self.extra.insert("unsent".to_owned(), outcome.load.unsent as f64);
+        }
+        self
+    }
+
+    pub(crate) fn with_extra(mut self, name: &str, value: f64) -> Self {
+        self.extra.insert(name.to_owned(), value);
+        self
+    }
+
+    fn add_failures(&mut self, failures: &Failures) {
+        let mut all = Failures { count: self.failures, kinds: std::mem::take(&mut self.failure_kinds) };
+        all.merge(failures);
+        (self.failures, self.failure_kinds) = (all.count, all.kinds);
+    }
+
+    /// Sets a reference value, in the same unit, as the baseline.
+    fn with_baseline(mut self, description: &str, value: f64) -> Self {
+        self.floor = Some(Baseline { what: description.to_owned(), value, unit: self.unit.name });
+        self
+    }
+}
+
+impl Scenario {
+    /// Runs one repetition.
+    pub(crate) fn run(self, context: &Context<'_>) -> Vec<Measurement> {
+        match self {
+            Self::UnaryLatency => unary::latency(context),
+            Self::UnarySmall => unary::small(context),
+            Self::SessionSingle => sessions::single(context),
+            Self::SessionBulk => sessions::bulk(context, self.name(), 1 << 10),
+            Self::SessionBulk64k => sessions::bulk(context, self.name(), 64 << 10),
+            Self::Sessions64 => sessions::many(context),
+            Self::CatchUp => catch_up::run(context),
+            Self::TailLatency => tail_latency::run(context),
+            Self::TailFanout => tail_fanout::run(context),
+            Self::BusyReaders => busy_readers::run(context),
+            Self::ManyStreams => many_streams::run(context),
+            Self::MillionStreams => many_streams::create_a_million(context),
+            Self::IdleTails => idle_tails::run(context),
+            Self::OpenSessions => open_sessions::run(context),
+            Self::Null => null::run(context),
+        }
+    }
+
+    /// Returns the baseline to measure before and after each repetition.
+    pub(crate) fn baseline_kind(self, settings: &Settings) -> BaselineKind {
+        let depth = |default: usize| settings.concurrency.unwrap_or(default).min(BASELINE_DEPTH_MAX);
+        match self {
+            Self::UnaryLatency => BaselineKind::SyncAndRoundTrip,
+            Self::UnarySmall => BaselineKind::Syncs { depth: depth(unary::SMALL_CONCURRENCY) },
+            Self::SessionSingle => BaselineKind::Syncs { depth: depth(sessions::SINGLE_CONCURRENCY) },
+            Self::SessionBulk | Self::SessionBulk64k => {
+                BaselineKind::BulkSync { depth: sessions::BULK_WINDOW_BYTES >> 20 }
+            }
+            Self::Sessions64 => {
+                BaselineKind::BulkSync { depth: (sessions::MANY_SESSIONS * sessions::MANY_WINDOW_BYTES) >> 20 }
+            }
+            Self::CatchUp => BaselineKind::SequentialRead,
+            Self::TailLatency
+            | Self::TailFanout
+            | Self::BusyReaders
+            | Self::ManyStreams
+            | Self::MillionStreams
+            | Self::IdleTails
+            | Self::OpenSessions
+            | Self::Null => BaselineKind::None,
+        }
+    }
+
+    /// Returns true if later repetitions reuse the data of the first.
+    pub(crate) const fn shares_basin(self) -> bool {
+        match self {
+            Self::CatchUp | Self::BusyReaders | Self::ManyStreams => true,
+            Self::UnaryLatency
+            | Self::SessionSingle
+            | Self::UnarySmall
+            | Self::SessionBulk
+            | Self::SessionBulk64k
+            | Self::Sessions64
+            | Self::TailLatency
+            | Self::TailFanout
+            | Self::MillionStreams
+            | Self::IdleTails
+            | Self::OpenSessions
+            | Self::Null => false,
+        }
+    }
+
+    /// Returns true if the scenario sends requests to the server under test.
+    pub(crate) fn needs_server(self) -> bool {
+        self != Self::Null
+    }
+}
+
+/// Maximum threads of a baseline. More would measure the scheduler instead of the device.
+const BASELINE_DEPTH_MAX: usize = 256;
+/// Pause after a failure, to avoid a tight retry loop against a server that is down.
+const RETRY_DELAY: Duration = Duration::from_millis(100);

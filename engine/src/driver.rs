@@ -1,0 +1,74 @@
+//! The drivers, which run shards on threads. They execute effects and deliver events, but make no decisions about
+//! streams or the log.
+//!
+//! A [`Node`] holds all shards of a process, which share one data directory. Workers reach them through
+//! [`WorkerPort`]s. Three drivers share one event loop and differ in how they wait:
+//!
+//! - `inline` runs a shard on a worker's thread.
+//! - `glommio` gives each shard its own executor and io_uring.
+//! - `threads` uses blocking system calls.
+//!
+//! Storage-class shards have a separate driver.
+//!
+//! Two failures exit the process immediately: a failed write or sync ([`EXIT_DEVICE`]), and a panic on a shard's thread
+//! ([`EXIT_PANIC`]).
+//!
+//! The modules are layered, from the bottom: clocks, files and I/O requests; queues and shared directories; the data
+//! directory and background threads; the event loop; the drivers; the [`Node`].
+
+mod abort;
+mod affinity;
+mod basins;
+mod class;
+mod clock;
+pub mod cluster_clock;
+mod config;
+mod context;
+mod datadir;
+mod doorbell;
+mod event_loop;
+#[cfg(feature = "faults")]
+pub mod faults;
+mod glommio;
+mod housekeeper;
+mod index_builder;
+mod inline;
+mod io;
+mod journal;
+mod mailbox;
+mod node;
+mod peers;
+mod snapshot_events;
+mod startup_report;
+#[cfg(test)]
+mod test_machine;
+mod threads;
+mod tier;
+mod tokens;
+
+pub use abort::before_exit;
+pub use affinity::Affinity;
+pub use basins::BasinDirectory;
+pub use clock::Clock;
+pub use config::{Driver, NodeConfig, ShardLimits, Superblock};
+pub use inline::{HostedIdleAction, HostedShard, RunningShard};
+pub use journal::{CommitCallback, CreateJournal, FileChange, Journal, JournalHandle};
+pub use mailbox::{DRAIN_MAX, WorkerPort};
+pub use node::Node;
+pub use peers::Leaders;
+pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
+pub use startup_report::{DriverKind, MemoryBudget, NodeReport, StartError, count};
+pub use tier::{TierHandle, TierRequest};
+pub use tokens::{Grant, TOKEN_LEASE_DURATION, TokenDirectory};
+
+pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, regroup_directory};
+pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
+pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, is_owner};
+pub use crate::driver::datadir::restore::{restore_class, restore_directory};
+pub use crate::driver::io::probe::{DeviceProbe, DurabilityOp, probe_device};
+pub use crate::driver::io::throttle::Throttle;
+
+/// Exit status after a failed write or sync of the log, after which the device's durability cannot be trusted.
+pub const EXIT_DEVICE: i32 = 70;
+/// Exit status after a panic on a shard's thread. The shard's invariants may be broken, so it must not write again.
+pub const EXIT_PANIC: i32 = 71;

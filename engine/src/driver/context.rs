@@ -1,0 +1,89 @@
+//! The state that a node's threads share, and each shard's view of it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use model::{Routes, ShardId};
+
+use super::basins::BasinDirectory;
+use super::clock::Clock;
+use super::doorbell::Doorbell;
+use super::io::probe::DurabilityOp;
+use super::io::segment_files::LogDir;
+use super::io::throttle::Throttle;
+use super::mailbox::Inbox;
+use super::peers::PeerLanes;
+use super::tier::TierHandle;
+use super::tokens::TokenDirectory;
+use crate::shard::{ShardConfig, ShardStats};
+
+/// State shared by all threads of a node.
+#[derive(Debug)]
+pub(super) struct SharedState {
+    pub(super) clock: Clock,
+    pub(super) throttle: Throttle,
+    pub(super) durability: DurabilityOp,
+    pub(super) blocking_write_bytes_max: usize,
+    pub(super) pin_threads: bool,
+    pub(super) routes: Routes,
+    pub(super) basins: Arc<BasinDirectory>,
+    pub(super) tokens: Arc<TokenDirectory>,
+    /// The inbox of each shard.
+    pub(super) inboxes: Arc<[Arc<Inbox>]>,
+    /// The outgoing peer queues, or `None` on a single node.
+    pub(super) peers: Option<Arc<PeerLanes>>,
+    /// Handle to the tier, if one is configured.
+    pub(super) tier: Option<TierHandle>,
+    /// The doorbell of each worker.
+    pub(super) workers: Vec<Arc<Doorbell>>,
+    /// The published statistics of each shard.
+    pub(super) published_stats: Vec<PublishedStats>,
+}
+
+/// The statistics that a shard has published, as of its last sleep or at most `STATS_INTERVAL_US` ago.
+#[derive(Debug, Default)]
+pub(super) struct PublishedStats {
+    stats: Mutex<ShardStats>,
+    /// True if the shard is draining, and all accepted requests are durable and have replies.
+    is_drained: AtomicBool,
+}
+
+impl PublishedStats {
+    pub(super) fn publish(&self, stats: ShardStats, is_drained: bool) {
+        *self.stats.lock().unwrap_or_else(PoisonError::into_inner) = stats;
+        self.is_drained.store(is_drained, Ordering::Release);
+    }
+
+    pub(super) fn stats(&self) -> ShardStats {
+        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Acquire)
+    }
+}
+
+/// A shard's ID and its access to the shared state.
+#[derive(Debug, Clone)]
+pub(super) struct ShardContext {
+    pub(super) shard: ShardId,
+    pub(super) shared: Arc<SharedState>,
+}
+
+impl ShardContext {
+    pub(super) fn inbox(&self) -> &Arc<Inbox> {
+        &self.shared.inboxes[usize::from(self.shard.0)]
+    }
+
+    pub(super) fn published_stats(&self) -> &PublishedStats {
+        &self.shared.published_stats[usize::from(self.shard.0)]
+    }
+}
+
+/// Everything needed to recover and start a shard.
+pub(super) struct ShardSetup {
+    pub(super) context: ShardContext,
+    pub(super) log: LogDir,
+    pub(super) config: ShardConfig,
+    pub(super) direct: bool,
+}

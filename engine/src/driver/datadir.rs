@@ -1,0 +1,6 @@
+//! The data directory: its layout, its exclusive lock, and offline inspection and restore.
+
+pub(crate) mod directory;
+pub(crate) mod inspect;
+pub(crate) mod lock;
+pub(crate) mod restore;

@@ -1,0 +1,111 @@
+//! Restore of a data directory, or of a storage class's log, from the tier.
+
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::{fs, io};
+
+use bytes::Bytes;
+use model::{Routes, ShardId};
+
+use crate::driver::config::NodeConfig;
+use crate::driver::datadir::directory::{DataDirectory, check_has_no_log};
+use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
+use crate::driver::journal::FileChange;
+use crate::driver::startup_report::StartError;
+use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
+
+/// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups. Each stream
+/// skips `skipped` sequence numbers after its last restored record. Returns the restored streams.
+///
+/// # Errors
+///
+/// If the directory already contains a log, or a catalog is corrupt.
+pub fn restore_directory(
+    config: &NodeConfig,
+    groups: Vec<TieredGroup>,
+    skipped: u32,
+) -> Result<Vec<RestoredStream>, StartError> {
+    let directory = DataDirectory::open(config)?;
+    let reject = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
+    check_has_no_log(&directory.dir)?;
+    let superblock = directory.superblock;
+    // A failed start may have left a directory that was sized for a different number of cores.
+    let (local_groups, tier_groups) = (superblock.placement.groups_count as usize, groups.len() - 1);
+    if local_groups != tier_groups {
+        return Err(reject(format!(
+            "it was created with {local_groups} groups, but the tier has {tier_groups}. Restore into a path that does not \
+             exist yet"
+        )));
+    }
+    let noted = noted_basins(&groups).map_err(reject)?;
+    let routes = Routes::for_single_node(superblock.placement);
+    let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
+    for group in groups {
+        let shard = routes
+            .shard(group.id)
+            .ok_or_else(|| reject(format!("it has no group {}, which the tier contains", group.id.0)))?;
+        by_shard[usize::from(shard.0)].push(group);
+    }
+    let mut streams = Vec::new();
+    for (shard, groups) in (0..).map(ShardId).zip(by_shard) {
+        let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        let (files, restored) = restore(&config, groups, &noted, skipped).map_err(reject)?;
+        let log = directory.log_dir(shard);
+        write_log(&log, &files, superblock.segment_bytes)
+            .map_err(StartError::io("write the restored log to", log.path()))?;
+        streams.extend(restored);
+    }
+    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
+    Ok(streams)
+}
+
+/// Creates the log of a storage class in `dir` from its group's data in the tier. Returns the changes to commit to the
+/// new journal, and the restored streams.
+///
+/// # Errors
+///
+/// If a catalog is corrupt, or the directory cannot be written.
+pub fn restore_class(
+    group: TieredGroup,
+    dir: &Path,
+    skipped: u32,
+) -> Result<(Vec<FileChange>, Vec<RestoredStream>), String> {
+    let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class_config(group.id));
+    let (files, streams) = restore(&config, vec![group], &[], skipped)?;
+    let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
+    written.map_err(|error| format!("cannot write the restored log to {}: {error}", dir.display()))?;
+    let whole_files =
+        files.table.iter().map(|(id, _)| log.table(*id)).chain([log.tables(), log.checkpoint(CheckpointCopy::First)]);
+    let mut changes: Vec<_> = whole_files.map(FileChange::Put).collect();
+    for (segment, prefix) in files.segments {
+        let path = log.segment(segment);
+        changes.push(FileChange::Create { path: path.clone(), bytes: config.segment_bytes, head: Bytes::new() });
+        changes.push(FileChange::Write { path, offset: 0, bytes: prefix });
+    }
+    Ok((changes, streams))
+}
+
+/// Writes the files of a log. The checkpoint is written last, because the log is not valid without it.
+fn write_log(log: &LogDir, files: &RestoredLog, segment_bytes: u64) -> io::Result<()> {
+    for (segment, prefix) in &files.segments {
+        let file = create_private_file(&log.segment(*segment))?;
+        file.set_len(segment_bytes)?;
+        file.write_all_at(prefix, 0)?;
+        file.sync_all()?;
+    }
+    if let Some((id, bytes)) = &files.table {
+        let file = create_private_file(&log.table(*id))?;
+        file.write_all_at(bytes, 0)?;
+        file.sync_all()?;
+    }
+    log.replace_table_list(&files.tables)?;
+    for copy in CheckpointCopy::ALL {
+        let tmp = log.checkpoint_tmp(copy);
+        let file = create_private_file(&tmp)?;
+        file.write_all_at(&files.checkpoint, 0)?;
+        file.sync_all()?;
+        fs::rename(tmp, log.checkpoint(copy))?;
+    }
+    log.sync()?;
+    log.create_marker()
+}

@@ -1,0 +1,700 @@
+//! The event loop that all drivers share: it delivers events to a shard and executes the shard's effects. Drivers
+//! differ only in how they wait.
+//!
+//! A *burst* is all input that is available at one time: I/O completions, messages and requests. The shard processes it
+//! event by event, followed by [`Event::BurstEnd`]. The loop then executes all effects in order, and finally wakes each
+//! affected worker and shard once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use model::{GroupId, ShardId};
+use replication::ReplicaId;
+
+use super::abort::exit_on_device_failure;
+use super::clock::Stopwatch;
+use super::context::ShardContext;
+use super::housekeeper::{Housekeeper, HousekeeperJob};
+use super::io::request::{Completion, Device, ExtentWrite, LogRead};
+use super::io::segment_files::{ReadSource, SegmentFiles, is_resource_exhausted};
+use super::io::throttle::LatencyMonitor;
+use super::mailbox::ShardResponse;
+use super::peers::PeerLanes;
+use super::snapshot_events::SnapshotEvent;
+use super::tier::TierRequest;
+use crate::event::{
+    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, Op, PeerMessage, PrepareFailure,
+    ReadFailure, Reply, ReplyTo, TableJob, TierDone,
+};
+use crate::format::peer::SnapshotMessage;
+use crate::log::Lsn;
+use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
+
+/// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
+pub(super) trait StateMachine: Debug {
+    /// See [`Shard::start`].
+    fn start(&mut self, now: Now, effects: &mut Effects);
+    /// See [`Shard::step`].
+    fn step(&mut self, now: Now, event: Event, effects: &mut Effects);
+    /// See [`Shard::last_step`].
+    fn last_step(&self) -> (StepKind, u64);
+    /// See [`Shard::is_idle`].
+    fn is_idle(&self) -> bool;
+    /// See [`Shard::stats`].
+    fn stats(&self) -> ShardStats;
+    /// See [`Shard::replication_status`].
+    fn replication_status(&self) -> ReplicationStatus {
+        ReplicationStatus::default()
+    }
+    /// See [`Shard::snapshot_progress`].
+    fn snapshot_progress(&self) -> SnapshotProgress {
+        SnapshotProgress::default()
+    }
+}
+
+impl StateMachine for Shard {
+    fn start(&mut self, now: Now, effects: &mut Effects) {
+        Self::start(self, now, effects);
+    }
+
+    fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
+        Self::step(self, now, event, effects);
+    }
+
+    fn last_step(&self) -> (StepKind, u64) {
+        Self::last_step(self)
+    }
+
+    fn is_idle(&self) -> bool {
+        Self::is_idle(self)
+    }
+
+    fn stats(&self) -> ShardStats {
+        Self::stats(self)
+    }
+
+    fn replication_status(&self) -> ReplicationStatus {
+        Self::replication_status(self)
+    }
+
+    fn snapshot_progress(&self) -> SnapshotProgress {
+        Self::snapshot_progress(self)
+    }
+}
+
+/// The action that a driver takes after a burst with no more work.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum IdleAction {
+    /// New input has arrived, so run another burst.
+    Continue,
+    /// Sleep until the doorbell is readable, or until this time on the clock of [`Now::mono_us`].
+    SleepUntil(Option<u64>),
+    /// The shard is stopping, so exit the loop.
+    Stop,
+}
+
+/// The way in which the writes of a burst are issued.
+#[derive(Debug, Clone, Copy)]
+enum WriteMode {
+    /// Submit them to the device asynchronously.
+    Async,
+    /// Write synchronously on this thread, which saves two thread switches but blocks other work. Never used in a
+    /// cluster, where peers expect heartbeats however slow the device is.
+    Blocking,
+    /// Submit the write at the start of the next burst, after the entry has been sent to the followers. Their
+    /// acknowledgements include a network round trip, so they determine the latency of the append.
+    AfterReplication,
+}
+
+/// The event loop of one shard, with its device and its connections to the rest of the node.
+#[derive(Debug)]
+pub(super) struct EventLoop<M, D> {
+    machine: M,
+    device: D,
+    files: SegmentFiles,
+    housekeeper: Housekeeper,
+    context: ShardContext,
+    effects: Effects,
+    /// Completions that have not been delivered to the state machine yet.
+    completions: Vec<Completion>,
+    /// Raft messages of this burst that carry no frames, batched by peer.
+    batched_messages: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
+    /// The health reports of this burst. They are batched separately, because equal reports are encoded once.
+    health_reports: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
+    /// Writes of this burst. Between bursts, holds the write deferred by [`WriteMode::AfterReplication`].
+    writes: Vec<ExtentWrite>,
+    /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
+    cancelled: Vec<(u16, u64)>,
+    timer_at_us: Option<u64>,
+    /// Messages that did not fit in the destination shard's queue, indexed by shard. There is at most one per group for
+    /// each basin that is being deleted.
+    outbox: Vec<VecDeque<(GroupId, GroupMessage)>>,
+    /// Workers to wake at the end of the burst. `wake_shards` is the same for shards.
+    wake_workers: Vec<bool>,
+    wake_shards: Vec<bool>,
+    /// The lane to poll first. It rotates for fairness between workers.
+    first_lane: usize,
+    /// Number of requests received since the last write was issued.
+    requests_since_write: usize,
+    /// See [`EventLoop::choose_write_mode`].
+    blocking_write_requests_max: usize,
+    is_drain_delivered: bool,
+    stats_published_us: u64,
+    /// True if nothing has happened since the statistics were last published.
+    are_stats_current: bool,
+    /// Snapshot progress after the previous burst.
+    snapshot: SnapshotProgress,
+    /// The health conditions that were logged last.
+    health: Conditions,
+    failure_log: FailureLogLimiter,
+    profiler: StepProfiler,
+    latency: LatencyMonitor,
+}
+
+/// Measures the CPU time of steps.
+#[derive(Debug, Default)]
+struct StepProfiler {
+    watch: Stopwatch,
+    longest: LongestSteps,
+}
+
+impl StepProfiler {
+    fn step(&mut self, machine: &mut impl StateMachine, now: Now, event: Event, effects: &mut Effects) {
+        self.watch.before(StepKind::of(&event));
+        machine.step(now, event, effects);
+        let (kind, units) = machine.last_step();
+        if let Some(cpu_ns) = self.watch.after(units) {
+            self.longest.record_cpu_time(kind, cpu_ns);
+        }
+    }
+}
+
+/// Rate limiter for log lines about retried failures, which a full log can cause on every write. Holds the last logged
+/// reason and time for each operation.
+#[derive(Debug, Default)]
+struct FailureLogLimiter([(String, u64); RETRIED_OPERATIONS_COUNT]);
+
+/// An operation that the shard retries after a failure.
+#[derive(Debug, Clone, Copy)]
+enum RetriedOperation {
+    Segment,
+    Checkpoint,
+    Read,
+    Tables,
+    Tier,
+}
+
+impl FailureLogLimiter {
+    /// Returns whether to log a failure: its reason has changed, or the interval has elapsed. Failures of reads and
+    /// uploads count as the same whichever file or object they name.
+    fn should_log(&mut self, operation: RetriedOperation, reason: &str, now_us: u64) -> bool {
+        let (last_reason, at_us) = &mut self.0[operation as usize];
+        let is_same = *last_reason == reason
+            || matches!(operation, RetriedOperation::Read | RetriedOperation::Tier) && !last_reason.is_empty();
+        if is_same && now_us < *at_us + FAILURE_LOG_INTERVAL_US {
+            return false;
+        }
+        (*last_reason, *at_us) = (reason.to_owned(), now_us);
+        true
+    }
+}
+
+/// Returns the operation and the reason if `event` reports a failure that will be retried.
+fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
+    match event {
+        Event::SegmentFailed { reason, .. } => Some((RetriedOperation::Segment, reason)),
+        Event::TableFailed { reason, .. } => Some((RetriedOperation::Tables, reason)),
+        Event::Tier(TierDone::Uploaded(_, Err(reason))) => Some((RetriedOperation::Tier, reason)),
+        Event::CheckpointFailed { reason, .. } => Some((RetriedOperation::Checkpoint, reason)),
+        Event::LogRead { result: Err(ReadFailure::Transient(reason)), .. } => Some((RetriedOperation::Read, reason)),
+        Event::Tier(TierDone::Read(_, Err(tiering::TierError::Unavailable(reason)))) => {
+            Some((RetriedOperation::Read, reason))
+        }
+        Event::LogRead { .. }
+        | Event::Request(_)
+        | Event::BurstEnd
+        | Event::ExtentDurable { .. }
+        | Event::SegmentReady { .. }
+        | Event::CheckpointWritten
+        | Event::TableDone(_)
+        | Event::Tier(_)
+        | Event::Resumed
+        | Event::Timer
+        | Event::Group { .. }
+        | Event::Peer { .. }
+        | Event::Drain => None,
+    }
+}
+
+impl<M: StateMachine, D: Device> EventLoop<M, D> {
+    pub(super) fn new(
+        machine: M,
+        device: D,
+        files: SegmentFiles,
+        housekeeper: Housekeeper,
+        context: ShardContext,
+    ) -> Self {
+        let shards_count = context.shared.inboxes.len();
+        let workers_count = context.shared.workers.len();
+        Self {
+            machine,
+            device,
+            files,
+            housekeeper,
+            effects: Effects::default(),
+            completions: Vec::new(),
+            batched_messages: BTreeMap::new(),
+            health_reports: BTreeMap::new(),
+            writes: Vec::new(),
+            cancelled: Vec::new(),
+            timer_at_us: None,
+            outbox: vec![VecDeque::new(); shards_count],
+            wake_workers: vec![false; workers_count],
+            wake_shards: vec![false; shards_count],
+            first_lane: 0,
+            requests_since_write: 0,
+            blocking_write_requests_max: usize::MAX,
+            is_drain_delivered: false,
+            stats_published_us: 0,
+            are_stats_current: false,
+            snapshot: SnapshotProgress::default(),
+            health: Conditions::default(),
+            failure_log: FailureLogLimiter::default(),
+            profiler: StepProfiler::default(),
+            latency: LatencyMonitor::new(context.shared.throttle.clone()),
+            context,
+        }
+    }
+
+    /// Limits blocking writes to extents with at most `requests_max` requests. A thread that also serves connections
+    /// should otherwise keep serving them.
+    pub(super) const fn set_blocking_write_requests_max(&mut self, requests_max: usize) {
+        self.blocking_write_requests_max = requests_max;
+    }
+
+    /// Starts the state machine. Call this once, before the first burst.
+    pub(super) fn start(&mut self) {
+        let now = self.context.shared.clock.now();
+        self.machine.start(now, &mut self.effects);
+        self.execute_effects();
+        self.publish_stats(now.mono_us);
+    }
+
+    /// Processes one burst and returns the number of events in it.
+    pub(super) fn run_burst(&mut self) -> usize {
+        if self.has_deferred_write() {
+            self.submit_writes();
+        }
+        if !self.has_work() {
+            return 0;
+        }
+        let now = self.context.shared.clock.now();
+        self.profiler.watch.reset();
+        let (count, now) = self.deliver_events(now);
+        if count == 0 {
+            return 0;
+        }
+        self.profiler.step(&mut self.machine, now, Event::BurstEnd, &mut self.effects);
+        self.execute_effects();
+        if let Some(peers) = &self.context.shared.peers {
+            let before = std::mem::replace(&mut self.snapshot, self.machine.snapshot_progress());
+            peers.leaders.snapshot_events.record_change(before, self.snapshot);
+        }
+        self.are_stats_current = false;
+        if now.mono_us - self.stats_published_us >= STATS_INTERVAL_US {
+            self.publish_stats(now.mono_us);
+        }
+        count
+    }
+
+    /// Returns whether a write is deferred to the next burst, so that messages to peers can be sent first.
+    pub(super) const fn has_deferred_write(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    /// Prepares to sleep after a burst with little or no work. Unless this returns [`IdleAction::Continue`], the next
+    /// input rings the doorbell, and the driver must call [`EventLoop::on_wake`] after sleeping.
+    pub(super) fn prepare_sleep(&mut self) -> IdleAction {
+        if self.is_stopped() {
+            return IdleAction::Stop;
+        }
+        let publish_at_us = self.publish_stats_if_due();
+        self.context.inbox().doorbell.announce_sleep();
+        if self.has_input() || self.has_deferred_write() {
+            self.context.inbox().doorbell.cancel_sleep();
+            return IdleAction::Continue;
+        }
+        let retry_at_us =
+            self.outbox.iter().any(|queue| !queue.is_empty()).then(|| self.context.shared.clock.mono_us() + RETRY_US);
+        IdleAction::SleepUntil([self.timer_at_us, retry_at_us, publish_at_us].into_iter().flatten().min())
+    }
+
+    /// Reports that the driver has woken up.
+    pub(super) fn on_wake(&self) {
+        self.context.inbox().doorbell.cancel_sleep();
+    }
+
+    /// Returns whether the loop must exit.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.context.inbox().stop.load(Ordering::Acquire)
+    }
+
+    /// Returns whether I/O is in flight whose completion will ring the doorbell.
+    pub(super) fn is_waiting_for_device(&self) -> bool {
+        self.device.in_flight() > 0
+    }
+
+    /// Publishes the statistics. If they were published recently, returns the time at which to do so instead, because
+    /// publishing costs a tenth of a small request.
+    fn publish_stats_if_due(&mut self) -> Option<u64> {
+        if self.are_stats_current {
+            return None;
+        }
+        let (now_us, due_us) = (self.context.shared.clock.mono_us(), self.stats_published_us + STATS_INTERVAL_US);
+        if !self.is_drain_delivered && now_us < due_us {
+            // In a cluster, the next heartbeat wakes the loop soon enough.
+            return self.context.shared.peers.is_none().then_some(due_us);
+        }
+        self.publish_stats(now_us);
+        None
+    }
+
+    fn publish_stats(&mut self, now_us: u64) {
+        (self.stats_published_us, self.are_stats_current) = (now_us, true);
+        let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.iter().all(VecDeque::is_empty);
+        let mut stats = self.machine.stats();
+        stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.profiler.longest };
+        let (conditions, previous) = (stats.health, std::mem::replace(&mut self.health, stats.health));
+        if conditions != previous {
+            tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
+        }
+        self.context.published_stats().publish(stats, drained);
+        if let Some(peers) = &self.context.shared.peers {
+            peers.leaders.publish_status(self.context.shard, self.machine.replication_status());
+        }
+    }
+
+    /// Returns whether any input or completion is waiting.
+    fn has_input(&mut self) -> bool {
+        self.context.inbox().has_input(self.is_drain_delivered)
+            || self.device.has_completions()
+            || !self.completions.is_empty()
+    }
+
+    /// Returns whether a burst may have work to do.
+    fn has_work(&mut self) -> bool {
+        self.has_input()
+            || self.outbox.iter().any(|queue| !queue.is_empty())
+            || self.timer_at_us.is_some_and(|at_us| at_us <= self.context.shared.clock.mono_us())
+    }
+
+    /// Delivers all available events to the state machine. Returns their number and the time afterwards.
+    fn deliver_events(&mut self, now: Now) -> (usize, Now) {
+        let Self { machine, device, files, context, effects, completions, failure_log, profiler, .. } = self;
+        let inbox = context.inbox();
+        let mut count = 0;
+        let mut step = |event| {
+            count += 1;
+            profiler.step(machine, now, event, effects);
+        };
+        device.reap(completions);
+        let tier_events = std::iter::from_fn(|| inbox.tier_events.pop()).map(Completion::Event);
+        for completion in completions.drain(..).chain(std::iter::from_fn(|| inbox.completions.pop())).chain(tier_events)
+        {
+            match completion {
+                Completion::Event(event) => {
+                    if let Some((operation, reason)) = retried_failure(&event)
+                        && failure_log.should_log(operation, reason, now.mono_us)
+                    {
+                        tracing::warn!(shard = context.shard.0, operation = ?operation, error = %reason, "storage operation failed; retrying");
+                    }
+                    if let Event::SegmentFailed { failure: PrepareFailure::Transient, .. } = event {
+                        // Free a file descriptor for the retry.
+                        files.evict_lru();
+                    }
+                    step(event);
+                }
+                Completion::SegmentReady(segment, file) => {
+                    files.add(segment, file);
+                    step(Event::SegmentReady { segment });
+                }
+                Completion::Fatal(reason) => exit_on_device_failure(&reason),
+            }
+        }
+        // Take only the messages that are already queued. Later ones belong to the next burst.
+        for _ in 0..inbox.messages.len() {
+            let Some((to, message)) = inbox.messages.pop() else { break };
+            step(Event::Group { to, message });
+        }
+        for _ in 0..inbox.peer_messages.len() {
+            let Some((from, envelope)) = inbox.peer_messages.pop() else { break };
+            match envelope {
+                GroupEnvelope::Replica(group, message, frames) => {
+                    step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
+                }
+                GroupEnvelope::Group(to, message) => step(Event::Group { to, message }),
+                GroupEnvelope::Batch(messages) => {
+                    for (group, message) in messages {
+                        step(Event::Peer { from, group, message, frames: Bytes::new() });
+                    }
+                }
+            }
+        }
+        if self.timer_at_us.is_some_and(|at_us| at_us <= now.mono_us) {
+            self.timer_at_us = None;
+            step(Event::Timer);
+        }
+        if !self.is_drain_delivered && inbox.drain.load(Ordering::Acquire) {
+            self.is_drain_delivered = true;
+            step(Event::Drain);
+        }
+        count += usize::from(self.outbox.iter().any(|queue| !queue.is_empty()) && self.retry_outbox());
+        count += self.deliver_requests(now);
+        // After a single event, reuse the timestamp: reading the clock costs as much as the step.
+        (count, if count > 1 { self.context.shared.clock.now() } else { now })
+    }
+
+    fn deliver_requests(&mut self, mut now: Now) -> usize {
+        let Self { machine, context, effects, cancelled, profiler, .. } = self;
+        let inbox = context.inbox();
+        let lanes = &inbox.lanes;
+        let mut taken = 0;
+        for n in 0..lanes.len() {
+            let lane = &lanes[(self.first_lane + n) % lanes.len()];
+            for _ in 0..BURST_REQUESTS_MAX / lanes.len() {
+                let Some(request) = lane.pop_request() else { break };
+                if let Op::CancelFollow(token) = request.op {
+                    cancelled.push((request.reply_to.worker, token));
+                }
+                profiler.step(machine, now, Event::Request(request), effects);
+                taken += 1;
+                if taken % CLOCK_STEPS == 0 {
+                    now = context.shared.clock.now();
+                    profiler.watch.reset();
+                }
+            }
+        }
+        self.first_lane = (self.first_lane + 1) % lanes.len().max(1);
+        self.requests_since_write += taken;
+        taken
+    }
+
+    /// Executes all effects in order, and wakes the affected workers and shards.
+    fn execute_effects(&mut self) {
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain() {
+            self.execute_effect(effect);
+        }
+        self.effects = effects;
+        while let Some((to, messages)) = self.health_reports.pop_first().or_else(|| self.batched_messages.pop_first()) {
+            self.send_to_peer(to, GroupEnvelope::from_messages(messages));
+        }
+        for (worker, token) in std::mem::take(&mut self.cancelled) {
+            self.respond(worker, ShardResponse::FollowCancelled(token));
+        }
+        let write_mode = self.choose_write_mode();
+        if !self.writes.is_empty() {
+            self.requests_since_write = 0;
+        }
+        match write_mode {
+            WriteMode::Blocking => {
+                // Wake the workers first, so that finished replies do not wait for the write.
+                self.wake();
+                for write in self.writes.drain(..) {
+                    self.completions.push(write.perform(self.context.shared.durability));
+                }
+            }
+            WriteMode::AfterReplication => self.wake(),
+            WriteMode::Async => {
+                self.submit_writes();
+                self.wake();
+            }
+        }
+    }
+
+    /// Chooses how to issue the writes of this burst. Only a lone write gets special treatment: it is small and covers
+    /// few requests, no I/O is in flight, and no requests are queued.
+    fn choose_write_mode(&self) -> WriteMode {
+        let is_lone = self.writes.len() == 1
+            && self.writes[0].bytes.len() <= self.context.shared.blocking_write_bytes_max
+            && self.requests_since_write <= self.blocking_write_requests_max
+            && self.device.in_flight() == 0
+            && !self.context.inbox().has_requests();
+        match &self.context.shared.peers {
+            None if is_lone => WriteMode::Blocking,
+            Some(_) if is_lone && self.requests_since_write > 0 => WriteMode::AfterReplication,
+            None | Some(_) => WriteMode::Async,
+        }
+    }
+
+    fn submit_writes(&mut self) {
+        for write in self.writes.drain(..) {
+            self.device.write(write);
+        }
+        self.device.submit();
+    }
+
+    fn execute_effect(&mut self, effect: Effect) {
+        match effect {
+            Effect::Reply { to: ReplyTo { worker, token }, reply } => {
+                if let Reply::Appended(appended) = &reply {
+                    self.latency.record_append(&appended.times);
+                }
+                self.respond(worker, ShardResponse::Reply(token, reply));
+            }
+            Effect::PublishBasin(change) => self.context.shared.basins.apply(change),
+            Effect::PublishToken(change) => self.context.shared.tokens.apply(change),
+            Effect::WriteExtent { lsn, segment, offset, bytes } => {
+                let file = self.files.for_write(segment);
+                self.housekeeper.set_written_end(Lsn(lsn.0 + bytes.len() as u64));
+                self.latency.record_write(bytes.len());
+                self.writes.push(ExtentWrite { lsn, file, offset, bytes });
+            }
+            Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadSource::Segment(segment), offset, len),
+            Effect::ReadTable { id, table, offset, len } => self.read(id, ReadSource::Table(table), offset, len),
+            Effect::Table(job) => {
+                if let TableJob::Remove(tables) = &job {
+                    tables.iter().for_each(|table| self.files.evict(ReadSource::Table(*table)));
+                }
+                self.housekeeper.submit_table_job(job);
+            }
+            Effect::Tier(job) => {
+                let tier = self.context.shared.tier.as_ref().expect("only a shard with a tier emits tier jobs");
+                let inbox = Arc::clone(self.context.inbox());
+                tier.submit(TierRequest::new(
+                    (self.context.shard, self.context.shared.throttle.clone()),
+                    job,
+                    &self.files,
+                    inbox,
+                ));
+            }
+            Effect::Pause => self.completions.push(Completion::Event(Event::Resumed)),
+            Effect::PrepareSegment { segment, recycled, header } => {
+                if let Some(recycled) = recycled {
+                    self.files.evict(ReadSource::Segment(recycled));
+                }
+                self.housekeeper.submit(HousekeeperJob::Prepare { segment, recycled, header });
+            }
+            Effect::Checkpoint(part) => self.housekeeper.submit(HousekeeperJob::Checkpoint(part)),
+            Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
+            Effect::PublishLeader { group, leader, term } => {
+                self.peers().leaders.set_leader(group, leader, term);
+                let routes = &self.context.shared.routes;
+                for (_, class) in routes.classes().iter().filter(|(class, _)| routes.host_of(*class) == group) {
+                    self.wake_shards[usize::from(class.0)] = true;
+                }
+            }
+            Effect::SendPeer { to, group, message, frames } => {
+                if let PeerMessage::Snapshot(SnapshotMessage::Rows { next: None, .. }) = message {
+                    self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
+                }
+                if matches!(message, PeerMessage::Health(_)) {
+                    self.health_reports.entry(to).or_default().push((group, message));
+                } else if frames.is_empty() && matches!(message, PeerMessage::Raft(_)) {
+                    self.batched_messages.entry(to).or_default().push((group, message));
+                } else {
+                    self.send_to_peer(to, GroupEnvelope::Replica(group, message, frames));
+                }
+            }
+            Effect::SendGroup { to, message } => {
+                let shard = self.context.shared.routes.shard(to).expect("every node has all groups");
+                if let Some(peers) = &self.context.shared.peers {
+                    // Broadcast the message. The node that leads the group processes it.
+                    let worker = self.peer_worker();
+                    peers.broadcast(worker, to, &message);
+                    self.wake_workers[worker] = true;
+                }
+                self.outbox[usize::from(shard.0)].push_back((to, message));
+                self.send_outbox(shard);
+            }
+        }
+    }
+
+    fn peers(&self) -> &PeerLanes {
+        self.context.shared.peers.as_ref().expect("only a node with peers emits peer effects")
+    }
+
+    fn send_to_peer(&mut self, to: ReplicaId, envelope: GroupEnvelope) {
+        let worker = self.peer_worker();
+        self.peers().send(worker, to, envelope);
+        self.wake_workers[worker] = true;
+    }
+
+    /// Returns the worker that sends this shard's messages to peers. With the inline driver, the shard runs on that
+    /// worker.
+    fn peer_worker(&self) -> usize {
+        usize::from(self.context.shard.0) % self.context.shared.workers.len()
+    }
+
+    fn read(&mut self, id: LogReadId, from: ReadSource, offset: u64, len: u32) {
+        match self.files.for_read(from) {
+            Ok(file) => {
+                let read = LogRead::new(id, file, offset, len);
+                self.device.read(if self.context.shared.throttle.is_active() { read.in_parts() } else { read });
+            }
+            Err(error) => {
+                let reason = format!("cannot open a log file for reading: {error}");
+                let failure = if is_resource_exhausted(&error) {
+                    ReadFailure::Transient(reason)
+                } else {
+                    ReadFailure::Device(reason)
+                };
+                self.completions.push(Completion::Event(Event::LogRead { id, result: Err(failure) }));
+            }
+        }
+    }
+
+    fn respond(&mut self, worker: u16, response: ShardResponse) {
+        self.context.inbox().lanes[usize::from(worker)].push_response(response);
+        self.wake_workers[usize::from(worker)] = true;
+    }
+
+    /// Moves queued messages to shard `to` until its inbox is full. Returns whether any were moved.
+    fn send_outbox(&mut self, to: ShardId) -> bool {
+        let queue = &mut self.outbox[usize::from(to.0)];
+        let mut sent = false;
+        while let Some(message) = queue.pop_front() {
+            if let Err(message) = self.context.shared.inboxes[usize::from(to.0)].messages.push(message) {
+                queue.push_front(message);
+                break;
+            }
+            sent = true;
+        }
+        self.wake_shards[usize::from(to.0)] |= sent;
+        sent
+    }
+
+    fn retry_outbox(&mut self) -> bool {
+        let shards_count = u16::try_from(self.outbox.len()).expect("shards are numbered with 16 bits");
+        (0..shards_count).fold(false, |sent, to| self.send_outbox(ShardId(to)) | sent)
+    }
+
+    fn wake(&mut self) {
+        for (worker, wake) in self.context.shared.workers.iter().zip(&mut self.wake_workers) {
+            if std::mem::take(wake) {
+                worker.ring();
+            }
+        }
+        for (inbox, wake) in self.context.shared.inboxes.iter().zip(&mut self.wake_shards) {
+            if std::mem::take(wake) {
+                inbox.doorbell.ring();
+            }
+        }
+    }
+}
+
+/// Maximum requests per burst. They take a few hundred microseconds, so write completions are handled promptly.
+const BURST_REQUESTS_MAX: usize = 1024;
+/// Number of requests between two clock reads.
+const CLOCK_STEPS: usize = 64;
+/// Maximum age of a busy shard's published statistics, in microseconds.
+pub(super) const STATS_INTERVAL_US: u64 = 50_000;
+/// Number of [`RetriedOperation`] variants.
+const RETRIED_OPERATIONS_COUNT: usize = 5;
+/// Minimum interval between log lines for the same failure, in microseconds.
+const FAILURE_LOG_INTERVAL_US: u64 = 10_000_000;
+/// Delay before resending messages to a shard whose queue was full, in microseconds.
+const RETRY_US: u64 = 1000;

@@ -1,0 +1,191 @@
+//! Log I/O requests, their completions, and the interface of the backends that execute them.
+
+use std::io::{self, IoSlice};
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustix::io::{ReadWriteFlags, pwritev2};
+
+#[cfg(feature = "faults")]
+use crate::driver::faults::{self, FaultPoint};
+use crate::driver::io::probe::DurabilityOp;
+use crate::driver::io::segment_files::{SegmentFile, is_resource_exhausted};
+use crate::driver::io::throttle::THROTTLED_PART_BYTES;
+use crate::event::{Event, LogReadId, ReadFailure};
+use crate::log::buffer::AlignedBuf;
+use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+
+/// The result of an operation of the device or the housekeeper.
+#[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "only a few are queued at a time, and boxing would allocate on every write"
+)]
+pub(crate) enum Completion {
+    /// An event to deliver to the shard.
+    Event(Event),
+    /// A segment has been prepared. Its open file is included, so that the log writer never opens files.
+    SegmentReady(SegmentNo, SegmentFile),
+    /// A write or sync failed, so the log can no longer be trusted. The text names the file and the error.
+    Fatal(String),
+}
+
+/// A request to write an extent durably.
+#[derive(Debug)]
+pub(crate) struct ExtentWrite {
+    pub(crate) lsn: Lsn,
+    pub(crate) file: Arc<SegmentFile>,
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
+}
+
+impl ExtentWrite {
+    /// Performs the write on the calling thread.
+    pub(crate) fn perform(&self, durability: DurabilityOp) -> Completion {
+        let flags = match durability {
+            DurabilityOp::WriteThenSync => ReadWriteFlags::empty(),
+            DurabilityOp::DsyncWrite => ReadWriteFlags::DSYNC,
+        };
+        if let Err(error) = self.write(flags) {
+            return Completion::Fatal(self.error_message("write", &error));
+        }
+        if durability == DurabilityOp::WriteThenSync
+            && let Err(error) = self.sync()
+        {
+            return Completion::Fatal(self.error_message("sync", &error));
+        }
+        Completion::Event(Event::ExtentDurable { lsn: self.lsn })
+    }
+
+    /// Writes the bytes. A short write to a preallocated file is a device failure, and is never retried.
+    fn write(&self, flags: ReadWriteFlags) -> io::Result<()> {
+        loop {
+            let written = pwritev2(&self.file.file, &[IoSlice::new(&self.bytes)], self.offset, flags);
+            let written = written.map_err(io::Error::from);
+            #[cfg(feature = "faults")]
+            let written = faults::inject_blocking(FaultPoint::Write, written);
+            match written {
+                Ok(written) if written == self.bytes.len() => return Ok(()),
+                Ok(written) => return Err(short_transfer_error(written, self.bytes.len())),
+                // Nothing was written.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let synced = self.file.file.sync_data();
+        #[cfg(feature = "faults")]
+        let synced = faults::inject_blocking(FaultPoint::Sync, synced.map(|()| 0)).map(drop);
+        synced
+    }
+
+    /// Formats the error message for a failed `operation`.
+    pub(crate) fn error_message(&self, operation: &str, error: &io::Error) -> String {
+        let location = format!("{} bytes at offset {} of {}", self.bytes.len(), self.offset, self.file.path.display());
+        format!("cannot {operation} {location}: {error}")
+    }
+}
+
+/// A request to read a range of the log.
+#[derive(Debug)]
+pub(crate) struct LogRead {
+    id: LogReadId,
+    pub(crate) file: Arc<SegmentFile>,
+    offset: u64,
+    buffer: AlignedBuf,
+    /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
+    done_bytes: usize,
+    part_bytes_max: usize,
+}
+
+impl LogRead {
+    pub(crate) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32) -> Self {
+        let len = usize::try_from(len).expect("32 bits fit");
+        assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
+        Self { id, file, offset, buffer: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
+    }
+
+    /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
+    pub(crate) fn in_parts(self) -> Self {
+        Self { part_bytes_max: THROTTLED_PART_BYTES, ..self }
+    }
+
+    /// Returns the file offset and the buffer of the next part.
+    pub(crate) fn next_part(&mut self) -> (u64, &mut [u8]) {
+        let remaining = &mut self.buffer.as_mut_slice()[self.done_bytes..];
+        let bytes = remaining.len().min(self.part_bytes_max);
+        (self.offset + self.done_bytes as u64, &mut remaining[..bytes])
+    }
+
+    /// Records the result of the current part. Returns the read if parts remain, and otherwise its completion.
+    pub(crate) fn on_part_done(mut self, bytes_read: io::Result<usize>) -> ControlFlow<Completion, Self> {
+        let requested = self.next_part().1.len();
+        let read = bytes_read.and_then(|bytes_read| {
+            if bytes_read == requested { Ok(()) } else { Err(short_transfer_error(bytes_read, requested)) }
+        });
+        self.done_bytes += requested;
+        if read.is_ok() && self.done_bytes < self.buffer.capacity() {
+            return ControlFlow::Continue(self);
+        }
+        ControlFlow::Break(self.into_completion(read))
+    }
+
+    /// Performs the read on the calling thread.
+    pub(crate) fn perform(mut self) -> Completion {
+        let file = Arc::clone(&self.file);
+        loop {
+            let (offset, buffer) = self.next_part();
+            let bytes_read = file.file.read_exact_at(buffer, offset).map(|()| buffer.len());
+            #[cfg(feature = "faults")]
+            let bytes_read = faults::inject_blocking(FaultPoint::Read, bytes_read);
+            match self.on_part_done(bytes_read) {
+                ControlFlow::Continue(rest) => self = rest,
+                ControlFlow::Break(completion) => return completion,
+            }
+        }
+    }
+
+    /// Converts the finished read into its completion.
+    fn into_completion(self, read: io::Result<()>) -> Completion {
+        let location = format!("at offset {} of {}", self.offset, self.file.path.display());
+        let result = match read {
+            Ok(()) => Ok(Bytes::from_owner(self.buffer)),
+            Err(error) => {
+                let reason = format!("cannot read {} bytes {location}: {error}", self.buffer.as_slice().len());
+                Err(if is_resource_exhausted(&error) {
+                    ReadFailure::Transient(reason)
+                } else {
+                    ReadFailure::Device(reason)
+                })
+            }
+        };
+        Completion::Event(Event::LogRead { id: self.id, result })
+    }
+}
+
+/// Returns the error for a short read or write.
+pub(crate) fn short_transfer_error(transferred: usize, requested: usize) -> io::Error {
+    io::Error::other(format!("only {transferred} of {requested} bytes were transferred"))
+}
+
+/// An asynchronous I/O backend for the log.
+pub(crate) trait Device {
+    /// Queues a write. At most [`crate::log::writer::IN_FLIGHT_MAX`] writes may be in flight.
+    fn write(&mut self, write: ExtentWrite);
+    /// Queues a read. Reads beyond the backend's limit wait in a queue, which the shard's limit on readers bounds.
+    fn read(&mut self, read: LogRead);
+    /// Starts the queued operations.
+    fn submit(&mut self);
+    /// Appends the completions since the previous call to `completions`.
+    fn reap(&mut self, completions: &mut Vec<Completion>);
+    /// Returns whether [`Device::reap`] would return a completion.
+    fn has_completions(&mut self) -> bool;
+    /// Returns the number of queued operations that have not been reaped.
+    fn in_flight(&self) -> usize;
+}
+
+const _: () = assert!(THROTTLED_PART_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -1,0 +1,245 @@
+//! The startup report, which shows the effective configuration and the result of recovery, and the errors that prevent
+//! startup.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use model::ShardId;
+use model::placement::Placement;
+
+use super::io::probe::{DeviceProbe, DurabilityOp};
+use crate::shard::{RecoveryError, RecoverySummary};
+
+/// The driver that runs the shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DriverKind {
+    /// Shards run on worker threads.
+    Inline,
+    /// Each shard has its own glommio executor and io_uring.
+    Glommio,
+    /// Each shard has its own thread and uses blocking system calls.
+    Threads,
+}
+
+impl fmt::Display for DriverKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Inline => "inline (shards run on worker threads)",
+            Self::Glommio => "glommio (one thread per shard, io_uring)",
+            Self::Threads => "threads (one thread per shard, blocking I/O)",
+        })
+    }
+}
+
+/// The memory limits of a node in bytes, summed over its shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MemoryBudget {
+    /// The cache of recent extents.
+    pub cache_bytes: u64,
+    /// The in-memory log indexes.
+    pub index_bytes: u64,
+    /// Write buffers for batches that are not yet durable.
+    pub pending_bytes: u64,
+    /// The queues between workers and shards, and the records of appends that other nodes have forwarded.
+    pub queue_bytes: u64,
+}
+
+impl MemoryBudget {
+    /// Returns the sum of all parts.
+    #[must_use]
+    pub const fn total_bytes(&self) -> u64 {
+        self.cache_bytes + self.index_bytes + self.pending_bytes + self.queue_bytes
+    }
+}
+
+/// The effective configuration of a node, and the result of its recovery.
+#[derive(Debug, Clone)]
+pub struct NodeReport {
+    /// The driver in use.
+    pub driver: DriverKind,
+    /// One line that explains the choice of the driver or its I/O backend.
+    pub driver_reason: String,
+    /// The method by which extents are made durable.
+    pub durability: DurabilityOp,
+    /// The result of the device probe.
+    pub device: DeviceProbe,
+    /// The data directory.
+    pub dir: PathBuf,
+    /// The ID of the data directory.
+    pub directory_id: u128,
+    /// The numbers of groups and shards.
+    pub placement: Placement,
+    /// Size of a segment file in bytes.
+    pub segment_bytes: u64,
+    /// Maximum number of segments in each shard's log.
+    pub segments_max: u64,
+    /// The result of recovery for each shard.
+    pub recovered: Vec<RecoverySummary>,
+    /// Duration of recovery, which runs for all shards in parallel.
+    pub recovery_duration: Duration,
+    /// The memory limits.
+    pub memory: MemoryBudget,
+}
+
+impl fmt::Display for NodeReport {
+    /// Formats the lines that the server prints at startup.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mib = |bytes: u64| bytes >> 20;
+        writeln!(f, "driver: {}; {}", self.driver, self.driver_reason)?;
+        writeln!(f, "durability: {} ({})", self.durability, self.device)?;
+        writeln!(
+            f,
+            "data directory: {} ({}, {}, up to {} of {} MiB per shard)",
+            self.dir.display(),
+            count(self.placement.shards_count.into(), "shard"),
+            count(self.placement.groups_count.into(), "group"),
+            count(self.segments_max, "segment"),
+            mib(self.segment_bytes),
+        )?;
+        for (shard, recovered) in self.recovered.iter().enumerate() {
+            writeln!(
+                f,
+                "shard {shard}: recovered {}, replayed {} ({} KiB), discarded {}",
+                count(recovered.streams_count, "stream"),
+                count(recovered.extents_count, "extent"),
+                recovered.replayed_bytes >> 10,
+                count(recovered.torn_count, "torn extent"),
+            )?;
+            if let Some(detail) = &recovered.checkpoint_corruption {
+                writeln!(f, "warning: {detail}")?;
+            }
+            if let Some(lost) = &recovered.discarded_corruption {
+                writeln!(f, "DATA LOST (allowed by --accept-data-loss): {lost}")?;
+            }
+        }
+        write!(
+            f,
+            "shard memory limit: {} MiB (cache {} MiB, index {} MiB, write buffers {} MiB, queues {} MiB)",
+            mib(self.memory.total_bytes()),
+            mib(self.memory.cache_bytes),
+            mib(self.memory.index_bytes),
+            mib(self.memory.pending_bytes),
+            mib(self.memory.queue_bytes),
+        )
+    }
+}
+
+/// Formats a count with a singular or plural noun, such as `1 shard` or `2 shards`.
+#[must_use]
+pub fn count(n: u64, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// The reason why a node cannot start. The message includes advice for the operator.
+#[derive(Debug)]
+pub enum StartError {
+    /// The settings are invalid.
+    Settings(String),
+    /// Another process has locked the data directory.
+    InUse {
+        /// The data directory.
+        dir: PathBuf,
+        /// The ID of that process, if it is known.
+        process: Option<u32>,
+    },
+    /// The directory was created with incompatible settings, or cannot be used for this purpose.
+    Directory {
+        /// The data directory.
+        dir: PathBuf,
+        /// A description of the mismatch.
+        reason: String,
+    },
+    /// A newer version wrote the data directory in a format that this version does not support.
+    NewerFormat {
+        /// The data directory.
+        dir: PathBuf,
+        /// The format, and the version that supports it.
+        reason: String,
+    },
+    /// A file that was durable is missing or corrupt.
+    Corrupt {
+        /// The data directory, or the affected subdirectory.
+        dir: PathBuf,
+        /// The problem and its remedy.
+        reason: String,
+    },
+    /// A system call failed.
+    Io {
+        /// The operation as a verb phrase, which is displayed between "cannot" and the path.
+        operation: String,
+        /// The affected file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// The disk cannot read a part of the log that recovery needs.
+    Unreadable {
+        /// The affected file.
+        path: PathBuf,
+        /// Offset of the first unreadable byte.
+        offset: u64,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// The selected driver is not available on this system.
+    Driver(String),
+    /// Recovery found corruption in durable data. The message names the shard.
+    Recovery {
+        /// The affected shard.
+        shard: ShardId,
+        /// The corruption and its remedy.
+        error: RecoveryError,
+    },
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Settings(reason) => f.write_str(reason),
+            Self::InUse { dir, process: Some(process) } => {
+                write!(f, "data directory {} is in use by process {process}", dir.display())
+            }
+            Self::InUse { dir, process: None } => {
+                write!(f, "data directory {} is in use by another process", dir.display())
+            }
+            Self::Directory { dir, reason } | Self::NewerFormat { dir, reason } | Self::Corrupt { dir, reason } => {
+                write!(f, "data directory {}: {reason}", dir.display())
+            }
+            Self::Io { operation: what, path, source } => write!(f, "cannot {what} {}: {source}", path.display()),
+            Self::Unreadable { path, offset, source } => write!(
+                f,
+                "cannot read {} at offset {offset}: {source}. The disk may be failing: check the kernel log. \
+                 Nothing was modified. Restore the data directory from a backup, or copy it to a healthy disk \
+                 with a tool that replaces unreadable sectors with zeros (ddrescue, or dd conv=noerror,sync) \
+                 and start from the copy",
+                path.display()
+            ),
+            Self::Driver(reason) => f.write_str(reason),
+            Self::Recovery { error, .. } => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for StartError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::Io { source, .. } | Self::Unreadable { source, .. } => Some(source),
+            Self::Recovery { error, .. } => Some(error),
+            Self::Settings(_)
+            | Self::InUse { .. }
+            | Self::Directory { .. }
+            | Self::NewerFormat { .. }
+            | Self::Corrupt { .. }
+            | Self::Driver(_) => None,
+        }
+    }
+}
+
+impl StartError {
+    /// Returns a function for `map_err` that wraps an error in [`StartError::Io`].
+    pub(super) fn io(operation: &str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Self {
+        let (operation, path) = (operation.to_owned(), path.to_owned());
+        move |source| Self::Io { operation, path, source }
+    }
+}

@@ -1,0 +1,343 @@
+//! The inputs ([`Event`]) and outputs ([`Effect`]) of a shard. The driver handles all interaction with workers, disks,
+//! timers and other groups.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use model::{BasinChange, BasinId, GroupId, ShardId, TokenChange};
+use replication::ReplicaId;
+use table::TableId;
+
+use super::reply::Reply;
+use super::request::{ReplyTo, Request};
+use crate::format::peer::PeerMessage;
+use crate::log::index_job::{TableDone, TableJob};
+use crate::log::segments::PrepareFailure;
+use crate::log::tier_job::{TierDone, TierJob};
+use crate::log::{Lsn, SegmentNo};
+
+/// The current time, which the driver passes to each step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Now {
+    /// Monotonic microseconds since an arbitrary origin, for deadlines and latencies.
+    pub mono_us: u64,
+    /// Milliseconds since the Unix epoch, for timestamps and ages. This clock may jump.
+    pub wall_ms: u64,
+}
+
+/// An input to a shard.
+#[derive(Debug)]
+pub enum Event {
+    /// A request from a worker.
+    Request(Request),
+    /// The driver has delivered all available events, so the shard should write any staged data. It ends every burst,
+    /// before the driver sleeps.
+    BurstEnd,
+    /// The extent at `lsn` is on stable storage. Extents complete in any order, and the shard acknowledges the
+    /// contiguous prefix.
+    ExtentDurable {
+        /// The start of the extent.
+        lsn: Lsn,
+    },
+    /// An [`Effect::ReadLog`] or [`Effect::ReadTable`] has completed.
+    LogRead {
+        /// The ID of the read.
+        id: LogReadId,
+        /// Exactly the requested bytes, or the failure.
+        result: Result<Bytes, ReadFailure>,
+    },
+    /// An [`Effect::PrepareSegment`] has succeeded. The file exists, contains only zeros or old extents, and has a
+    /// durable header.
+    SegmentReady {
+        /// The prepared segment.
+        segment: SegmentNo,
+    },
+    /// An [`Effect::PrepareSegment`] has failed, for example because the disk is full. The shard retries later.
+    SegmentFailed {
+        /// The segment that could not be prepared.
+        segment: SegmentNo,
+        /// The kind of failure, which also determines whether a recycled file still exists.
+        failure: PrepareFailure,
+        /// The error message to log.
+        reason: String,
+    },
+    /// An [`Effect::Table`] has succeeded.
+    TableDone(TableDone),
+    /// An [`Effect::Table`] has failed. The shard retries later.
+    TableFailed {
+        /// True if the only cause was a lack of file descriptors or memory.
+        is_transient: bool,
+        /// The error message to log.
+        reason: String,
+    },
+    /// An [`Effect::Tier`] has completed.
+    Tier(TierDone),
+    /// An [`Effect::Pause`] has ended.
+    Resumed,
+    /// The latest [`Effect::Checkpoint`] part has been written. After [`CheckpointPart::Commit`], the checkpoint is
+    /// durable and current.
+    CheckpointWritten,
+    /// Writing the checkpoint has failed. The previous checkpoint remains current.
+    CheckpointFailed {
+        /// True if the only cause was a lack of file descriptors or memory.
+        is_transient: bool,
+        /// The error message to log.
+        reason: String,
+    },
+    /// The deadline of the latest [`Effect::SetTimer`] has passed.
+    Timer,
+    /// A message from a group to one of this shard's groups.
+    Group {
+        /// The destination group.
+        to: GroupId,
+        /// The message.
+        message: GroupMessage,
+    },
+    /// A message from another replica of one of this shard's groups. It may be delayed, duplicated or invalid.
+    Peer {
+        /// The sender.
+        from: ReplicaId,
+        /// The group.
+        group: GroupId,
+        /// The message.
+        message: PeerMessage,
+        /// The frames of the message's entries in order, or the frames that the message refers to.
+        frames: Bytes,
+    },
+    /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
+    Drain,
+}
+
+/// An action that a shard requests from its driver.
+#[derive(Debug)]
+pub enum Effect {
+    /// Send a reply to a worker.
+    Reply {
+        /// The destination.
+        to: ReplyTo,
+        /// The reply.
+        reply: Reply,
+    },
+    /// Publish a basin change to all workers, before any later reply.
+    PublishBasin(BasinChange),
+    /// Publish an access token change to all workers, before any later reply.
+    PublishToken(TokenChange),
+    /// Publish the leader of a group to all workers.
+    PublishLeader {
+        /// The group.
+        group: GroupId,
+        /// The leader, or `None` if this node knows of none.
+        leader: Option<ReplicaId>,
+        /// The current term.
+        term: u64,
+    },
+    /// Write `bytes` durably, and then deliver [`Event::ExtentDurable`]. The address, length and offset are multiples
+    /// of 4 KiB. Writes may overlap in time and complete in any order. A failure is fatal to the process.
+    WriteExtent {
+        /// The start of the extent, which identifies the write.
+        lsn: Lsn,
+        /// The segment file.
+        segment: SegmentNo,
+        /// Offset in the file, in bytes.
+        offset: u64,
+        /// The encoded extent.
+        bytes: Bytes,
+    },
+    /// Read from the log, and then deliver [`Event::LogRead`]. The offset and length are multiples of 4 KiB.
+    ReadLog {
+        /// The ID of the read.
+        id: LogReadId,
+        /// The segment file.
+        segment: SegmentNo,
+        /// Offset in the file, in bytes.
+        offset: u64,
+        /// Length in bytes.
+        len: u32,
+    },
+    /// Read blocks of a table, and then deliver [`Event::LogRead`]. The offset and length are multiples of 4 KiB.
+    ReadTable {
+        /// The ID of the read, from the same sequence as log reads.
+        id: LogReadId,
+        /// The table.
+        table: TableId,
+        /// Offset in the file, in bytes.
+        offset: u64,
+        /// Length in bytes.
+        len: u32,
+    },
+    /// Run a table job, and then deliver [`Event::TableDone`]. Only one is in progress at a time.
+    Table(TableJob),
+    /// Run a tier job, and then deliver [`Event::Tier`] if the job has a result.
+    Tier(TierJob),
+    /// Yield to other work, and then deliver [`Event::Resumed`]. Only one pause is in progress at a time.
+    Pause,
+    /// Prepare a segment for writing, by renaming the file of `recycled` or zero-filling a new file. The header and the
+    /// directory entry must be durable before [`Event::SegmentReady`].
+    PrepareSegment {
+        /// The new segment.
+        segment: SegmentNo,
+        /// A free segment whose file is reused.
+        recycled: Option<SegmentNo>,
+        /// The first 4 KiB of the file.
+        header: Bytes,
+    },
+    /// Write the next part of a checkpoint, and then deliver [`Event::CheckpointWritten`].
+    Checkpoint(CheckpointPart),
+    /// Deliver [`Event::Timer`] no later than this time. Replaces the previous timer.
+    SetTimer {
+        /// The deadline, on the clock of [`Now::mono_us`].
+        at_us: u64,
+    },
+    /// Send a message to another replica of a group. Delivery is asynchronous and unreliable.
+    SendPeer {
+        /// The recipient.
+        to: ReplicaId,
+        /// The group.
+        group: GroupId,
+        /// The message.
+        message: PeerMessage,
+        /// The frames of the message's entries in order, or the frames that the message refers to.
+        frames: Vec<Bytes>,
+    },
+    /// Send a message to a group, on whichever shard and node it is.
+    SendGroup {
+        /// The destination group, which may be on this shard.
+        to: GroupId,
+        /// The message.
+        message: GroupMessage,
+    },
+}
+
+/// The effects of one or more steps, in order. The driver drains them.
+#[derive(Debug, Default)]
+pub struct Effects(Vec<Effect>);
+
+impl Effects {
+    /// Appends an effect.
+    pub fn push(&mut self, effect: Effect) {
+        self.0.push(effect);
+    }
+
+    /// Appends a reply to a worker.
+    pub fn reply(&mut self, to: ReplyTo, reply: Reply) {
+        self.push(Effect::Reply { to, reply });
+    }
+
+    /// Removes and returns the replies for which `should_hold` returns true.
+    pub(crate) fn extract_replies(
+        &mut self,
+        mut should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
+    ) -> Vec<(ReplyTo, Reply)> {
+        let held = self.0.extract_if(.., |effect| {
+            if let Effect::Reply { to, reply } = effect { should_hold(*to, reply) } else { false }
+        });
+        let reply = |effect| if let Effect::Reply { to, reply } = effect { Some((to, reply)) } else { None };
+        held.filter_map(reply).collect()
+    }
+
+    /// Removes and returns all effects, in order.
+    pub fn drain(&mut self) -> impl Iterator<Item = Effect> + '_ {
+        self.0.drain(..)
+    }
+
+    /// Returns whether there are no effects.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// One step in writing a checkpoint file. Only one is in flight at a time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CheckpointPart {
+    /// Create a temporary file next to the current checkpoint.
+    Begin,
+    /// Append bytes to the file.
+    Bytes(Bytes),
+    /// Sync the file, and then atomically replace the current checkpoint with it.
+    Commit,
+}
+
+/// A message between the leaders of two groups. It may be duplicated or lost, so a sender that expects a response
+/// retries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupMessage {
+    /// From the metadata group: delete all streams of the basin, and never create another in it.
+    DropBasin(BasinId),
+    /// To the metadata group: this group has durably deleted all streams of the basin.
+    BasinDropped(BasinId, GroupId),
+}
+
+/// One or more messages from another node, each addressed to a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupEnvelope {
+    /// A message and its frames, from another replica of the group.
+    Replica(GroupId, PeerMessage, Vec<Bytes>),
+    /// A message from another group.
+    Group(GroupId, GroupMessage),
+    /// Messages without frames for several groups. A node batches the heartbeats of all groups that it leads, and their
+    /// responses, in this way.
+    Batch(Vec<(GroupId, PeerMessage)>),
+}
+
+impl GroupEnvelope {
+    /// Wraps messages without frames that go to the same node.
+    pub(crate) fn from_messages(mut messages: Vec<(GroupId, PeerMessage)>) -> Self {
+        match messages.pop() {
+            Some((group, message)) if messages.is_empty() => Self::Replica(group, message, Vec::new()),
+            last => {
+                messages.extend(last);
+                Self::Batch(messages)
+            }
+        }
+    }
+
+    /// Removes the health reports, for a peer whose protocol version predates them. Returns `None` if nothing is left.
+    #[must_use]
+    pub fn without_health_reports(self) -> Option<Self> {
+        match self {
+            Self::Replica(_, PeerMessage::Health(_), _) => None,
+            Self::Replica(..) | Self::Group(..) => Some(self),
+            Self::Batch(mut messages) => {
+                messages.retain(|(_, message)| !matches!(message, PeerMessage::Health(_)));
+                (!messages.is_empty()).then(|| Self::from_messages(messages))
+            }
+        }
+    }
+
+    /// Splits the envelope by destination shard. Returns `None` if it addresses a group that no shard holds.
+    #[must_use]
+    pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {
+        let messages = match self {
+            Self::Replica(group, ..) | Self::Group(group, _) => return Some(vec![(shard_of(group)?, self)]),
+            Self::Batch(messages) => messages,
+        };
+        let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
+        for (group, message) in messages {
+            by_shard.entry(shard_of(group)?).or_default().push((group, message));
+        }
+        Some(by_shard.into_iter().map(|(shard, messages)| (shard, Self::from_messages(messages))).collect())
+    }
+
+    /// Returns the total size of the frames in bytes.
+    #[must_use]
+    pub fn frames_bytes(&self) -> usize {
+        match self {
+            Self::Replica(_, _, frames) => frames.iter().map(Bytes::len).sum(),
+            Self::Group(..) | Self::Batch(_) => 0,
+        }
+    }
+}
+
+/// The ID of a log or table read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LogReadId(pub u64);
+
+/// The reason why a log read failed. The text names the file and the error.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReadFailure {
+    /// The device returned an error.
+    Device(String),
+    /// The system is out of file descriptors or memory. A retry may succeed.
+    Transient(String),
+}

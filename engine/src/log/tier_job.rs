@@ -1,0 +1,248 @@
+//! Jobs that a shard submits to the tier, and their results. The jobs run off the shard's thread, and upload, read and
+//! maintain each group's chunks.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::config::MeteredClass;
+use model::planted_bugs::planted;
+use model::{GroupId, StreamId};
+use table::{Key, Row, Table};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery};
+
+use crate::format::extent::verify_frames_from;
+use crate::format::frame::FrameHeader;
+use crate::format::lsn::{Geometry, SegmentNo};
+
+/// A job for the tier.
+#[derive(Debug, Clone)]
+pub enum TierJob {
+    /// Build and upload chunks, up to the job's number of chunk IDs (see [`UploadJob::next_job`]). Each group has at
+    /// most one such job at a time.
+    Upload(UploadJob),
+    /// Read frames of a stream. The number identifies the read.
+    Read(u64, TierQuery),
+    /// Update the tier reader's list of a group's chunks, in which reads look for records.
+    UpdateChunks(GroupId, ChunkListUpdate),
+    /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
+    ListStreams(GroupId, Chunk, Option<StreamId>),
+    /// List the objects of a group that are so old that their uploader has either committed them to the group or never
+    /// will.
+    ListGcCandidates(GroupId),
+    /// Write the next part of a catalog. The last part makes the catalog current.
+    Catalog(CatalogPart),
+    /// Merge several chunks into one, and upload it.
+    Merge(ChunkMergeJob),
+    /// Upload appends whose acknowledgements wait for the upload.
+    WriteThrough(WriteThrough),
+    /// Delete these objects of a group, which no replica references.
+    Delete(GroupId, Vec<ChunkId>),
+    /// Check whether this node can write to the buckets. The job must complete within a few seconds.
+    Probe,
+}
+
+/// The buckets to which a node can write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BucketAccess {
+    /// The tier's bucket, which also holds the Standard class.
+    pub tier: bool,
+    /// A majority of the Express buckets. True if there are none.
+    pub express: bool,
+}
+
+impl BucketAccess {
+    /// All buckets are writable.
+    pub const FULL: Self = Self { tier: true, express: true };
+    /// No bucket is writable.
+    pub const NONE: Self = Self { tier: false, express: false };
+}
+
+/// The result of a tier job. The shard retries failed jobs unless stated otherwise.
+#[derive(Debug, Clone)]
+pub enum TierDone {
+    /// The result of [`TierJob::Upload`]: the prefix of its chunks that was uploaded.
+    Uploaded(GroupId, Result<Vec<UploadedChunk>, String>),
+    /// The result of [`TierJob::Read`], with the read's number.
+    Read(u64, Result<VerifiedFrames, TierError>),
+    /// The result of [`TierJob::ListStreams`].
+    StreamsListed(Result<ChunkStreams, String>),
+    /// The result of [`TierJob::ListGcCandidates`].
+    GcCandidatesListed(Result<Listing, String>),
+    /// The result of [`TierJob::Catalog`].
+    CatalogWritten(Result<(), String>),
+    /// The result of [`TierJob::Merge`].
+    Merged(Result<Chunk, String>),
+    /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
+    /// uploaded later with its segment.
+    WrittenThrough(GroupId, ChunkId, Result<(), String>),
+    /// The result of [`TierJob::Probe`].
+    Probed(BucketAccess),
+}
+
+/// Frames from the tier whose checksums have been verified. The tier's threads verify them, which spares the shard's
+/// thread and allows data that was corrupted in transit to be fetched again.
+#[derive(Debug, Clone)]
+pub struct VerifiedFrames {
+    /// The frames with their payloads. Never empty.
+    pub(crate) frames: Vec<(FrameHeader, Bytes)>,
+    /// Total size of the frames in bytes.
+    pub(crate) bytes: usize,
+}
+
+impl VerifiedFrames {
+    /// Verifies the frames in `bytes`. Returns `None` if any is corrupt or there are none.
+    #[must_use]
+    pub fn verify(bytes: &Bytes) -> Option<Self> {
+        let (verified, _) = verify_frames_from(bytes, 0).ok().filter(|(verified, _)| !verified.is_empty())?;
+        let frames = verified.iter().map(|(frame, payload, _)| (*frame, bytes.slice_ref(payload))).collect();
+        Some(Self { frames, bytes: bytes.len() })
+    }
+
+    /// Finds and verifies frames in in-memory chunks.
+    ///
+    /// # Errors
+    ///
+    /// If the chunks do not contain the frames, or the frames are corrupt.
+    pub fn find(memory: &MemoryChunkStore, known: &ChunkRegistry, wanted: TierQuery) -> Result<Self, TierError> {
+        Self::verify(&memory.find(known, wanted)?.frames)
+            .ok_or_else(|| TierError::Lost("the frames are corrupt".to_owned()))
+    }
+}
+
+/// A block-aligned range of a segment that is read to build a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SegmentRange {
+    /// Offset in the segment file, in bytes.
+    pub offset: u64,
+    /// Length in bytes.
+    pub len: usize,
+    /// True if no other chunk needs this range, so that it need not be cached.
+    pub is_read_once: bool,
+}
+
+/// A compaction of a group's chunks: several are merged into one, or one is rewritten without its dead records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkMergeJob {
+    /// The group.
+    pub group: GroupId,
+    /// The ID of the new chunk.
+    pub id: ChunkId,
+    /// The input chunks.
+    pub chunks: Vec<Chunk>,
+    /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
+    /// records are dead.
+    pub live_streams: Option<Arc<[(StreamId, u64)]>>,
+}
+
+/// A write-through upload of appends to the Standard or Express streams of one group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriteThrough {
+    /// The group.
+    pub group: GroupId,
+    /// The ID of the chunk that holds the frames.
+    pub id: ChunkId,
+    /// The storage class, which selects the buckets. Express has its own.
+    pub class: MeteredClass,
+    /// The frames, each with its index row. May be empty.
+    pub frames: Arc<Vec<(Row, Bytes)>>,
+    /// The metadata of the streams that are new or changed.
+    pub note: Option<CatalogNote>,
+}
+
+/// An incremental catalog, which holds only the streams of a group that changed since the last full catalog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CatalogNote {
+    /// The applied index at which the note was written. A catalog that was started later supersedes the note.
+    pub index: u64,
+    /// The note, in the catalog format.
+    pub bytes: Bytes,
+}
+
+/// One part of a group's catalog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CatalogPart {
+    /// The group.
+    pub group: GroupId,
+    /// The applied index at which the catalog was started. The catalog with the higher index is newer.
+    pub index: u64,
+    /// The term of the leader that writes the catalog.
+    pub term: u64,
+    /// The next bytes of the catalog.
+    pub bytes: Bytes,
+    /// True for the first part, which discards any unfinished earlier catalog.
+    pub is_first: bool,
+    /// True for the last part.
+    pub is_last: bool,
+}
+
+/// The candidates for garbage collection in one group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing {
+    /// Chunks that are old enough to be deleted if nothing references them. The list need not be complete.
+    pub chunks: Vec<ChunkId>,
+    /// The term of the group when an operator last confirmed a restore, or 0.
+    pub confirmed_term: u64,
+}
+
+/// A page of the streams in a chunk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkStreams {
+    /// The range of each stream in the chunk, in stream order.
+    pub streams: Vec<StreamRange>,
+    /// True if more streams follow.
+    pub has_more: bool,
+}
+
+/// A job that uploads a group's records in one cold segment to the tier.
+#[derive(Debug, Clone)]
+pub struct UploadJob {
+    /// The group.
+    pub group: GroupId,
+    /// The segment.
+    pub segment: SegmentNo,
+    /// The geometry of the log.
+    pub geometry: Geometry,
+    /// If set, upload only the rows after this key, because earlier chunks hold the others.
+    pub after: Option<Key>,
+    /// The ID of the first chunk.
+    pub id: ChunkId,
+    /// Number of consecutive chunk IDs, starting at `id`, that the job may use.
+    pub ids_count: u32,
+    /// The tables that index the segment. They may also cover other segments.
+    pub tables: Vec<Arc<Table>>,
+    /// Another replica's copy of a row that is corrupt here, with the row's key.
+    pub repair: Option<(Key, RepairFrames)>,
+}
+
+/// Frames from another replica, each with its index row. Empty if no replica has them.
+pub type RepairFrames = Arc<Vec<(Row, Bytes)>>;
+
+/// The result of building one chunk of an [`UploadJob`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UploadedChunk {
+    /// The chunk, or `None` if there was nothing to upload.
+    pub chunk: Option<Chunk>,
+    /// If more rows remain, the key after which the next chunk starts.
+    pub next: Option<Key>,
+    /// The locally corrupt row before which the chunk ends, if any.
+    pub corrupt_row: Option<Row>,
+    /// True if the chunk omits corrupt records that no replica has.
+    pub has_lost_records: bool,
+}
+
+impl UploadedChunk {
+    /// Combines the results of the concurrent uploads of one job, given in chunk order.
+    ///
+    /// Only the chunks before the first failure count, so that the chunk list of a group never has a gap.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first upload if that one failed.
+    pub fn completed_prefix(results: Vec<Result<Self, String>>) -> Result<Vec<Self>, String> {
+        if let Some(Err(error)) = results.first() {
+            return Err(error.clone());
+        }
+        let results = results.into_iter();
+        Ok(planted!(results.map_while(Result::ok).collect(), FailedUploadSkipped => results.flatten().collect()))
+    }
+}

@@ -1,0 +1,584 @@
+//! The peer protocol codec: messages between replicas, and client requests that one node forwards to another.
+//!
+//! ```text
+//! head_bytes u32 | head: a tag, then the fields in order (see `Writer`) | payload: records, which are not copied
+//! ```
+//!
+//! A tag is never reused for another meaning. The handshake of a peer connection determines which tags both nodes
+//! support (docs/concepts/replication.md).
+
+mod delta;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::claim::{Claim, CreateToken, Redirect};
+use model::config::{
+    BasinConfig, BasinReconfiguration, Cipher, MeteredClass, Patch, ResolvedStreamConfig, StreamReconfiguration,
+};
+use model::forwarded::RecordLocation;
+use model::lease::{LeaseDuration, LeaseHolder};
+use model::limits::BATCH_RECORDS_MAX;
+use model::{
+    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, LeaseInfo, NamePrefix, Position,
+    Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode, TokenId, Unavailable,
+};
+use replication::ReplicaId;
+
+pub use self::delta::DeltaCodec;
+use crate::event::{
+    Append, AppendTimes, Appended, ClassRequest, Follow, GroupEnvelope, GroupMessage, LastAdministrator,
+    LeadershipCommand, LeaseRequest, Op, Origin, PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply,
+    ReadStart, Reply, SessionId, StreamSpec, Target, UsageScope,
+};
+use crate::format::codec::{Malformed, Reader, Writer};
+use crate::stream::op::{get_basin, get_cipher, get_stream_config, put_basin, put_cipher, put_stream_config};
+use crate::stream::token_codec::{get_token, put_token};
+
+/// One message on a peer connection.
+#[derive(Debug, Clone)]
+pub enum PeerFrame {
+    /// Messages for groups, which may be lost.
+    Envelope(GroupEnvelope),
+    /// A forwarded client request with its ID. The receiver responds with the same ID, and never forwards the request
+    /// again.
+    Request(u64, Op),
+    /// The response to the request with this ID.
+    Response(u64, Reply),
+    /// The sender no longer waits for the response to this request.
+    Cancel(u64),
+}
+
+/// An encoded [`PeerFrame`], to be written as `head` followed by `payload`.
+#[derive(Debug, Default)]
+pub struct EncodedFrame {
+    /// The length prefix and the encoded fields.
+    pub head: Vec<u8>,
+    /// Record data, shared with its source instead of copied.
+    pub payload: Vec<Bytes>,
+}
+
+impl EncodedFrame {
+    /// Returns the total size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.head.len() + self.payload.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
+impl PeerFrame {
+    /// Encodes the frame.
+    #[must_use]
+    pub fn encode(&self) -> EncodedFrame {
+        let mut out = Encoder::default();
+        out.head.u32(0);
+        self.put(&mut out);
+        let mut head = out.head.finish();
+        let fields = u32::try_from(head.len() - 4).expect("a head holds only names and numbers");
+        head[..4].copy_from_slice(&fields.to_le_bytes());
+        EncodedFrame { head, payload: out.payload }
+    }
+
+    /// Decodes a frame. Records remain slices of `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are not a valid frame of this version.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+        let mut all = Reader::new(bytes);
+        let fields = all.u32()? as usize;
+        let head = Reader::new(all.take(fields)?);
+        let payload = bytes.slice_ref(all.rest());
+        let mut from = Decoder { head, pinned_bytes: bytes.len(), payload };
+        let frame = Self::get(&mut from)?;
+        if from.head.is_empty() && from.payload.is_empty() { Ok(frame) } else { Err(Malformed) }
+    }
+}
+
+#[derive(Default)]
+struct Encoder {
+    head: Writer,
+    payload: Vec<Bytes>,
+}
+
+struct Decoder<'a> {
+    head: Reader<'a>,
+    payload: Bytes,
+    /// Bytes of memory that any slice of the payload pins.
+    pinned_bytes: usize,
+}
+
+/// A type with a wire encoding.
+trait Wire: Sized {
+    fn put(&self, out: &mut Encoder);
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed>;
+}
+
+/// Implements [`Wire`] for a struct by encoding the listed fields in order.
+macro_rules! fields {
+    ($type:ident { $($field:ident),+ }) => {
+        impl Wire for $type {
+            fn put(&self, out: &mut Encoder) {
+                let Self { $($field),+ } = self;
+                $($field.put(out);)+
+            }
+
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+                $(let $field = Wire::get(from)?;)+
+                Ok(Self { $($field),+ })
+            }
+        }
+    };
+}
+
+/// Implements [`Wire`] for an enum as a tag byte followed by the variant's fields.
+macro_rules! choices {
+    ($type:ty { $($tag:literal $variant:ident $(($($item:ident),+))? $({$($field:ident),+})?;)+ }) => {
+        impl Wire for $type {
+            fn put(&self, out: &mut Encoder) {
+                match self {
+                    $(Self::$variant $(($($item),+))? $({$($field),+})? => {
+                        out.head.u8($tag);
+                        $($($item.put(out);)+)?
+                        $($($field.put(out);)+)?
+                    })+
+                }
+            }
+
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+                Ok(match from.head.u8()? {
+                    $($tag => {
+                        $($(let $item = Wire::get(from)?;)+)?
+                        $($(let $field = Wire::get(from)?;)+)?
+                        Self::$variant $(($($item),+))? $({$($field),+})?
+                    })+
+                    _ => return Err(Malformed),
+                })
+            }
+        }
+    };
+}
+
+/// Implements [`Wire`] for integer newtypes.
+macro_rules! numbers {
+    ($($type:ident($number:ident)),+) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.head.$number(self.0);
+            }
+
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+                from.head.$number().map(Self)
+            }
+        }
+    )+};
+}
+
+/// Implements [`Wire`] for validated string types.
+macro_rules! names {
+    ($($type:ident),+) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.head.bytes(self.as_str().as_bytes());
+            }
+
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+                Self::try_from(from.head.str()?).map_err(|_| Malformed)
+            }
+        }
+    )+};
+}
+
+choices!(PeerFrame { 1 Envelope(envelope); 2 Request(id, op); 3 Response(id, reply); 4 Cancel(id); });
+choices!(GroupMessage { 1 DropBasin(basin); 2 BasinDropped(basin, group); });
+
+choices!(Op {
+    1 Append(append);
+    2 OpenSession { target, create };
+    3 EndSession(session);
+    4 CheckTail { target, create };
+    5 Read(read);
+    6 Follow(follow);
+    7 CancelFollow(token);
+    8 CreateStream { target, spec, request_key };
+    9 EnsureStream { target, spec };
+    10 ReconfigureStream { target, change, defaults };
+    11 GetStreamConfig { target };
+    12 DeleteStream { target };
+    13 Lease { target, request };
+    14 ListStreams { basin_id, prefix, start_after, limit };
+    15 MeterStorage(of);
+    16 CreateBasin { basin, config, request_key };
+    17 EnsureBasin { basin, config };
+    18 ReconfigureBasin { basin, change };
+    19 DeleteBasin { basin };
+    20 IssueToken { token, issuer };
+    21 RevokeToken { id, last_administrator };
+    22 AppliedIndex { group };
+    23 AwaitApplied { group, index };
+    24 Leadership(order);
+    25 ResolveForwarded { origin, sent_us };
+    26 Class { group, request };
+    27 Probe { group, needs_all };
+});
+choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
+choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); });
+fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
+fields!(Origin { node, number, group, term });
+fields!(StreamSpec { config, cipher });
+fields!(SessionId { worker, number });
+fields!(Read { target, create, start, clamp, may_follow, is_continuation, limits });
+choices!(ReadStart { 1 SeqNum(seq_num); 2 Timestamp(timestamp); 3 TailOffset(offset); });
+fields!(ReadLimits { count, bytes, until, batches, split_by_age });
+fields!(Follow { target, from_seq_num, limits });
+choices!(LeaseRequest {
+    1 Acquire { holder, duration, token };
+    2 Renew { token, duration };
+    3 Release { token };
+    4 Inspect;
+});
+choices!(UsageScope { 1 BasinsAfter(basin); 2 Basin(basin); 3 Stream(target); });
+choices!(LastAdministrator { 1 Protected; 2 Revocable; });
+
+choices!(Reply {
+    1 Appended(appended);
+    2 SessionOpened(stream, cipher);
+    3 CipherMismatch(stream, cipher);
+    4 Tail(tail);
+    5 Read(read);
+    6 Stream(info, provision);
+    7 StreamConfig(config);
+    8 Streams(streams, has_more);
+    9 StorageUsage(stored);
+    10 Basin(info, provision);
+    11 Lease(lease);
+    12 LeaseHeld(lease);
+    13 LeaseLost;
+    14 Done;
+    15 Applied(index);
+    16 Failed(failure);
+    17 CreateToken(ticket);
+});
+fields!(Appended { start, end, tail, stream, class, times });
+fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
+fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
+fields!(LeaseInfo { holder, duration, generation, expires_in_ms });
+choices!(Provision { 1 Created; 2 Updated; 3 Noop; });
+choices!(MeteredClass { 1 Native; 2 Express; 3 Standard; });
+choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Redirect(elsewhere); });
+choices!(Redirect { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });
+fields!(Claim { group, row, create_token });
+choices!(Rejected {
+    1 BasinNotFound(basin);
+    2 StreamNotFound(basin, stream);
+    3 BasinExists(basin);
+    4 StreamExists(basin, stream);
+    5 BasinDeleting(basin);
+    6 StreamDeleting(basin, stream);
+    7 TokenNotFound(id);
+    8 TokenExists(id);
+    9 TooManyTokens;
+    10 TooManyBasins { basins_max };
+    11 TokenNoLongerValid;
+    12 LastAdministrator(id);
+    13 FencingTokenMismatch(token);
+    14 SeqNumMismatch(seq_num);
+    15 Unwritten(tail);
+    16 Invalid(why);
+    17 TooManyStreams;
+});
+choices!(Unavailable {
+    1 Busy { retry_after_ms };
+    2 LogFull;
+    3 Draining;
+    4 Storage;
+    5 SessionPoisoned;
+    6 Conflict;
+    7 NotLeader;
+    8 LeaderUnreachable;
+    9 TierBehind;
+    10 TierUnreachable;
+    11 TokensStale;
+    12 TierTimeout;
+});
+
+fields!(Position { seq_num, timestamp });
+fields!(BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });
+fields!(BasinReconfiguration { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });
+fields!(StreamReconfiguration {
+    storage_class,
+    retention,
+    timestamping_mode,
+    timestamping_uncapped,
+    delete_on_empty_min_age_secs
+});
+choices!(RetentionPolicy { 1 AgeSecs(secs); 2 Infinite; });
+choices!(TimestampingMode { 1 ClientPrefer; 2 ClientRequire; 3 Arrival; });
+numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64), CreateToken(u64));
+names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
+
+impl Wire for Target {
+    fn put(&self, out: &mut Encoder) {
+        let Self { group, basin_id, basin, stream, incarnation, create_token: ticket } = self;
+        group.put(out);
+        basin_id.put(out);
+        basin.put(out);
+        stream.put(out);
+        incarnation.put(out);
+        if group.is_class_group() {
+            ticket.put(out);
+        }
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (group, (basin_id, (basin, (stream, incarnation)))): (GroupId, _) = Wire::get(from)?;
+        let ticket = if group.is_class_group() { Wire::get(from)? } else { CreateToken::default() };
+        Ok(Self { group, basin_id, basin, stream, incarnation, create_token: ticket })
+    }
+}
+
+/// `claimed_by` is not encoded. It is used only in listings, which each node serves locally.
+impl Wire for StreamInfo {
+    fn put(&self, out: &mut Encoder) {
+        let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;
+        name.put(out);
+        (*created_at_ms, (*deleted_at_ms, *cipher)).put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (name, (created_at_ms, (deleted_at_ms, cipher))) = Wire::get(from)?;
+        Ok(Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: None })
+    }
+}
+
+impl<T: Wire> Wire for Patch<T> {
+    fn put(&self, out: &mut Encoder) {
+        match self {
+            Self::Keep => drop(out.head.u8(0)),
+            Self::Clear => drop(out.head.u8(1)),
+            Self::Set(value) => {
+                out.head.u8(2);
+                value.put(out);
+            }
+        }
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        Ok(match from.head.u8()? {
+            0 => Self::Keep,
+            1 => Self::Clear,
+            2 => Self::Set(T::get(from)?),
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+impl<T: Wire> Wire for Option<T> {
+    fn put(&self, out: &mut Encoder) {
+        out.head.u8(u8::from(self.is_some()));
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        if bool::get(from)? { T::get(from).map(Some) } else { Ok(None) }
+    }
+}
+
+impl<T: Wire> Wire for Box<T> {
+    fn put(&self, out: &mut Encoder) {
+        T::put(self, out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        T::get(from).map(Self::new)
+    }
+}
+
+impl<T: Wire> Wire for Vec<T> {
+    fn put(&self, out: &mut Encoder) {
+        out.head.u32(u32::try_from(self.len()).expect("a list holds at most one page"));
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        // Allocate as values are decoded, because the declared count is untrusted.
+        (0..from.head.u32()?).map(|_| T::get(from)).collect()
+    }
+}
+
+impl<A: Wire, B: Wire> Wire for (A, B) {
+    fn put(&self, out: &mut Encoder) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        Ok((A::get(from)?, B::get(from)?))
+    }
+}
+
+/// Implements [`Wire`] for types that the log's codec can already encode.
+macro_rules! plain {
+    ($($type:ty: |$value:ident, $out:ident| $put:expr, |$from:ident| $get:expr;)+) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut Encoder) {
+                let ($value, $out) = (self, &mut out.head);
+                $put;
+            }
+
+            fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+                let $from = &mut from.head;
+                $get
+            }
+        }
+    )+};
+}
+
+plain! {
+    u16: |value, w| w.u16(*value), |r| r.u16();
+    u32: |value, w| w.u32(*value), |r| r.u32();
+    u64: |value, w| w.u64(*value), |r| r.u64();
+    usize: |value, w| w.u64(*value as u64), |r| usize::try_from(r.u64()?).map_err(|_| Malformed);
+    bool: |value, w| w.u8(u8::from(*value)), |r| match r.u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Malformed),
+    };
+    String: |value, w| w.bytes(value.as_bytes()), |r| r.str().map(ToOwned::to_owned);
+    Arc<str>: |value, w| w.bytes(value.as_bytes()), |r| r.str().map(Into::into);
+    // The node that received the request has already validated the prefix.
+    NamePrefix: |value, w| w.bytes(AsRef::<str>::as_ref(value).as_bytes()), |r| {
+        NamePrefix::of_stream(r.str()?).map_err(|_| Malformed)
+    };
+    LeaseDuration: |value, w| w.u32(value.as_ms()), |r| {
+        LeaseDuration::try_from(u64::from(r.u32()?)).map_err(|_| Malformed)
+    };
+    Cipher: |value, w| put_cipher(w, Some(*value)), |r| get_cipher(r)?.ok_or(Malformed);
+    StreamConfig: |value, w| put_stream_config(w, value), |r| get_stream_config(r);
+    Arc<ResolvedStreamConfig>: |value, w| put_stream_config(w, &value.to_config()), |r| {
+        Ok(Arc::new(get_stream_config(r)?.resolve(&StreamConfig::default())))
+    };
+    BasinInfo: |value, w| put_basin(w, value), |r| get_basin(r);
+    Arc<AccessToken>: |value, w| put_token(w, value), |r| get_token(r).map(Arc::new);
+    PeerMessage: |value, w| w.bytes(&value.encode()), |r| PeerMessage::decode(&Bytes::copy_from_slice(r.bytes()?));
+}
+
+impl Wire for Bytes {
+    fn put(&self, out: &mut Encoder) {
+        out.head.u32(u32::try_from(self.len()).expect("records are a few MiB"));
+        out.payload.push(self.clone());
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let len = from.head.u32()? as usize;
+        if len > from.payload.len() {
+            return Err(Malformed);
+        }
+        Ok(from.payload.split_to(len))
+    }
+}
+
+impl Wire for GroupEnvelope {
+    fn put(&self, out: &mut Encoder) {
+        match self {
+            Self::Replica(group, message, frames) => {
+                out.head.u8(1);
+                group.put(out);
+                message.put(out);
+                out.head.u32(u32::try_from(self.frames_bytes()).expect("frames are a few MiB"));
+                out.payload.extend_from_slice(frames);
+            }
+            Self::Group(group, message) => {
+                out.head.u8(2);
+                group.put(out);
+                message.put(out);
+            }
+            Self::Batch(messages) => {
+                if let Some(report) = shared_report(messages) {
+                    out.head.u8(4);
+                    report.put(out);
+                    messages.iter().map(|(group, _)| *group).collect::<Vec<_>>().put(out);
+                } else {
+                    out.head.u8(3);
+                    messages.put(out);
+                }
+            }
+        }
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        Ok(match from.head.u8()? {
+            1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
+            2 => Self::Group(Wire::get(from)?, Wire::get(from)?),
+            3 => Self::Batch(Wire::get(from)?),
+            4 => {
+                let (report, groups) = <(PeerMessage, Vec<GroupId>)>::get(from)?;
+                if !matches!(report, PeerMessage::Health(_)) || !(1..=REPORTED_GROUPS_MAX).contains(&groups.len()) {
+                    return Err(Malformed);
+                }
+                Self::Batch(groups.into_iter().map(|group| (group, report.clone())).collect())
+            }
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+/// Returns the health report if every message is that same report. A shard sends one copy for each of its groups.
+fn shared_report(messages: &[(GroupId, PeerMessage)]) -> Option<&PeerMessage> {
+    let (_, first) = messages.first().filter(|(_, first)| matches!(first, PeerMessage::Health(_)))?;
+    (messages.len() <= REPORTED_GROUPS_MAX && messages.iter().all(|(_, message)| message == first)).then_some(first)
+}
+
+/// Bounds the memory that decoding a shared report takes. A shard has fewer groups.
+const REPORTED_GROUPS_MAX: usize = 1024;
+
+impl Wire for RecordLocation {
+    fn put(&self, out: &mut Encoder) {
+        let Self { timestamp, headers, body, is_encrypted: is_sealed } = self;
+        (*timestamp, (*headers, (*body, *is_sealed))).put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (timestamp, (headers, (body, is_sealed))) = Wire::get(from)?;
+        Ok(Self { timestamp, headers, body, is_encrypted: is_sealed })
+    }
+}
+
+impl Wire for Batch {
+    fn put(&self, out: &mut Encoder) {
+        self.cipher().put(out);
+        self.record_locations().collect::<Vec<_>>().put(out);
+        self.raw().put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (cipher, parts) = <(_, Vec<_>)>::get(from)?;
+        if parts.len() > BATCH_RECORDS_MAX {
+            return Err(Malformed);
+        }
+        Self::from_locations(Bytes::get(from)?, cipher, &parts).map_err(|_| Malformed)
+    }
+}
+
+impl Wire for ReadReply {
+    fn put(&self, out: &mut Encoder) {
+        let Self { stream, cipher, batches, next_seq_num, tail, done, pinned_bytes: _ } = self;
+        stream.put(out);
+        cipher.put(out);
+        batches.put(out);
+        next_seq_num.put(out);
+        tail.put(out);
+        done.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (stream, cipher, batches) = (Wire::get(from)?, Wire::get(from)?, Vec::<ReadBatch>::get(from)?);
+        let pinned_bytes = if batches.is_empty() { 0 } else { from.pinned_bytes };
+        let (next_seq_num, tail, done) = (Wire::get(from)?, Wire::get(from)?, Wire::get(from)?);
+        Ok(Self { stream, cipher, batches, next_seq_num, tail, done, pinned_bytes })
+    }
+}
+
+#[cfg(test)]
+#[path = "peer_codec_tests.rs"]
+mod tests;

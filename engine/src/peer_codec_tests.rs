@@ -1,0 +1,309 @@
+//! Tests of the peer codec: round trips, and rejection of malformed input.
+
+use model::record::Span;
+use model::{BatchBuilder, Scope, SecretHash, ShardId};
+use proptest::prelude::*;
+
+use super::*;
+
+fn target() -> Target {
+    let (basin, stream) = ("some-basin".try_into(), "a/stream".try_into());
+    let (basin, stream) = (basin.expect("valid"), stream.expect("valid"));
+    Target {
+        group: GroupId(3),
+        basin_id: BasinId(9),
+        basin,
+        stream,
+        incarnation: Some(StreamId(7 << 32)),
+        create_token: CreateToken::default(),
+    }
+}
+
+fn token() -> Arc<AccessToken> {
+    Arc::new(AccessToken {
+        id: "me".try_into().expect("valid"),
+        secret: SecretHash([7; 32]),
+        expires_at_ms: Some(5),
+        expires_sub_ns: 3,
+        auto_prefix_streams: true,
+        scope: Scope::default(),
+        created_at_ms: 4,
+    })
+}
+
+fn spec() -> StreamSpec {
+    StreamSpec { config: Arc::default(), cipher: Some(Cipher::Aegis256) }
+}
+
+fn batch() -> Batch {
+    let mut builder = BatchBuilder::new(Bytes::from_static(b"bodies"));
+    for (timestamp, start) in [(None, 0), (Some(5), 3)] {
+        builder.push(timestamp, Span::default(), Span::new(start, 3).expect("small")).expect("valid");
+    }
+    builder.finish().expect("valid")
+}
+
+/// Returns at least one operation of each kind.
+fn ops() -> Vec<Op> {
+    let limits = ReadLimits { count: Some(1), bytes: None, until: Some(u64::MAX), batches: 4, split_by_age: true };
+    let fence = || FencingToken::try_from("token").expect("valid");
+    let create = Some(spec());
+    let basin = || target().basin;
+    let reconfiguration = StreamReconfiguration {
+        storage_class: Patch::Set("native".into()),
+        retention: Patch::Set(RetentionPolicy::AgeSecs(5)),
+        timestamping_mode: Patch::Set(TimestampingMode::Arrival),
+        timestamping_uncapped: Patch::Clear,
+        delete_on_empty_min_age_secs: Patch::Keep,
+    };
+    let config = || BasinConfig { create_stream_on_read: true, ..BasinConfig::default() };
+    let prefix = |text: &str| NamePrefix::of_stream(text).expect("valid");
+    let origin = Origin { node: ReplicaId(4), number: 78, group: GroupId(3), term: 5 };
+    vec![
+        Op::Append(Append {
+            target: target(),
+            batch: batch(),
+            match_seq_num: Some(3),
+            fencing_token: Some(fence()),
+            create: create.clone(),
+            session: Some(SessionId { worker: 2, number: 77 }),
+            origin: Some(Box::new(origin)),
+        }),
+        Op::OpenSession { target: target(), create: create.clone() },
+        Op::EndSession(SessionId { worker: 2, number: 77 }),
+        Op::CheckTail { target: target(), create: None },
+        Op::Read(Read {
+            target: target(),
+            create,
+            start: ReadStart::Timestamp(5),
+            clamp: true,
+            may_follow: false,
+            is_continuation: true,
+            limits,
+        }),
+        Op::Follow(Follow { target: target(), from_seq_num: 8, limits }),
+        Op::CancelFollow(4),
+        Op::CreateStream { target: target(), spec: spec(), request_key: Some(1) },
+        Op::EnsureStream { target: target(), spec: spec() },
+        Op::ReconfigureStream {
+            target: target(),
+            change: reconfiguration.clone(),
+            defaults: StreamConfig { timestamping_uncapped: Some(true), ..StreamConfig::default() },
+        },
+        Op::GetStreamConfig { target: target() },
+        Op::DeleteStream { target: target() },
+        Op::Lease { target: target(), request: LeaseRequest::Inspect },
+        Op::Lease {
+            target: target(),
+            request: LeaseRequest::Acquire {
+                holder: "worker".try_into().expect("valid"),
+                duration: 5000.try_into().expect("valid"),
+                token: fence(),
+            },
+        },
+        Op::ListStreams { basin_id: BasinId(1), prefix: prefix("a"), start_after: prefix(""), limit: 5 },
+        Op::MeterStorage(UsageScope::Stream(target())),
+        Op::CreateBasin { basin: basin(), config: config(), request_key: None },
+        Op::EnsureBasin { basin: basin(), config: config() },
+        Op::ReconfigureBasin {
+            basin: basin(),
+            change: BasinReconfiguration {
+                default_stream_config: Patch::Set(reconfiguration),
+                stream_cipher: Patch::Set(Cipher::Aes256Gcm),
+                create_stream_on_append: Some(false),
+                create_stream_on_read: None,
+            },
+        },
+        Op::DeleteBasin { basin: basin() },
+        Op::IssueToken { token: token(), issuer: Some(token()) },
+        Op::RevokeToken { id: token().id.clone(), last_administrator: LastAdministrator::Protected },
+        Op::AppliedIndex { group: GroupId(0) },
+        Op::Probe { group: GroupId(3), needs_all: true },
+        Op::AwaitApplied { group: GroupId(0), index: 6 },
+        Op::Leadership(LeadershipCommand::Drain(true)),
+        Op::Leadership(LeadershipCommand::Transfer(GroupId(3), ReplicaId(4))),
+        Op::ResolveForwarded { origin, sent_us: 9 },
+        Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, create_token: CreateToken(8), ..target() } },
+        Op::Class { group: GroupId::STANDARD, request: ClassRequest::CreateToken },
+        Op::Class { group: GroupId::STANDARD, request: ClassRequest::Storage(UsageScope::Basin(BasinId(1))) },
+        Op::Class {
+            group: GroupId::EXPRESS,
+            request: ClassRequest::Streams { basin_id: BasinId(1), names: vec![target().stream] },
+        },
+    ]
+}
+
+fn replies() -> Vec<Reply> {
+    let (basin, stream, id) = (target().basin, target().stream, token().id.clone());
+    let at = |seq_num| Position { seq_num, timestamp: seq_num * 10 };
+    let info =
+        StreamInfo { name: stream.clone(), created_at_ms: 1, deleted_at_ms: Some(2), cipher: None, claimed_by: None };
+    let basin_info = BasinInfo {
+        id: BasinId(4),
+        name: basin.clone(),
+        config: BasinConfig::default(),
+        created_at_ms: 1,
+        deleted_at_ms: None,
+    };
+    let lease = LeaseInfo {
+        holder: "worker".try_into().expect("valid"),
+        duration: 5000.try_into().expect("valid"),
+        generation: 3,
+        expires_in_ms: 4,
+    };
+    let failures = [
+        Rejected::BasinNotFound(basin.clone()),
+        Rejected::StreamNotFound(basin.clone(), stream.clone()),
+        Rejected::BasinExists(basin.clone()),
+        Rejected::StreamExists(basin.clone(), stream.clone()),
+        Rejected::BasinDeleting(basin.clone()),
+        Rejected::StreamDeleting(basin, stream),
+        Rejected::TokenNotFound(id.clone()),
+        Rejected::TokenExists(id.clone()),
+        Rejected::TooManyTokens,
+        Rejected::TooManyBasins { basins_max: 5 },
+        Rejected::TooManyStreams,
+        Rejected::TokenNoLongerValid,
+        Rejected::LastAdministrator(id),
+        Rejected::FencingTokenMismatch(FencingToken::empty()),
+        Rejected::SeqNumMismatch(3),
+        Rejected::Unwritten(at(3)),
+        Rejected::Invalid("why".to_owned()),
+    ];
+    let unavailable = [Unavailable::Busy { retry_after_ms: 5 }, Unavailable::NotLeader, Unavailable::LeaderUnreachable];
+    let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
+    let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };
+    let class = MeteredClass::Standard;
+    let more = vec![
+        Reply::Appended(Appended { start: at(1), end: at(2), tail: at(3), stream: StreamId(5), class, times }),
+        Reply::SessionOpened(StreamId(5), Some(Cipher::Aegis256)),
+        Reply::CipherMismatch(StreamId(5), None),
+        Reply::Tail(at(9)),
+        Reply::Stream(info.clone(), Provision::Created),
+        Reply::StreamConfig(Arc::default()),
+        Reply::Streams(vec![info], true),
+        Reply::StorageUsage(vec![(BasinId(4), 5)]),
+        Reply::Basin(basin_info, Provision::Noop),
+        Reply::Lease(Some(lease.clone())),
+        Reply::LeaseHeld(lease),
+        Reply::LeaseLost,
+        Reply::Done,
+        Reply::Applied(6),
+        Reply::CreateToken(CreateToken(8)),
+        Reply::Failed(
+            Redirect::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), create_token: CreateToken(8) }).into(),
+        ),
+        Reply::Failed(Redirect::Unclaimed(GroupId::STANDARD).into()),
+        Reply::Failed(Redirect::Vacant.into()),
+        Reply::Failed(Failure::Corrupt("what".to_owned())),
+    ];
+    failures.map(Reply::Failed).chain(more).collect()
+}
+
+fn bytes_of(frame: &PeerFrame) -> Bytes {
+    let EncodedFrame { head, payload } = frame.encode();
+    Bytes::from([head, payload.concat()].concat())
+}
+
+#[test]
+fn every_frame_type_round_trips() {
+    let envelopes = [
+        GroupEnvelope::Group(GroupId(2), GroupMessage::DropBasin(BasinId(5))),
+        GroupEnvelope::Group(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4))),
+        GroupEnvelope::Batch((0..3).map(fetch_request).collect()),
+    ];
+    let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
+    let frames = frames.chain((1..).zip(replies()).map(|(id, reply)| PeerFrame::Response(id, reply)));
+    for frame in frames.chain(envelopes.map(PeerFrame::Envelope)).chain([PeerFrame::Cancel(3)]) {
+        let decoded = PeerFrame::decode(&bytes_of(&frame)).expect("the frame was just encoded");
+        assert_eq!(format!("{decoded:?}"), format!("{frame:?}"));
+    }
+}
+
+#[test]
+fn decoding_a_read_reply_does_not_copy_records() {
+    let run = |text: &'static [u8]| Bytes::from_static(text);
+    let batch = |runs, records_count| ReadBatch {
+        runs,
+        records_count,
+        metered_bytes: 20,
+        last: Position { seq_num: 4, timestamp: 5 },
+        arrived_s: 6,
+    };
+    let read = ReadReply {
+        stream: StreamId(1),
+        cipher: None,
+        batches: vec![batch(vec![run(b"one"), run(b"two")], 2), batch(vec![run(b"three")], 1)],
+        next_seq_num: 3,
+        tail: Position { seq_num: 9, timestamp: 9 },
+        done: false,
+        pinned_bytes: 0,
+    };
+    let bytes = bytes_of(&PeerFrame::Response(5, Reply::Read(read.clone())));
+    let Ok(PeerFrame::Response(5, Reply::Read(found))) = PeerFrame::decode(&bytes) else {
+        panic!("expected a read response")
+    };
+    assert_eq!(found, ReadReply { pinned_bytes: bytes.len(), ..read });
+    assert!(bytes.as_ptr_range().contains(&found.batches[1].runs[0].as_ptr()), "nothing was copied");
+}
+
+fn fetch_request(group: u32) -> (GroupId, PeerMessage) {
+    (GroupId(group), PeerMessage::Snapshot(crate::format::peer::SnapshotMessage::FetchRecords(StreamId(4), 5)))
+}
+
+#[test]
+fn messages_for_several_groups_go_to_their_shards() {
+    let all = GroupEnvelope::Batch((0..5).map(fetch_request).collect());
+    let shard_of = |group: GroupId| (group.0 < 5).then_some(ShardId(u16::from(group.0 == 3)));
+    let rest = GroupEnvelope::Batch([0, 1, 2, 4].map(fetch_request).into());
+    let (group, message) = fetch_request(3);
+    let expected = vec![(ShardId(0), rest), (ShardId(1), GroupEnvelope::Replica(group, message, Vec::new()))];
+    assert_eq!(all.split_by_shard(shard_of), Some(expected));
+    assert_eq!(
+        GroupEnvelope::Batch([4, 5].map(fetch_request).into()).split_by_shard(shard_of),
+        None,
+        "no shard has group 5"
+    );
+}
+
+#[test]
+fn frames_are_decoded_into_one_buffer() {
+    let message = PeerMessage::Snapshot(crate::format::peer::SnapshotMessage::FetchRecords(StreamId(4), 5));
+    let frames = vec![Bytes::from_static(b"a frame "), Bytes::from_static(b"and another")];
+    let frame = PeerFrame::Envelope(GroupEnvelope::Replica(GroupId(3), message.clone(), frames));
+    let Ok(PeerFrame::Envelope(found)) = PeerFrame::decode(&bytes_of(&frame)) else { panic!("expected an envelope") };
+    assert_eq!(found, GroupEnvelope::Replica(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
+}
+
+proptest! {
+    #[test]
+    fn corrupt_input_never_panics_and_truncation_is_rejected(at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
+        for op in ops() {
+            let mut bytes = bytes_of(&PeerFrame::Request(1, op)).to_vec();
+            let at = at.index(bytes.len());
+            if cut {
+                bytes.truncate(at);
+                prop_assert!(PeerFrame::decode(&bytes.into()).is_err());
+            } else {
+                bytes[at] = byte;
+                let _ = PeerFrame::decode(&bytes.into());
+            }
+        }
+    }
+}
+
+#[test]
+fn health_report_for_many_groups_is_encoded_once_and_withheld_from_old_peers() {
+    let report = PeerMessage::Health(crate::event::HealthReport {
+        conditions: [crate::event::Condition::LogFull].into_iter().collect(),
+        recent: crate::event::Conditions::default(),
+        is_receiving: true,
+        probe_age_ms: Some(7),
+        connected: vec![ReplicaId(2), ReplicaId(3)],
+    });
+    let envelope = GroupEnvelope::Batch((0..31).map(|group| (GroupId(group), report.clone())).collect());
+    let bytes = PeerFrame::Envelope(envelope.clone()).encode().head;
+    assert!(bytes.len() < 200, "{} bytes", bytes.len());
+    assert!(matches!(PeerFrame::decode(&bytes.into()), Ok(PeerFrame::Envelope(decoded)) if decoded == envelope));
+    assert_eq!(envelope.without_health_reports(), None);
+}

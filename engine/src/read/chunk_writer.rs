@@ -1,0 +1,271 @@
+//! Construction of tier chunks. The main job gathers a group's frames from one segment, guided by the rows of the
+//! segment's table.
+
+mod plan;
+mod sort;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::planted_bugs::planted;
+use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
+use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, chunk_name, merge, note_name};
+
+use crate::format::extent::verify_frames_from;
+use crate::format::frame::{FrameHeader, LOST};
+use crate::log::tier_job::{ChunkMergeJob, SegmentRange, UploadJob, UploadedChunk, WriteThrough};
+use crate::log::{BLOCK_BYTES, Lsn};
+use crate::read::chunk_writer::plan::ChunkPlanner;
+use crate::read::chunk_writer::sort::{SortedFrames, span_of};
+use crate::read::raw_frames::{read_row_frames, salvage_row};
+
+impl ChunkMergeJob {
+    /// Builds the merged chunk from the complete objects of the input chunks.
+    ///
+    /// # Errors
+    ///
+    /// If an input is corrupt.
+    pub fn perform(
+        &self,
+        compression: Compression,
+        objects: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(Chunk, Vec<u8>), String> {
+        let parts = self.chunks.iter().copied().zip(objects);
+        let wanted = |row: Row, frames: &[u8]| {
+            let Some(live_streams) = &self.live_streams else { return Some(row) };
+            let (_, first_live_seq_num) =
+                live_streams[live_streams.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
+            (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
+        };
+        let merged =
+            merge((self.group, self.id), compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok());
+        merged.map_err(|failure| failure.to_string())
+    }
+}
+
+impl WriteThrough {
+    /// Builds the objects to upload, each with its key: the chunk if there are frames, and the note if there is one.
+    ///
+    /// # Errors
+    ///
+    /// If the frames do not form a valid chunk.
+    pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, String> {
+        let mut frames: Vec<_> = self.frames.iter().collect();
+        frames.sort_unstable_by_key(|(row, _)| row.key);
+        let mut chunk = ChunkBuilder::new(self.group, self.id, compression);
+        for (row, frame) in frames {
+            chunk.push(row, &[frame]).map_err(|error| error.to_string())?;
+        }
+        let chunk = chunk.finish().map_err(|error| error.to_string())?;
+        let chunk = chunk.map(|(_, object)| (chunk_name(self.group, self.id), object.into()));
+        let note = self.note.as_ref().map(|note| (note_name(self.group, note.index, self.id), note.bytes.clone()));
+        Ok(chunk.into_iter().chain(note).collect())
+    }
+}
+
+impl UploadJob {
+    /// Builds one chunk. Returns the result to report to the group after the upload, and the object.
+    ///
+    /// `block` reads table blocks. `log` reads ranges of the segment, and returns `None` for an unreadable range.
+    ///
+    /// # Errors
+    ///
+    /// Any error from `block` or `log`.
+    pub fn perform(
+        &self,
+        packing: ChunkOptions,
+        block: impl FnMut(&Table, BlockId) -> Result<Block, String>,
+        mut log: impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
+    ) -> Result<(UploadedChunk, Vec<u8>), String> {
+        let mut rows = ChunkPlanner::new(self, packing, block);
+        let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
+        let (mut last, mut corrupt_row, mut has_lost_records) = (self.after, None, false);
+        'rows: while let Some(batch) = Some(rows.take(SORTED_BYTES)?).filter(|batch| !batch.is_empty()) {
+            if rows.is_large_stream() && last == self.after {
+                chunk.reserve(packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes());
+            }
+            let sorted = if rows.is_large_stream() {
+                SortedFrames::default()
+            } else {
+                SortedFrames::gather(self, &batch, &mut log)?
+            };
+            for row in batch {
+                match self.append_row(&mut chunk, &row, &sorted, &mut log)? {
+                    RowOutcome::Complete => {}
+                    RowOutcome::Salvaged => has_lost_records = true,
+                    RowOutcome::Corrupt => {
+                        corrupt_row = Some(row);
+                        break 'rows;
+                    }
+                }
+                last = Some(row.key);
+            }
+        }
+        let next = last.filter(|_| corrupt_row.is_some() || rows.has_more());
+        let built: Option<(Chunk, Vec<u8>)> = chunk.finish().map_err(|error| error.to_string())?;
+        let (chunk, object) = built.map_or((None, Vec::new()), |(chunk, object)| (Some(chunk), object));
+        Ok((UploadedChunk { chunk, next, corrupt_row, has_lost_records }, object))
+    }
+
+    /// Returns the job for the next chunk, assuming that this chunk meets no corruption, so that both can be built
+    /// concurrently. See [`UploadJob::perform`] for `block`.
+    ///
+    /// # Errors
+    ///
+    /// Any error from `block`.
+    pub fn next_job(
+        &self,
+        packing: ChunkOptions,
+        block: impl FnMut(&Table, BlockId) -> Result<Block, String>,
+    ) -> Result<Option<Self>, String> {
+        let (mut rows, mut last) = (ChunkPlanner::new(self, packing, block), None);
+        while let Some(row) = rows.take(SORTED_BYTES)?.last() {
+            last = Some(row.key);
+        }
+        Ok(last.filter(|_| rows.has_more()).and_then(|last| self.job_after(last)))
+    }
+
+    fn job_after(&self, last: Key) -> Option<Self> {
+        let id = ChunkId { number: self.id.number + 1, ..self.id };
+        (self.ids_count > 1).then(|| Self {
+            after: Some(last),
+            id,
+            ids_count: self.ids_count - 1,
+            repair: None,
+            ..self.clone()
+        })
+    }
+
+    /// Runs the whole job sequentially. `store` builds and uploads one chunk. Returns the chunks that were uploaded
+    /// before any failure.
+    ///
+    /// # Errors
+    ///
+    /// If the first chunk fails.
+    pub fn run_sequentially(
+        &self,
+        mut store: impl FnMut(&Self) -> Result<UploadedChunk, String>,
+    ) -> Result<Vec<UploadedChunk>, String> {
+        let successor =
+            |job: &Self, stored: &UploadedChunk| job.job_after(stored.next.filter(|_| stored.corrupt_row.is_none())?);
+        let mut all = vec![store(self)?];
+        let mut next = successor(self, &all[0]);
+        while let Some((job, Ok(stored))) = next.as_ref().map(|job| (job, store(job))) {
+            all.push(stored);
+            next = successor(job, &stored);
+        }
+        Ok(all)
+    }
+
+    fn append_row(
+        &self,
+        chunk: &mut ChunkBuilder,
+        row: &Row,
+        sorted: &SortedFrames,
+        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
+    ) -> Result<RowOutcome, String> {
+        let repair = self.repair.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
+        // If no replica has the frames, try the local copy once more.
+        if let Some(frames) = repair.filter(|frames| !frames.is_empty()) {
+            let pushed = frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]));
+            return pushed.map(|()| RowOutcome::Complete).map_err(|error| error.to_string());
+        }
+        let (frames, outcome) = match sorted.frames_of(row) {
+            Some(frames) => (frames, RowOutcome::Complete),
+            None => {
+                let piece = self.read_range(span_of(row), is_exclusive_range(row), log)?;
+                match piece.clone().and_then(|piece| read_row_frames(row, piece, self.geometry, &mut u32::MAX.clone()))
+                {
+                    Some(frames) => (frames, RowOutcome::Complete),
+                    None if repair.is_some() => (salvage_row(row, piece, self.geometry), RowOutcome::Salvaged),
+                    None => return Ok(RowOutcome::Corrupt),
+                }
+            }
+        };
+        let frames = planted!(&frames[..], ChunkOmitsFrame => &frames[usize::from(frames.len() > 1)..]);
+        // Skip placeholders, whose records are already in the tier.
+        for (header, payload) in frames.iter().filter(|(header, _)| !header.is_tiered()) {
+            chunk.push(&row_for_frame(header), &[&header.encode(), payload]).map_err(|error| error.to_string())?;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the LSN of the start of the segment.
+    const fn base(&self) -> Lsn {
+        Lsn(self.segment.0 * self.geometry.segment_bytes)
+    }
+
+    /// Reads the blocks of the segment that contain `part`, and returns them with their LSN.
+    fn read_range(
+        &self,
+        part: Range<u64>,
+        is_read_once: bool,
+        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
+    ) -> Result<Option<(Lsn, Bytes)>, String> {
+        let (start, end) =
+            (part.start - part.start % BLOCK_BYTES as u64, part.end.next_multiple_of(BLOCK_BYTES as u64));
+        let piece = log(SegmentRange {
+            offset: start,
+            len: usize::try_from(end - start).expect("a row is a few MiB"),
+            is_read_once,
+        })?;
+        Ok(piece.map(|piece| (self.base().plus(start), piece)))
+    }
+}
+
+/// Removes from a chunk's row the leading frames whose records are all below `first_live_seq_num`.
+fn without_frames_below(mut row: Row, frames: &[u8], first_live_seq_num: u64) -> Row {
+    let first_frame = |row: &Row| FrameHeader::decode(frames.get(usize::try_from(row.location.offset).ok()?..)?).ok();
+    // A frame that cannot be decoded stays in the row, and fails verification later.
+    while let Some(frame) = first_frame(&row).as_ref().map(row_for_frame) {
+        (row.key.first_seq_num, row.first_timestamp) = (frame.key.first_seq_num, frame.first_timestamp);
+        if frame.end_seq_num > first_live_seq_num || frame.span_bytes >= row.span_bytes {
+            break;
+        }
+        row.location.offset += u64::from(frame.span_bytes);
+        row.span_bytes -= frame.span_bytes;
+        row.frames_bytes = row.span_bytes;
+        row.frames_count = row.frames_count.saturating_sub(1);
+        row.records_count = row.records_count.saturating_sub(frame.records_count);
+        row.metered_bytes = row.metered_bytes.saturating_sub(frame.metered_bytes);
+    }
+    row
+}
+
+/// Returns whether a row is large and contains almost no frames of other streams.
+const fn is_exclusive_range(row: &Row) -> bool {
+    row.frames_bytes >= EXCLUSIVE_RANGE_BYTES_MIN && row.frames_bytes >= row.span_bytes - row.span_bytes / 8
+}
+
+/// The part of a row that was added to a chunk.
+enum RowOutcome {
+    Complete,
+    /// Some records are corrupt on all replicas. The intact frames were added, with markers for the lost ones.
+    Salvaged,
+    /// Some records are corrupt, and another replica may have them. Nothing was added.
+    Corrupt,
+}
+
+/// Returns the index row of a single frame. The chunk builder fills in the location.
+pub(crate) fn row_for_frame(frame: &FrameHeader) -> Row {
+    let bytes = u32::try_from(frame.frame_bytes()).expect("a frame is a few MiB");
+    Row {
+        key: Key { group: frame.group, stream: frame.stream, first_seq_num: frame.first_seq_num },
+        end_seq_num: frame.end_seq_num(),
+        first_timestamp: frame.first_timestamp,
+        last_timestamp: frame.last_timestamp,
+        location: FileOffset { file: FileId(0), offset: 0 },
+        span_bytes: bytes,
+        frames_bytes: bytes,
+        frames_count: 1,
+        records_count: if frame.payload_kind == LOST || frame.is_gap() { 0 } else { frame.numbers_count },
+        metered_bytes: frame.metered_bytes,
+        arrived_s: frame.arrived_s,
+    }
+}
+
+/// Bytes of small streams' frames that are gathered in one pass over the log. With their metadata they take up to four
+/// times as much memory.
+const SORTED_BYTES: usize = 8 << 20;
+/// Minimum size for reading a row on its own. Smaller reads are so slow individually that readahead is better.
+const EXCLUSIVE_RANGE_BYTES_MIN: u32 = 512 << 10;

@@ -1,0 +1,137 @@
+//! Selection of the rows for one chunk. A chunk holds either a single stream that is large in the segment, or several
+//! small streams.
+
+use std::collections::VecDeque;
+
+use model::StreamId;
+use table::{Block, BlockId, CursorStep, FileId, Key, MergingCursor, Row, Table};
+use tiering::ChunkOptions;
+
+use crate::log::tier_job::UploadJob;
+
+/// Yields the rows of one chunk of an [`UploadJob`], in key order.
+pub(super) struct ChunkPlanner<'a, B> {
+    job: &'a UploadJob,
+    packing: ChunkOptions,
+    /// The merged iterator over the tables, or `None` after the last row.
+    union: Option<MergingCursor>,
+    block: B,
+    fetched: Option<(BlockId, Block)>,
+    /// Rows that were read ahead.
+    lookahead: VecDeque<Row>,
+    /// The stream of the last yielded row, and whether that stream is large.
+    stream: Option<(StreamId, bool)>,
+    /// Total bytes of the frames of all yielded rows.
+    bytes: usize,
+    /// True if the chunk has ended before the segment's last row.
+    has_more: bool,
+}
+
+impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B> {
+    /// Returns a planner that reads table blocks through `block`.
+    pub(super) fn new(job: &'a UploadJob, packing: ChunkOptions, block: B) -> Self {
+        let begin = job.after.unwrap_or(Key { group: job.group, ..Key::MIN });
+        let union = Some(MergingCursor::starting_at(job.tables.iter().cloned(), &begin));
+        Self {
+            job,
+            packing,
+            union,
+            block,
+            fetched: None,
+            lookahead: VecDeque::new(),
+            stream: None,
+            bytes: 0,
+            has_more: false,
+        }
+    }
+
+    /// Returns the next rows, until their frames total `bytes`. The result is empty at the end of the chunk.
+    pub(super) fn take(&mut self, bytes: usize) -> Result<Vec<Row>, String> {
+        let (mut rows, end) = (Vec::new(), self.bytes + bytes);
+        while self.bytes < end
+            && let Some(row) = self.next()?
+        {
+            rows.push(row);
+        }
+        Ok(rows)
+    }
+
+    /// Returns whether the rows belong to a large stream.
+    pub(super) fn is_large_stream(&self) -> bool {
+        self.stream.is_some_and(|(_, is_large)| is_large)
+    }
+
+    /// Returns whether another chunk must follow.
+    pub(super) const fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    fn next(&mut self) -> Result<Option<Row>, String> {
+        if self.has_more {
+            return Ok(None);
+        }
+        let Some(row) = self.lookahead.pop_front().map_or_else(|| self.read_row(), |row| Ok(Some(row)))? else {
+            return Ok(None);
+        };
+        let is_full = self.bytes >= self.packing.chunk_bytes;
+        let (is_large, ends) = match self.stream {
+            None => (self.is_large(&row)?, false),
+            Some((stream, is_large)) if stream == row.key.stream => (is_large, is_large && is_full),
+            Some((_, was_large)) => (false, was_large || is_full || self.is_large(&row)?),
+        };
+        if ends {
+            self.has_more = true;
+            return Ok(None);
+        }
+        self.stream = Some((row.key.stream, is_large));
+        self.bytes += row.frames_bytes as usize;
+        Ok(Some(row))
+    }
+
+    /// Returns whether the stream of `first` is large: it has enough bytes from that row on, or it filled the previous
+    /// chunk.
+    fn is_large(&mut self, first: &Row) -> Result<bool, String> {
+        assert!(self.lookahead.is_empty(), "the lookahead never passes the first row of the next stream");
+        if self.job.after.is_some_and(|after| after.stream == first.key.stream) {
+            return Ok(true);
+        }
+        let mut bytes = first.frames_bytes as usize;
+        while bytes < self.packing.dedicated_chunk_threshold_bytes()
+            && let Some(row) = self.read_row()?
+        {
+            self.lookahead.push_back(row);
+            if row.key.stream != first.key.stream {
+                break;
+            }
+            bytes += row.frames_bytes as usize;
+        }
+        Ok(bytes >= self.packing.dedicated_chunk_threshold_bytes())
+    }
+
+    fn read_row(&mut self) -> Result<Option<Row>, String> {
+        let Self { job, union, block, fetched, .. } = self;
+        let is_relevant = |row: &Row| {
+            let is_after_start = job.after.is_none_or(|after| row.key > after);
+            row.key.group > job.group
+                || (row.key.group == job.group && row.location.file == FileId(job.segment.0) && is_after_start)
+        };
+        while let Some(rows) = union {
+            let cached_block = |at: BlockId| {
+                fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
+            };
+            match rows.step(cached_block, is_relevant, &mut ROWS_PER_STEP.clone()) {
+                CursorStep::NeedBlock(at) => {
+                    let table = job.tables.iter().find(|table| table.info().id == at.table);
+                    *fetched = Some((at, block(table.expect("the iterator reads only its own tables"), at)?));
+                }
+                CursorStep::Paused => {}
+                CursorStep::Found(row) if row.key.group == job.group => return Ok(Some(row)),
+                CursorStep::Found(_) | CursorStep::Done => *union = None,
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Maximum rows that the table iterator examines per step.
+const ROWS_PER_STEP: u32 = 4096;

@@ -1,0 +1,130 @@
+//! Iteration over the frames of one stream in a range of the log.
+//!
+//! The iterator must examine every frame in the range, so the caller bounds both the range and the number of frames
+//! examined.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use model::planted_bugs::planted;
+use model::{GroupId, StreamId};
+
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
+use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameDecodeError, FrameHeader, FrameKind};
+use crate::log::{BLOCK_BYTES, Lsn};
+
+/// The result of advancing a [`FrameIter`].
+#[derive(Debug)]
+pub enum FrameStep {
+    /// A frame of the stream.
+    Frame(FrameHeader, Bytes),
+    /// The buffer ends within the frame at this position, which has at least this many bytes.
+    Truncated(Lsn, usize),
+    /// The buffer or the requested range ends at this position.
+    End(Lsn),
+    /// The budget is used up. Iteration continues at this position.
+    Paused(Lsn),
+    /// The bytes at this position are corrupt.
+    Corrupt(Lsn),
+}
+
+/// An iterator over the frames in `bytes`, which start at the LSN `base`.
+#[derive(Debug)]
+pub struct FrameIter {
+    bytes: Bytes,
+    base: Lsn,
+    at: usize,
+    /// The offset at which iteration stops, at most the length of `bytes`.
+    end: usize,
+    /// True if payload checksums are verified, as they are for data from the device.
+    verifies: bool,
+    group: GroupId,
+    streams: RangeInclusive<StreamId>,
+}
+
+impl FrameIter {
+    /// Returns an iterator over the frames that start between `from` and `until`. `from` must be the position of a
+    /// frame or an extent within `bytes`.
+    #[must_use]
+    pub fn new(
+        bytes: Bytes,
+        base: Lsn,
+        (from, until): (Lsn, Lsn),
+        verifies: bool,
+        (group, stream): (GroupId, StreamId),
+    ) -> Self {
+        let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - base.0).unwrap_or(usize::MAX);
+        let (at, end) = (offset_of(from), offset_of(until).min(bytes.len()));
+        Self { bytes, base, at, end, verifies, group, streams: stream..=stream }
+    }
+
+    /// Extends the filter to all stream IDs up to and including `last`.
+    #[must_use]
+    pub fn up_to(self, last: StreamId) -> Self {
+        Self { streams: *self.streams.start()..=last, ..self }
+    }
+
+    /// Returns the current position.
+    #[must_use]
+    pub const fn position(&self) -> Lsn {
+        self.base.plus(self.at as u64)
+    }
+
+    /// Returns the next frame of the stream, or the reason why there is none. Charges `budget` one unit per frame
+    /// examined.
+    pub fn step(&mut self, budget: &mut u32) -> FrameStep {
+        loop {
+            let Some(rest) = self.bytes.get(self.at..).filter(|_| self.at < self.end) else {
+                return FrameStep::End(self.position());
+            };
+            let Some(left) = budget.checked_sub(1) else { return FrameStep::Paused(self.position()) };
+            *budget = left;
+            let frame = match FrameHeader::decode(rest) {
+                Ok(frame) => frame,
+                Err(FrameDecodeError::Corrupt) if rest.len() < FRAME_HEADER_BYTES => {
+                    return FrameStep::Truncated(self.position(), FRAME_HEADER_BYTES);
+                }
+                Err(FrameDecodeError::Corrupt) => return FrameStep::Corrupt(self.position()),
+                Err(FrameDecodeError::End) => match self.next_extent() {
+                    true => continue,
+                    false => return FrameStep::End(self.position()),
+                },
+            };
+            let frame_lsn = self.position();
+            if rest.len() < frame.frame_bytes() {
+                return FrameStep::Truncated(frame_lsn, frame.frame_bytes());
+            }
+            let payload = self.at + FRAME_HEADER_BYTES..self.at + frame.frame_bytes();
+            self.at = payload.end;
+            if !matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
+                || !self.streams.contains(&frame.stream)
+                || frame.group != self.group
+            {
+                continue;
+            }
+            let payload = self.bytes.slice(payload);
+            if planted!(self.verifies && crc32c::crc32c(&payload) != frame.payload_crc, ReadCrcSkipped => false) {
+                return FrameStep::Corrupt(frame_lsn);
+            }
+            return FrameStep::Frame(frame, payload);
+        }
+    }
+
+    /// Skips padding and the next extent's header. Returns false if no extent follows in the buffer.
+    fn next_extent(&mut self) -> bool {
+        if self.bytes[self.at] != EXTENT_MAGIC_FIRST {
+            let padding = self.position().0 % BLOCK_BYTES as u64;
+            if padding == 0 {
+                return false;
+            }
+            self.at += BLOCK_BYTES - usize::try_from(padding).expect("less than a block");
+        }
+        let lsn = self.position();
+        let header = self.bytes.get(self.at..).and_then(ExtentHeader::decode);
+        if header.is_none_or(|(header, _)| header.lsn != lsn) {
+            return false;
+        }
+        self.at += EXTENT_HEADER_BYTES;
+        true
+    }
+}

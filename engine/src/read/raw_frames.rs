@@ -1,0 +1,168 @@
+//! Extraction of raw frames for copying to another location, such as the cleaner, the tier or another replica. Also
+//! converts read results back into frames.
+
+use bytes::Bytes;
+use model::stored::{PayloadKind, StoredRecords};
+use model::{GroupId, Position, StreamId};
+use table::Row;
+
+use crate::event::ReadBatch;
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, LOST};
+use crate::log::{Geometry, Lsn};
+use crate::read::frame_iter::{FrameIter, FrameStep};
+use crate::stream::index::IndexEntry;
+
+/// Returns all frames of a row after verifying them, or `None` if any is missing or corrupt.
+pub(crate) fn read_row_frames(
+    row: &Row,
+    (base, piece): (Lsn, Bytes),
+    geometry: Geometry,
+    budget: &mut u32,
+) -> Option<Vec<(FrameHeader, Bytes)>> {
+    let entry = IndexEntry::from_row(row, geometry);
+    let mut iter = FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
+    // A row is copied completely or not at all, so do not pause.
+    let mut unlimited = u32::MAX;
+    let next = || {
+        if let FrameStep::Frame(header, payload) = iter.step(&mut unlimited) { Some((header, payload)) } else { None }
+    };
+    let frames = select_row_frames(row, std::iter::from_fn(next))?;
+    *budget = budget.saturating_sub(u32::MAX - unlimited);
+    Some(frames)
+}
+
+/// Selects the frames of a row from the frames of its stream in its span. Returns `None` if they are incomplete.
+pub(crate) fn select_row_frames(
+    row: &Row,
+    mut candidates: impl Iterator<Item = (FrameHeader, Bytes)>,
+) -> Option<Vec<(FrameHeader, Bytes)>> {
+    let mut frames = Vec::with_capacity(row.frames_count as usize);
+    let (mut next, mut bytes) = (row.key.first_seq_num, 0);
+    while next < row.end_seq_num {
+        let (header, payload) = candidates.next()?;
+        // Skip frames that were moved into this segment. They are interleaved with the row's frames, but have lower
+        // sequence numbers.
+        if header.end_seq_num() <= next {
+            continue;
+        }
+        bytes += FRAME_HEADER_BYTES + payload.len();
+        if header.first_seq_num != next || bytes > row.frames_bytes as usize {
+            return None;
+        }
+        next = header.end_seq_num();
+        frames.push((header, payload));
+    }
+    (next == row.end_seq_num).then_some(frames)
+}
+
+/// Returns the intact frames of a corrupt row, with [`LOST`] frames in place of the missing records so that readers get
+/// an error for those.
+pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
+    let (group, stream) = (row.key.group, row.key.stream);
+    let gap = |from, to| {
+        let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, (from, to));
+        (FrameHeader { arrived_s: row.arrived_s, ..header }, Bytes::new())
+    };
+    let entry = IndexEntry::from_row(row, geometry);
+    let mut iter =
+        piece.map(|(base, piece)| FrameIter::new(piece, base, (entry.lsn, entry.end()), true, (group, stream)));
+    let mut frames = Vec::new();
+    let mut next = Position { seq_num: row.key.first_seq_num, timestamp: row.first_timestamp };
+    while let Some(iter) = &mut iter {
+        match iter.step(&mut u32::MAX.clone()) {
+            FrameStep::Frame(header, payload) if (next.seq_num..row.end_seq_num).contains(&header.first_seq_num) => {
+                let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
+                if first.seq_num > next.seq_num {
+                    frames.push(gap(next, first));
+                }
+                next = Position { seq_num: header.end_seq_num(), timestamp: header.last_timestamp };
+                frames.push((header, payload));
+            }
+            FrameStep::Frame(..) => {}
+            // Only the payload is corrupt, so the header still locates the next frame.
+            FrameStep::Corrupt(lsn) if lsn < iter.position() => {}
+            FrameStep::Corrupt(_) | FrameStep::Truncated(..) | FrameStep::End(_) | FrameStep::Paused(_) => break,
+        }
+    }
+    if next.seq_num < row.end_seq_num {
+        frames.push(gap(next, Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp }));
+    }
+    frames
+}
+
+/// Converts a stream's read batches, from sequence number `from` up to `end`, into frames for another log. Each frame
+/// is a header and its payload runs.
+///
+/// Returns `None` if a batch cannot be converted, so that its records are not mistaken for a gap.
+pub(crate) fn batches_to_frames(
+    stream_key: (GroupId, StreamId),
+    batches: &[ReadBatch],
+    (from, end): (u64, Position),
+) -> Option<Vec<(FrameHeader, &[Bytes])>> {
+    let (mut frames, mut next) = (Vec::with_capacity(batches.len()), Position { seq_num: from, timestamp: 0 });
+    let without_payload = |gap| (gap, &[][..]);
+    for batch in batches {
+        let (header, runs) = batch_to_frame(stream_key, batch)?;
+        let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
+        frames.extend(gap_frames(stream_key, next, first).map(without_payload));
+        next = Position { seq_num: header.end_seq_num(), timestamp: header.last_timestamp };
+        frames.push((header, runs));
+    }
+    frames.extend(gap_frames(stream_key, next, end).map(without_payload));
+    Some(frames)
+}
+
+/// Returns gap frames for sequence numbers without records. A range of more than `u32::MAX` numbers needs several
+/// frames.
+pub(crate) fn gap_frames(
+    (group, stream): (GroupId, StreamId),
+    first: Position,
+    end: Position,
+) -> impl Iterator<Item = FrameHeader> {
+    // The timestamps before the first known record are unknown.
+    let timestamp = if first.timestamp == 0 { end.timestamp } else { first.timestamp };
+    (first.seq_num..end.seq_num).step_by(u32::MAX as usize).map(move |seq_num| {
+        let to = end.seq_num.min(seq_num.saturating_add(u32::MAX.into()));
+        let numbers = (Position { seq_num, timestamp }, Position { seq_num: to, ..end });
+        FrameHeader::new(FrameKind::Moved, group).gap(stream, numbers)
+    })
+}
+
+fn batch_to_frame((group, stream): (GroupId, StreamId), batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
+    let first = StoredRecords::new(batch.runs.first()?).next()?.ok()?.position;
+    let payload_bytes = batch.runs.iter().map(Bytes::len).sum::<usize>();
+    let header = FrameHeader {
+        payload_kind: PayloadKind::Sequenced as u8,
+        payload_bytes: u32::try_from(payload_bytes).ok()?,
+        payload_crc: batch.runs.iter().fold(0, |crc, run| crc32c::crc32c_append(crc, run)),
+        stream,
+        first_seq_num: first.seq_num,
+        first_timestamp: first.timestamp,
+        last_timestamp: batch.last.timestamp,
+        numbers_count: u32::try_from(batch.records_count).ok()?,
+        metered_bytes: u32::try_from(batch.metered_bytes).ok()?,
+        arrived_s: batch.arrived_s,
+        ..FrameHeader::new(FrameKind::Moved, group)
+    };
+    Some((header, &batch.runs))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_gap_is_split_into_several_frames() {
+        let end = Position { seq_num: 3 << 32, timestamp: 7 };
+        let frames =
+            batches_to_frames((GroupId(1), StreamId(2)), &[], (5, end)).expect("there are no batches to convert");
+        let ends: Vec<u64> = frames.iter().map(|(frame, _)| frame.end_seq_num()).collect();
+        let starts = frames.iter().map(|(frame, _)| frame.first_seq_num);
+        assert!(starts.eq([5].into_iter().chain(ends[..ends.len() - 1].iter().copied())), "{ends:?}");
+        assert_eq!((ends.last(), frames[0].0.first_timestamp), (Some(&end.seq_num), 7));
+        assert_eq!(
+            batches_to_frames((GroupId(1), StreamId(2)), &[], (9, Position { seq_num: 9, ..end })),
+            Some(vec![])
+        );
+    }
+}

@@ -1,0 +1,127 @@
+//! Both sides of a storage-class claim (see `model::claim`).
+//!
+//! The group that owns a stream name holds a claim and redirects requests to the storage-class shard. That shard issues
+//! single-use create tokens and creates a stream only for a valid token.
+//!
+//! In all other respects a storage-class shard is an ordinary shard with one group and one voter, whose driver keeps
+//! the log in object storage. See ADR 0031.
+
+use std::collections::BTreeSet;
+
+use model::claim::{Claim, CreateToken as ClaimTicket, Redirect};
+use model::config::ResolvedStreamConfig;
+use model::planted_bugs::planted;
+use model::{GroupId, Rejected, Unavailable};
+
+use crate::event::{ClassRequest, Effects, Reply, ReplyTo, StreamSpec, Target};
+use crate::shard::state::group::ApplyPoint;
+use crate::shard::write::append::{PendingFailure, StreamRef};
+use crate::shard::{Shard, ShardConfig, step_budget};
+
+/// The create tokens that a storage-class shard has issued. They expire when the shard changes owner, so they are not
+/// persisted.
+#[derive(Debug, Default)]
+pub(crate) struct CreateTokens {
+    issued_count: u64,
+    /// The tokens that can still create a stream.
+    valid: BTreeSet<ClaimTicket>,
+}
+
+impl ShardConfig {
+    /// Returns the class's group if this is a storage-class shard.
+    pub(crate) fn class_group(&self) -> Option<GroupId> {
+        self.routes.data_groups().first().copied().filter(|group| group.is_class_group())
+    }
+
+    /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
+    /// has a shard.
+    fn class_group_for(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
+        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
+    }
+}
+
+impl Shard {
+    /// Returns the result of a name lookup, or a redirect if another group is responsible for the stream.
+    pub(crate) fn redirect_if_claimed(
+        &self,
+        target: &Target,
+        found: Option<StreamRef>,
+    ) -> Result<Option<StreamRef>, PendingFailure> {
+        if target.group.is_class_group() {
+            if target.create_token.term() > self.state.groups[0].replica.term() {
+                // Another node has taken over the storage-class shard.
+                return Err((Unavailable::NotLeader.into(), ApplyPoint::IMMEDIATE));
+            }
+            let has_valid_token = || self.create_tokens.valid.contains(&target.create_token);
+            return if found.is_some() || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
+        }
+        let Some(stream_ref) = found else { return Ok(None) };
+        let row = self.stream(stream_ref).applied;
+        let Some(group) = row.config.claimed_by() else { return Ok(found) };
+        let claim = Claim { group, row: row.id, create_token: ClaimTicket(row.request_key.unwrap_or(0)) };
+        Err((Redirect::Claimed(claim).into(), self.apply_point(stream_ref)))
+    }
+
+    /// Rejects the creation of a stream that belongs to another group. On a storage-class shard, this consumes the
+    /// create token whether or not it succeeds.
+    pub(crate) fn check_stream_placement(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), PendingFailure> {
+        if !target.group.is_class_group() {
+            let home = self.config.class_group_for(&spec.config);
+            return home.map_or(Ok(()), |group| Err((Redirect::Unclaimed(group).into(), ApplyPoint::IMMEDIATE)));
+        }
+        let is_its_class = self.config.class_of(&spec.config) == target.group.class();
+        if self.consume_create_token(target) && is_its_class { Ok(()) } else { Err(vacant_failure()) }
+    }
+
+    /// Invalidates the request's create token. Returns true if the token was still valid.
+    pub(crate) fn consume_create_token(&mut self, target: &Target) -> bool {
+        let valid = &mut self.create_tokens.valid;
+        planted!(valid.remove(&target.create_token), CreateTokenReused => valid.contains(&target.create_token))
+    }
+
+    /// Rejects a configuration that would move a stream into or out of a storage class that has its own shard.
+    pub(crate) fn check_class_unchanged(
+        &self,
+        stream_ref: StreamRef,
+        new: &ResolvedStreamConfig,
+    ) -> Result<(), PendingFailure> {
+        let is_unchanged = self.config.class_of(self.stream(stream_ref).config()) == self.config.class_of(new);
+        if is_unchanged || (self.config.class_group().is_none() && self.config.class_group_for(new).is_none()) {
+            return Ok(());
+        }
+        let reason = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the \
+         records into it (`s2 read` piped into `s2 append`)";
+        Err((Rejected::Invalid(reason.to_owned()).into(), self.apply_point(stream_ref)))
+    }
+
+    /// Handles a request that only a storage-class shard receives.
+    pub(crate) fn handle_class_request(&mut self, to: ReplyTo, request: ClassRequest, effects: &mut Effects) {
+        let group = &self.state.groups[0];
+        match request {
+            ClassRequest::CreateToken => {
+                let CreateTokens { issued_count, valid } = &mut self.create_tokens;
+                let token = ClaimTicket(ClaimTicket::first(group.replica.term()).0 + *issued_count);
+                *issued_count += 1;
+                valid.insert(token);
+                if valid.len() > VALID_TOKENS_MAX {
+                    valid.pop_first();
+                }
+                effects.reply(to, Reply::CreateToken(token));
+            }
+            ClassRequest::Streams { basin_id, names } => {
+                self.work.add((1 + names.len() as u64) * step_budget::LIST_COST);
+                let catalog = &group.applied.catalog;
+                let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
+                effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
+            }
+            ClassRequest::Storage(scope) => self.meter_storage(to, scope, effects),
+        }
+    }
+}
+
+fn vacant_failure() -> PendingFailure {
+    (Redirect::Vacant.into(), ApplyPoint::IMMEDIATE)
+}
+
+/// The maximum number of valid create tokens. Beyond it the oldest is invalidated, and its holder requests another.
+const VALID_TOKENS_MAX: usize = 1 << 16;

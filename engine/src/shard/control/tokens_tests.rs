@@ -1,0 +1,171 @@
+//! Tests that token changes are acknowledged only when durable and survive a crash, with or without a checkpoint.
+
+use model::{Failure, Scope, SecretHash};
+
+use super::*;
+use crate::event::Op;
+use crate::shard::test_harness::Rig;
+
+fn id(text: &str) -> TokenId {
+    TokenId::try_from(text).expect("valid")
+}
+
+fn token(text: &str, expires_at_ms: Option<u64>) -> Arc<AccessToken> {
+    let (id, secret, scope) = (id(text), SecretHash([9; 32]), Scope::all());
+    Arc::new(AccessToken {
+        id,
+        secret,
+        expires_at_ms,
+        auto_prefix_streams: false,
+        scope,
+        expires_sub_ns: 0,
+        created_at_ms: 5,
+    })
+}
+
+fn issue(token: Arc<AccessToken>) -> Op {
+    Op::IssueToken { token, issuer: None }
+}
+
+fn revoke(id: TokenId) -> Op {
+    Op::RevokeToken { id, last_administrator: LastAdministrator::Revocable }
+}
+
+fn ids(rig: &Rig) -> Vec<&str> {
+    rig.shard.state.groups[0].applied.tokens.iter().map(|t| t.id.as_str()).collect()
+}
+
+fn rejected(reply: Reply) -> Rejected {
+    match reply {
+        Reply::Failed(Failure::Rejected(rejected)) => rejected,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_token_is_issued_once_and_revoked_once() {
+    let mut rig = Rig::new();
+    assert!(matches!(rig.request(issue(token("a", None))), Reply::Done));
+    assert_eq!(rejected(rig.request(issue(token("a", None)))), Rejected::TokenExists(id("a")));
+    assert!(matches!(rig.request(revoke(id("a"))), Reply::Done));
+    assert_eq!(rejected(rig.request(revoke(id("a")))), Rejected::TokenNotFound(id("a")));
+    assert!(matches!(rig.request(issue(token("a", None))), Reply::Done));
+}
+
+#[test]
+fn token_replies_wait_until_the_change_is_durable() {
+    let mut rig = Rig::new();
+    let issued = rig.send(issue(token("a", None)));
+    rig.step(crate::event::Event::BurstEnd);
+    let again = rig.send(issue(token("a", None)));
+    let revoked = rig.send(revoke(id("a")));
+    let gone = rig.send(revoke(id("a")));
+    for request in [issued, again, revoked, gone] {
+        assert!(!rig.replies.contains_key(&request), "nothing is durable yet");
+    }
+    // After a crash now, none of these operations took effect.
+    let (crashed, _) = Rig::recover(rig.disk.clone()).expect("intact");
+    assert!(ids(&crashed).is_empty());
+    rig.settle();
+    assert!(matches!(rig.replies[&issued], Reply::Done) && matches!(rig.replies[&revoked], Reply::Done));
+    assert_eq!(rejected(rig.replies.remove(&again).expect("the request has a reply")), Rejected::TokenExists(id("a")));
+    assert_eq!(rejected(rig.replies.remove(&gone).expect("the request has a reply")), Rejected::TokenNotFound(id("a")));
+}
+
+#[test]
+fn tokens_outlive_crashes_and_checkpoints() {
+    let mut rig = Rig::new();
+    for name in ["a", "b", "c"] {
+        rig.request(issue(token(name, None)));
+    }
+    rig.request(revoke(id("b")));
+    let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
+    assert_eq!(ids(&rig), ["a", "c"]);
+    let before = rig.shard.stats().checkpoints_total;
+    let mut written = 0;
+    while rig.shard.stats().checkpoints_total == before {
+        rig.append("s", &[&[7; 100_000]]);
+        written += 1;
+        assert!(written < 100, "a checkpoint comes after 1 MiB");
+    }
+    rig.request(revoke(id("a")));
+    rig.request(issue(token("d", Some(1))));
+    let (rig, _) = Rig::recover(rig.disk).expect("intact");
+    assert_eq!(ids(&rig), ["c", "d"]);
+    assert_eq!(rig.shard.state.groups[0].applied.tokens.get(&id("c")), Some(&token("c", None)));
+    assert_eq!(rig.shard.state.groups[0].applied.tokens.get(&id("d")), Some(&token("d", Some(1))));
+}
+
+#[test]
+fn expired_token_blocks_neither_its_id_nor_the_limit() {
+    let mut rig = Rig::new();
+    let now_ms = rig.now.wall_ms;
+    rig.request(issue(token("a", Some(now_ms))));
+    assert!(matches!(rig.request(issue(token("a", None))), Reply::Done));
+    rig.request(issue(token("old", Some(now_ms))));
+    for n in 2..TOKENS_MAX {
+        rig.request(issue(token(&format!("t{n}"), None)));
+    }
+    assert!(matches!(rig.request(issue(token("one-more", None))), Reply::Done), "the expired token is evicted");
+    assert_eq!(rejected(rig.request(issue(token("two-more", None)))), Rejected::TooManyTokens);
+    assert_eq!((ids(&rig).len(), ids(&rig).contains(&"old")), (TOKENS_MAX, false));
+    rig.request(revoke(id("t5")));
+    assert!(matches!(rig.request(issue(token("two-more", None))), Reply::Done));
+}
+
+#[test]
+fn revoked_or_expired_token_cannot_issue_tokens() {
+    let mut rig = Rig::new();
+    let now_ms = rig.now.wall_ms;
+    let issuer = token("issuer", None);
+    let child = |name: &str, issuer: &Arc<AccessToken>| Op::IssueToken {
+        token: token(name, None),
+        issuer: Some(Arc::clone(issuer)),
+    };
+    rig.request(issue(Arc::clone(&issuer)));
+    assert!(matches!(rig.request(child("before", &issuer)), Reply::Done));
+    // Both requests are pending, so the second one's worker cannot know about the revocation yet.
+    let revoked = rig.send(revoke(id("issuer")));
+    let late = rig.send(child("late", &issuer));
+    rig.settle();
+    assert!(matches!(rig.replies[&revoked], Reply::Done));
+    assert_eq!(rejected(rig.replies.remove(&late).expect("the request has a reply")), Rejected::TokenNoLongerValid);
+    // The ID now belongs to another token.
+    let namesake = AccessToken { secret: SecretHash([1; 32]), ..AccessToken::clone(&issuer) };
+    rig.request(issue(namesake.into()));
+    assert_eq!(rejected(rig.request(child("late", &issuer))), Rejected::TokenNoLongerValid);
+    let expired = token("expired", Some(now_ms));
+    rig.request(issue(Arc::clone(&expired)));
+    assert_eq!(rejected(rig.request(child("late", &expired))), Rejected::TokenNoLongerValid);
+    assert_eq!(ids(&rig), ["before", "expired", "issuer"]);
+}
+
+#[test]
+fn last_administrator_token_cannot_be_revoked() {
+    let mut rig = Rig::new();
+    let now_ms = rig.now.wall_ms;
+    let guarded_revoke =
+        |name: &str| Op::RevokeToken { id: id(name), last_administrator: LastAdministrator::Protected };
+    let narrow = AccessToken {
+        scope: Scope { basins: None, ..Scope::all() },
+        ..AccessToken::clone(&token("manages-tokens-only", None))
+    };
+    for token in [token("a", None), token("b", None), token("expired", Some(now_ms)), narrow.into()] {
+        rig.request(issue(token));
+    }
+    // The second revocation sees the first as pending.
+    let (first, second) = (rig.send(guarded_revoke("a")), rig.send(guarded_revoke("b")));
+    rig.settle();
+    assert!(matches!(rig.replies[&first], Reply::Done));
+    assert_eq!(
+        rejected(rig.replies.remove(&second).expect("the request has a reply")),
+        Rejected::LastAdministrator(id("b"))
+    );
+    for name in ["expired", "manages-tokens-only"] {
+        assert!(matches!(rig.request(guarded_revoke(name)), Reply::Done), "{name} is not the last administrator");
+    }
+    let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
+    assert_eq!(rejected(rig.request(guarded_revoke("b"))), Rejected::LastAdministrator(id("b")));
+    assert!(matches!(rig.request(revoke(id("b"))), Reply::Done));
+    assert!(ids(&rig).is_empty());
+}

@@ -1,0 +1,656 @@
+//! The log cleaner: relocates live records out of sparse segments so that those segments can be reused.
+//!
+//! A liveness scan counts the live bytes of each segment, and the cleaner chooses victim segments. The next scan
+//! collects their live rows. The cleaner reads and verifies the frames of those rows and appends them to the log as
+//! *moved frames*.
+//!
+//! Moved frames have no effect by themselves: no Raft entry covers them and replay ignores them. They take effect only
+//! through the table of their new segment, whose rows supersede the old ones. A later scan then finds the victim empty.
+//! A crash at any point therefore loses only the work done. See ADR 0011.
+//!
+//! ```text
+//! scan counts -> victims -> scan collects rows -> log read -> moved frames in the open extent -> sealed
+//!             -> rows in the new segment's table -> scan finds the victim empty -> checkpoint -> free
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use model::{GroupId, StreamId};
+use table::{FileOffset, Key, Row};
+
+use crate::event::{Effect, Effects, LogReadId, Now, ReadFailure};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::read::raw_frames::read_row_frames;
+use crate::shard::Shard;
+use crate::shard::raft::read_repair::RowRewriter;
+use crate::shard::read::ReadConsumer;
+use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, FLUSH_COST, STAGE_COST};
+use crate::shard::write::append::WritePurpose;
+use crate::stream::index::IndexEntry;
+
+/// The live data in a segment, as counted by a liveness scan.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SegmentLiveness {
+    pub(crate) rows_count: u64,
+    /// The size of the live frames.
+    pub(crate) bytes: u64,
+    /// True if some of the data must not be relocated yet.
+    pub(crate) is_pinned: bool,
+}
+
+/// The level of free space in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FreeSpaceLevel {
+    /// At least half of the log is free.
+    Plenty,
+    Moderate,
+    /// Appends will soon be rejected.
+    Low,
+}
+
+/// A batch of live rows to relocate. A liveness scan collects each batch in key order.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RelocationBatch {
+    /// The segments whose rows are collected.
+    victims: BTreeSet<SegmentNo>,
+    /// The last key of the previous batch.
+    after: Option<Key>,
+    rows: Vec<Row>,
+    batch_rows: usize,
+    /// True if more rows remain than fit in this batch.
+    has_more: bool,
+}
+
+impl RelocationBatch {
+    /// Offers a live row that the scan has visited.
+    pub(crate) fn offer_row(&mut self, row: &Row) {
+        if !self.victims.contains(&SegmentNo(row.location.file.0)) || self.after.is_some_and(|after| row.key <= after) {
+            return;
+        }
+        if self.rows.len() < self.batch_rows {
+            self.rows.push(*row);
+        } else {
+            self.has_more = true;
+        }
+    }
+
+    pub(crate) fn has_victims(&self) -> bool {
+        !self.victims.is_empty()
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+}
+
+/// The state of the log cleaner.
+#[derive(Debug, Default)]
+pub(crate) struct Cleaner {
+    /// The batch that the next scan should collect.
+    next_batch: RelocationBatch,
+    /// The rows to relocate, in reverse log order.
+    queue: Vec<Row>,
+    /// The most recently read range of the log, with its start LSN.
+    buffer: Option<(Lsn, Bytes)>,
+    is_reading: bool,
+    /// The earliest time for the next read after a failure.
+    retry_at_us: Option<u64>,
+    /// The rows of the moved frames in the open extent, with offsets relative to the extent.
+    open: Vec<Row>,
+    /// The source segments of those rows.
+    open_sources: BTreeSet<SegmentNo>,
+    /// The relocated rows, by destination segment, until that segment's table is active.
+    moved: BTreeMap<SegmentNo, RelocatedRows>,
+    moved_count: usize,
+    /// The rate limiter's balance in bytes and the time of its last refill. A long row can make it negative.
+    credit: (i64, u64),
+    /// The time at which the last extent was sealed. `moved_us` is the same for extents with moved frames.
+    sealed_us: u64,
+    moved_us: u64,
+    /// Segments that contain rows that cannot be relocated. They are left as they are.
+    stuck: BTreeSet<SegmentNo>,
+    /// Segments that are skipped until the next scan. See [`SegmentLiveness::is_pinned`].
+    pinned: BTreeSet<SegmentNo>,
+    /// Segments with corruption. They are cleaned regardless of free space, and their corrupt records are fetched from
+    /// another replica.
+    corrupt: BTreeSet<SegmentNo>,
+    /// Segments with corruption that have no table yet.
+    corrupt_unindexed: BTreeSet<SegmentNo>,
+    /// A row and its frames, as fetched from another replica.
+    fetched: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
+}
+
+/// The rows that were relocated to one segment.
+#[derive(Debug)]
+struct RelocatedRows {
+    rows: Vec<Row>,
+    /// The segments that the rows came from.
+    sources: BTreeSet<SegmentNo>,
+    /// A reference into the segment, which keeps it from being freed before its table is active.
+    retained_lsn: Lsn,
+}
+
+impl Cleaner {
+    /// Returns the batch that the next scan should collect, or `None` while rows are still queued.
+    pub(crate) fn next_batch(&self) -> Option<&RelocationBatch> {
+        Some(&self.next_batch).filter(|next_batch| !next_batch.victims.is_empty() && self.queue.is_empty())
+    }
+
+    /// Marks a segment as corrupt, so that it is repaired from another replica. Segments up to `indexed_through` have
+    /// tables.
+    pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo, indexed_through: SegmentNo) {
+        let set = if segment <= indexed_through { &mut self.corrupt } else { &mut self.corrupt_unindexed };
+        set.insert(segment);
+    }
+
+    /// Returns true if a scan is needed because a corrupt segment can be cleaned.
+    pub(crate) fn has_repairable_corruption(&self) -> bool {
+        self.queue.is_empty() && self.corrupt.iter().any(|segment| self.needs_repair(*segment))
+    }
+
+    /// Returns true if a segment is corrupt and has not yet been cleaned as far as possible. Tables reflect the
+    /// cleaning only later.
+    fn needs_repair(&self, segment: SegmentNo) -> bool {
+        self.corrupt.contains(&segment) && self.may_move(segment)
+    }
+
+    /// Returns true if a segment may be chosen as a victim. A segment that was just cleaned is excluded, or its rows
+    /// would be relocated twice.
+    fn may_move(&self, segment: SegmentNo) -> bool {
+        !self.stuck.contains(&segment) && !self.pinned.contains(&segment) && !self.was_moved(segment)
+    }
+
+    /// Returns true if rows were relocated out of a segment and the tables do not reflect that yet.
+    fn was_moved(&self, segment: SegmentNo) -> bool {
+        let mut sources = self.moved.values().map(|moved| &moved.sources).chain([&self.open_sources]);
+        sources.any(|sources| sources.contains(&segment))
+    }
+
+    /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
+    pub(crate) fn on_row_fetched(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
+        self.is_reading = false;
+        self.fetched = Some((row, frames));
+    }
+
+    /// Chooses victim segments from the liveness of each indexed segment and the level of free space. Keeps the number
+    /// of relocated rows within `rows_max` where possible.
+    pub(crate) fn choose_victims(
+        &mut self,
+        live: &BTreeMap<SegmentNo, SegmentLiveness>,
+        segment_bytes: u64,
+        free_space: FreeSpaceLevel,
+        rows_max: usize,
+    ) {
+        self.next_batch = RelocationBatch { batch_rows: rows_max.min(BATCH_ROWS_MAX), ..RelocationBatch::default() };
+        if !self.queue.is_empty() || self.moved_count >= rows_max {
+            return;
+        }
+        let occupied: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
+        let (live_bytes, all_bytes) =
+            (occupied.iter().map(|(_, l)| l.bytes).sum::<u64>(), occupied.len() as u64 * segment_bytes);
+        // If the log is mostly live or has plenty of space, clean only nearly empty segments. Relocated data is mixed
+        // with new appends and has to be relocated again once those are dead.
+        let live_fraction_max = match free_space {
+            FreeSpaceLevel::Low if live_bytes < all_bytes / FRACTION_SCALE * OVERALL_LIVE_MAX => LOW_SPACE_LIVE_MAX,
+            FreeSpaceLevel::Moderate if live_bytes < all_bytes / FRACTION_SCALE * OVERALL_LIVE_MAX => LIVE_MAX,
+            FreeSpaceLevel::Low | FreeSpaceLevel::Moderate | FreeSpaceLevel::Plenty => ALWAYS_LIVE_MAX,
+        };
+        self.pinned = live.iter().filter(|(_, live)| live.is_pinned).map(|(segment, _)| *segment).collect();
+        self.stuck.retain(|segment| live.contains_key(segment));
+        self.corrupt.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
+        let is_corrupt = |segment: &SegmentNo| self.needs_repair(*segment);
+        let is_sparse = |live: &SegmentLiveness| live.bytes < segment_bytes / FRACTION_SCALE * live_fraction_max;
+        let mut sparse: Vec<_> =
+            occupied.into_iter().filter(|(s, l)| (is_sparse(l) || is_corrupt(s)) && self.may_move(**s)).collect();
+        sparse.sort_unstable_by_key(|(segment, live)| (!is_corrupt(segment), live.bytes, **segment));
+        let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
+        for (segment, live) in sparse {
+            rows_count += live.rows_count;
+            // A full log gains nothing from fewer than two victims.
+            let rows_max = if victims.len() < 2 {
+                rows_max.saturating_mul(PAIR_FACTOR).max(PAIR_ROWS_MIN)
+            } else {
+                rows_max.min(BATCH_ROWS_MAX)
+            };
+            if rows_count > rows_max as u64 && !victims.is_empty() {
+                break;
+            }
+            gained += segment_bytes - live.bytes;
+            victims.insert(*segment);
+        }
+        // In a full log, the destination segment may have to be closed before it is full. Require a net gain of one
+        // segment even then.
+        let repairs = victims.iter().any(|segment| self.corrupt.contains(segment));
+        if repairs || gained >= if free_space == FreeSpaceLevel::Low { segment_bytes } else { segment_bytes / 2 } {
+            self.next_batch.victims = victims;
+        }
+    }
+
+    /// Queues a batch of rows. If more remain, the next scan collects them.
+    pub(crate) fn enqueue_batch(&mut self, batch: RelocationBatch) {
+        assert!(self.queue.is_empty(), "rows are collected only while the cleaner's queue is empty");
+        let RelocationBatch { victims, mut rows, batch_rows, has_more, .. } = batch;
+        self.next_batch = match rows.last() {
+            Some(last) if has_more => {
+                RelocationBatch { victims, after: Some(last.key), batch_rows, ..RelocationBatch::default() }
+            }
+            Some(_) | None => RelocationBatch::default(),
+        };
+        rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.location));
+        self.queue = rows;
+    }
+
+    /// Removes a stream's rows from the queue.
+    pub(crate) fn forget_stream(&mut self, (group, stream): (GroupId, StreamId)) {
+        self.queue.retain(|row| !row.key.belongs_to(group, stream));
+    }
+
+    /// Returns the rows that were relocated to a segment.
+    pub(crate) fn moved_to(&self, segment: SegmentNo) -> &[Row] {
+        self.moved.get(&segment).map_or(&[], |moved| &moved.rows)
+    }
+
+    /// Releases the rows relocated to a segment whose table has become active. Returns the reference held in that
+    /// segment, if any.
+    pub(crate) fn release_relocated(&mut self, segment: SegmentNo) -> Option<Lsn> {
+        self.corrupt.extend(self.corrupt_unindexed.take(&segment));
+        let moved = self.moved.remove(&segment)?;
+        self.moved_count -= moved.rows.len();
+        Some(moved.retained_lsn)
+    }
+
+    /// Returns the memory used by queued and relocated rows.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        (self.queue.capacity() + self.moved_count) * size_of::<Row>()
+    }
+
+    fn refill_credit(&mut self, now: Now, bytes_per_s: u64) {
+        let earned = now.mono_us.saturating_sub(self.credit.1).min(1_000_000) * bytes_per_s / 1_000_000;
+        self.credit = ((self.credit.0 + earned.cast_signed()).min(CREDIT_BYTES_MAX), now.mono_us);
+    }
+
+    /// Returns true if the cleaner has rows to relocate and is not waiting for anything.
+    fn is_ready(&self, now: Now) -> bool {
+        !self.queue.is_empty() && !self.is_reading && self.retry_at_us.is_none_or(|at| at <= now.mono_us)
+    }
+
+    /// Describes the cleaner's state for the simulator's diagnostics.
+    pub(crate) fn debug_state(&self) -> String {
+        let Self { next_batch, queue, is_reading, retry_at_us, moved, credit, stuck, .. } = self;
+        let moved: Vec<_> = moved.iter().map(|(segment, moved)| (segment.0, moved.rows.len())).collect();
+        format!(
+            "cleaning {next_batch:?}, {} rows of {} B to move, reading {is_reading}, retry at {retry_at_us:?}, \
+             moved {moved:?}, credit {credit:?}, stuck {stuck:?}",
+            queue.len(),
+            queue.iter().map(|row| u64::from(row.frames_bytes)).sum::<u64>()
+        )
+    }
+
+    /// Checks the invariants that hold between steps.
+    pub(crate) fn check_invariants(&self, segment_exists: impl Fn(SegmentNo) -> bool) {
+        assert_eq!(self.moved_count, self.moved.values().map(|moved| moved.rows.len()).sum::<usize>());
+        for (segment, moved) in &self.moved {
+            assert!(
+                segment_exists(*segment),
+                "segment {} was freed before its table recorded the relocated rows",
+                segment.0
+            );
+            assert!(
+                moved.rows.iter().all(|row| row.location.file.0 == segment.0),
+                "a relocated row must point into its destination segment"
+            );
+        }
+        assert!(self.queue.is_sorted_by_key(|row| std::cmp::Reverse(row.location)));
+    }
+}
+
+impl Shard {
+    /// Adds a bounded amount of moved frames to the open extent, so that they share a write with any other data in it.
+    pub(crate) fn move_frames(&mut self, now: Now, effects: &mut Effects) {
+        if !self.cleaner.is_ready(now) || self.is_draining {
+            return;
+        }
+        self.cleaner.retry_at_us = None;
+        self.cleaner.refill_credit(now, self.bytes_to_move_per_s());
+        if self.is_indexing_blocked_on_commit() {
+            // Relocating now would consume space without freeing any.
+            self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
+            return;
+        }
+        let (mut bytes_budget, mut frames_budget) = (BYTES_PER_EXTENT, FRAMES_SCANNED_MAX);
+        while let Some(row) = self.cleaner.queue.last().copied() {
+            if self.cleaner.credit.0 < CREDIT_BYTES_MIN || bytes_budget == 0 || frames_budget == 0 {
+                return;
+            }
+            self.work.add(FLUSH_COST);
+            frames_budget = frames_budget.saturating_sub(1);
+            let fetched =
+                self.cleaner.fetched.as_ref().filter(|(fetched_row, _)| *fetched_row == row).map(|(_, frames)| frames);
+            let bytes = fetched.map_or(row.frames_bytes as usize, |frames| {
+                frames.iter().map(|(_, payload)| FRAME_HEADER_BYTES + payload.len()).sum()
+            });
+            let free_bytes = self.space.free_bytes(self.writer.end());
+            if !self.is_row_live(&row) {
+                self.cleaner.queue.pop();
+                continue;
+            }
+            if bytes > self.writer.frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
+                self.skip_unmovable_row(&row);
+                continue;
+            }
+            if !self.writer.has_space_for(bytes)
+                || !self.has_space(free_bytes.saturating_sub(bytes as u64), WritePurpose::Cleaner)
+            {
+                return;
+            }
+            if let Some((_, frames)) = self.cleaner.fetched.take_if(|(fetched_row, _)| *fetched_row == row) {
+                if frames.is_empty() {
+                    self.skip_unmovable_row(&row);
+                } else {
+                    self.cleaner.queue.pop();
+                    self.stats.repaired_rows_total += 1;
+                    bytes_budget = bytes_budget.saturating_sub(bytes);
+                    self.move_row(row, &frames);
+                }
+                continue;
+            }
+            let Some((base, buffer)) =
+                self.cleaner.buffer.clone().filter(|(base, buffer)| contains_row(*base, buffer, &row, self.geometry))
+            else {
+                return self.read_for_cleaner(&row, effects);
+            };
+            match read_row_frames(&row, (base, buffer), self.geometry, &mut frames_budget) {
+                Some(frames) => {
+                    self.cleaner.queue.pop();
+                    bytes_budget = bytes_budget.saturating_sub(bytes);
+                    self.move_row(row, &frames);
+                }
+                // The segment has been reused, or is corrupt.
+                None => return self.fetch_row_for_cleaner(row, effects),
+            }
+        }
+        self.cleaner.queue = Vec::new();
+        self.cleaner.buffer = None;
+    }
+
+    /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
+    /// nor any later one gets a table until then.
+    fn is_indexing_blocked_on_commit(&self) -> bool {
+        self.geometry.segment(self.applied_to()) < self.geometry.segment(self.applied_end)
+    }
+
+    /// Returns the cleaner's rate limit, which doubles each time the free space halves. With plenty of space, cleaning
+    /// must not affect append latency.
+    fn bytes_to_move_per_s(&self) -> u64 {
+        if self.is_space_low() {
+            return LOW_SPACE_BYTES_PER_S;
+        }
+        let free_mib = (self.space.free_bytes(self.writer.end()) >> 20).max(1);
+        (BYTES_PER_S * (self.half_capacity_bytes() >> 20) / free_mib).clamp(BYTES_PER_S, LOW_SPACE_BYTES_PER_S)
+    }
+
+    /// Returns half of the log's capacity.
+    pub(crate) const fn half_capacity_bytes(&self) -> u64 {
+        self.config.segments_max * self.geometry.segment_bytes / 2
+    }
+
+    /// Chooses the next victims from the result of a liveness scan.
+    pub(crate) fn choose_cleaner_victims(&mut self, live: &BTreeMap<SegmentNo, SegmentLiveness>) {
+        if self.config.has_tier {
+            // With a tier, uploaded segments are evicted instead. Other records must stay in their entries' segments,
+            // because upload progress is tracked by segment.
+            self.cleaner.corrupt.clear();
+            return;
+        }
+        let segment_bytes = self.geometry.segment_bytes;
+        let has_plenty = self.space.free_bytes(self.writer.end()) >= self.half_capacity_bytes();
+        let free_space = match self.is_space_low() {
+            true => FreeSpaceLevel::Low,
+            false if has_plenty => FreeSpaceLevel::Plenty,
+            false => FreeSpaceLevel::Moderate,
+        };
+        let rows_max = (self.config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
+        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max);
+    }
+
+    /// Returns the time at which to close the destination segment early.
+    ///
+    /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
+    /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
+    /// must free several victims.
+    fn close_segment_at_us(&self) -> Option<u64> {
+        let moved = self.cleaner.moved.get(&self.space.current()?)?;
+        if !self.cleaner.queue.is_empty() || self.cleaner.next_batch.after.is_some() || !self.space.has_ready() {
+            return None;
+        }
+        if self.is_indexing_blocked_on_commit() {
+            return None;
+        }
+        let free_bytes = self.space.free_bytes(self.writer.end());
+        if !self.has_space(free_bytes, WritePurpose::Data) {
+            return Some(self.next_idle_write_us());
+        }
+        let emptied = moved.sources.difference(&self.cleaner.stuck).count();
+        let repairs = !moved.sources.is_disjoint(&self.cleaner.corrupt);
+        let can_spare = self.has_space(free_bytes.saturating_sub(self.geometry.segment_bytes), WritePurpose::Data);
+        ((emptied >= SOURCES_MIN || repairs) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
+    }
+
+    /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect, and
+    /// nothing else is freeing space.
+    ///
+    /// The cleaner's reserve suffices for one run of the process. Relocations that a crash interrupts waste space,
+    /// however, and several crashes in a row can exhaust the reserve.
+    pub(crate) fn is_cleaner_stuck(&self) -> bool {
+        if self.cleaner.queue.is_empty() && self.cleaner.moved.is_empty() {
+            return false;
+        }
+        let free_bytes = self.space.free_bytes(self.writer.end());
+        let lacks_space = match self.cleaner.queue.last() {
+            Some(row) => !self.has_space(free_bytes.saturating_sub(row.frames_bytes.into()), WritePurpose::Cleaner),
+            None => !self.space.has_ready() && !self.has_space(free_bytes, WritePurpose::Data),
+        };
+        lacks_space && !self.is_reclaiming_space()
+    }
+
+    /// Returns true if the records of a row are still live.
+    fn is_row_live(&self, row: &Row) -> bool {
+        let stream_key = (row.key.group, row.key.stream);
+        let stream =
+            self.state.group_index(stream_key.0).and_then(|at| self.state.groups[at].applied.catalog.get(stream_key.1));
+        let retained_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
+        self.space.contains(SegmentNo(row.location.file.0))
+            && retained_from.is_some_and(|retained_from| row.end_seq_num > retained_from)
+    }
+
+    /// Skips the next row, which cannot be relocated, and excludes its segment from cleaning.
+    fn skip_unmovable_row(&mut self, row: &Row) {
+        self.cleaner.queue.pop();
+        self.cleaner.stuck.insert(SegmentNo(row.location.file.0));
+        self.stats.cleaner_failed_rows_total += 1;
+    }
+
+    fn move_row(&mut self, row: Row, frames: &[(FrameHeader, Bytes)]) {
+        let mut start = None;
+        let mut end = 0;
+        for (header, payload) in frames {
+            let put = self.writer.open().put_bytes(FrameHeader { kind: FrameKind::Moved, ..*header }, payload);
+            start.get_or_insert(put.offset);
+            end = put.offset + u32::try_from(put.header.frame_bytes()).expect("an extent is at most a few MiB");
+        }
+        let start = start.expect("a row has at least one frame");
+        let bytes = end - start;
+        self.work.add(frames.len() as u64 * STAGE_COST + bytes as u64 / COPIED_BYTES_PER_UNIT as u64);
+        self.cleaner.credit.0 -= i64::from(bytes);
+        self.stats.cleaner_moved_bytes_total += u64::from(bytes);
+        let place = FileOffset { offset: u64::from(start), ..row.location };
+        let frames_count = u32::try_from(frames.len()).expect("an extent's frame count fits in u32");
+        self.cleaner.open.push(Row { location: place, span_bytes: bytes, frames_bytes: bytes, frames_count, ..row });
+        self.cleaner.open_sources.insert(SegmentNo(row.location.file.0));
+    }
+
+    /// Assigns final positions to the moved frames in the open extent, which is being sealed at `lsn`.
+    pub(crate) fn assign_moved_frames(&mut self, now: Now, lsn: Lsn) {
+        self.cleaner.sealed_us = now.mono_us;
+        if self.cleaner.open.is_empty() {
+            return;
+        }
+        let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
+        let file = table::FileId(segment.0);
+        let rows = std::mem::take(&mut self.cleaner.open).into_iter();
+        let rows = rows.map(|row| Row { location: FileOffset { file, offset: offset + row.location.offset }, ..row });
+        let Self { cleaner, space, tables, .. } = self;
+        let moved = cleaner.moved.entry(segment).or_insert_with(|| {
+            space.retain(lsn);
+            tables.expect_rows(segment);
+            RelocatedRows { rows: Vec::new(), sources: BTreeSet::new(), retained_lsn: lsn }
+        });
+        moved.sources.append(&mut cleaner.open_sources);
+        cleaner.moved_us = now.mono_us;
+        let before = moved.rows.len();
+        moved.rows.extend(rows);
+        cleaner.moved_count += moved.rows.len() - before;
+    }
+
+    /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
+    /// were relocated.
+    pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
+        let Some(at) = self.state.group_index(group) else { return };
+        if let Some(stream) = self.state.groups[at].applied.catalog.get_mut(stream) {
+            stream.index.widen_cold(segment);
+        }
+    }
+
+    /// Fetches the next row from another replica, because it is corrupt locally.
+    fn fetch_row_for_cleaner(&mut self, row: Row, effects: &mut Effects) {
+        self.cleaner.is_reading = true;
+        self.cleaner.buffer = None;
+        self.fetch_row_from_peer(row, RowRewriter::Cleaner, effects);
+    }
+
+    fn read_for_cleaner(&mut self, row: &Row, effects: &mut Effects) {
+        let first = IndexEntry::from_row(row, self.geometry).lsn;
+        let segment = self.geometry.segment(first);
+        let base = Lsn(first.0 - first.0 % BLOCK_BYTES as u64);
+        // Read extra, so that nearby rows need no further read.
+        let wanted_bytes = (first.0 - base.0 + u64::from(row.span_bytes)).max(READ_BYTES);
+        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
+        self.last_read_id += 1;
+        let id = LogReadId(self.last_read_id);
+        self.reads.insert(id, ReadConsumer::Cleaner(base));
+        self.cleaner.is_reading = true;
+        self.stats.log_reads_total += 1;
+        let (offset, len) = (self.geometry.offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
+        effects.push(Effect::ReadLog { id, segment, offset, len });
+    }
+
+    /// Handles the completion of a log read for the cleaner.
+    pub(crate) fn on_cleaner_read(
+        &mut self,
+        now: Now,
+        base: Lsn,
+        result: Result<Bytes, ReadFailure>,
+        effects: &mut Effects,
+    ) {
+        self.cleaner.is_reading = false;
+        match result {
+            Ok(bytes) => self.cleaner.buffer = Some((base, bytes)),
+            Err(ReadFailure::Transient(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
+            Err(ReadFailure::Device(_)) => {
+                if let Some(row) = self.cleaner.queue.last().copied() {
+                    self.fetch_row_for_cleaner(row, effects);
+                }
+            }
+        }
+    }
+
+    /// Writes an extent of only moved frames if nothing else has been written for a while.
+    pub(crate) fn write_cleaner_extent(&mut self, now: Now, effects: &mut Effects) {
+        if self.next_move_us(now).is_none_or(|at| at > now.mono_us) {
+            return;
+        }
+        self.move_frames(now, effects);
+        let is_due = self.close_segment_at_us().is_some_and(|at| at <= now.mono_us) && self.writer.may_seal();
+        if is_due && self.writer.roll_segment(&mut self.space) {
+            self.seal(now, effects);
+        }
+    }
+
+    /// Returns the time at which an extent of only moved frames is due, unless another write comes first.
+    pub(crate) fn next_move_us(&self, now: Now) -> Option<u64> {
+        if self.is_draining {
+            return None;
+        }
+        if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.queue.is_empty()) {
+            return Some(retry_at_us);
+        }
+        if !self.writer.may_seal() {
+            // The completion of the extent in flight polls the cleaner again.
+            return None;
+        }
+        let moves_us = self.cleaner.is_ready(now).then(|| self.next_idle_write_us());
+        moves_us.into_iter().chain(self.close_segment_at_us()).min()
+    }
+
+    /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.
+    fn next_idle_write_us(&self) -> u64 {
+        let pause_us = if self.is_space_low() { LOW_SPACE_PAUSE_US } else { PAUSE_US };
+        (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + LOW_SPACE_PAUSE_US)
+    }
+}
+
+fn contains_row(base: Lsn, buffer: &Bytes, row: &Row, geometry: Geometry) -> bool {
+    let entry = IndexEntry::from_row(row, geometry);
+    entry.lsn >= base && entry.end().0 <= base.0 + buffer.len() as u64
+}
+
+/// The denominator of the live fractions below.
+const FRACTION_SCALE: u64 = 16;
+/// Once half of the log is used, segments with a live fraction below this are cleaned.
+const LIVE_MAX: u64 = 8;
+/// When space is low, segments with a live fraction below this are cleaned.
+const LOW_SPACE_LIVE_MAX: u64 = 12;
+/// The two thresholds above apply only while the overall live fraction is below this.
+const OVERALL_LIVE_MAX: u64 = 10;
+/// Segments with a live fraction below this are always cleaned.
+const ALWAYS_LIVE_MAX: u64 = 2;
+/// The maximum number of rows in one batch.
+const BATCH_ROWS_MAX: usize = 128 << 10;
+/// A full log needs two victims, so the first two may exceed the row limit by this factor, and may always have
+/// `PAIR_ROWS_MIN` rows.
+const PAIR_FACTOR: usize = 2;
+const PAIR_ROWS_MIN: usize = 2 * BATCH_ROWS_MAX;
+/// Relocated rows may use one part in this many of the index memory until they are in a table, but always
+/// `MOVED_ROWS_MIN` rows.
+const MOVED_MEMORY_DIVISOR: usize = 4;
+const MOVED_ROWS_MIN: usize = 256;
+/// The bytes relocated per extent. No further row is started beyond this.
+const BYTES_PER_EXTENT: usize = 64 << 10;
+/// The number of frames scanned per call, which the last row may exceed.
+const FRAMES_SCANNED_MAX: u32 = 2048;
+/// The cleaner's rate while half of the log is free. At this rate, reads and writes use 1% of a disk that syncs 400
+/// MiB/s. `LOW_SPACE_BYTES_PER_S` applies when space is low.
+const BYTES_PER_S: u64 = 2 << 20;
+const LOW_SPACE_BYTES_PER_S: u64 = 64 << 20;
+/// The rate limiter's maximum balance. `CREDIT_BYTES_MIN` is the balance needed to start a row.
+const CREDIT_BYTES_MAX: i64 = 256 << 10;
+const CREDIT_BYTES_MIN: i64 = 8 << 10;
+/// Rows that span more log than this are not relocated.
+const SPAN_BYTES_MAX: u32 = 4 << 20;
+/// The minimum size of a log read.
+const READ_BYTES: u64 = 256 << 10;
+/// The idle time after which a cleaner-only extent is written, so that occasional appends rarely wait behind one.
+const PAUSE_US: u64 = 50_000;
+const LOW_SPACE_PAUSE_US: u64 = 2_000;
+/// The number of victims that must become free to justify closing the destination segment early.
+const SOURCES_MIN: usize = 3;
+/// The time without relocations after which the destination segment may be closed early.
+const CLOSE_IDLE_US: u64 = 5_000_000;
+/// The delay after a failed read.
+const RETRY_US: u64 = 1_000_000;
+
+#[cfg(test)]
+#[path = "cleaner_tests.rs"]
+mod tests;

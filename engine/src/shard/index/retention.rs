@@ -1,0 +1,175 @@
+//! Age-based retention for records whose index entries are in tables.
+//!
+//! The expiry point of such a stream is found by searching the tables for its first unexpired row.
+
+use std::sync::Arc;
+
+use model::planted_bugs::Mutation;
+use model::{GroupId, StreamId};
+use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
+
+use crate::event::{Effects, Now};
+use crate::log::SegmentNo;
+use crate::shard::Shard;
+use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
+use crate::shard::read::ReadConsumer;
+use crate::shard::state::now_s;
+use crate::shard::timer::BackgroundTask;
+use crate::stream::state::Stream;
+
+/// A search for the first unexpired row of a stream.
+#[derive(Debug, Clone)]
+pub(crate) struct ExpirySearch {
+    pub(crate) stream_key: (GroupId, StreamId),
+    /// The value of [`crate::shard::tables::Tables::relocation_epoch`] when the search started.
+    pub(crate) relocation_epoch: u64,
+    /// The first sequence number indexed in memory when the search started. The search covers only the numbers below
+    /// it.
+    pub(crate) end_seq_num: u64,
+    /// The arrival time, in seconds, up to which records had expired when the search started.
+    pub(crate) cutoff_s: u32,
+    pub(crate) lookup: Lookup,
+}
+
+impl Shard {
+    /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
+    pub(crate) fn start_expiry_search(
+        &mut self,
+        now: Now,
+        stream_key: (GroupId, StreamId),
+        cutoff_s: u32,
+        effects: &mut Effects,
+    ) {
+        if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
+            return;
+        }
+        let group_index =
+            self.state.group_index(stream_key.0).expect("the due stream belongs to a group of this shard");
+        let stream = self.state.groups[group_index].applied.catalog.get(stream_key.1).expect("a due stream exists");
+        let Some(cold) = stream.index.cold() else { return };
+        if Mutation::ExpiredFromTier.is_on() && self.config.has_tier {
+            return;
+        }
+        let goal = SeekGoal::ArrivedAfter(cutoff_s);
+        let seek = Seek { group: stream_key.0, stream: stream_key.1, from_seq_num: stream.trim_point, goal };
+        let lookup = self.tables.lookup(seek, (cold.first, cold.last));
+        let end_seq_num = stream.index.first_hot(stream.tail.seq_num);
+        self.tables.expiries.insert(stream_key);
+        let relocation_epoch = self.tables.relocation_epoch();
+        self.advance_expiry_search(
+            now,
+            ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup },
+            None,
+            effects,
+        );
+    }
+
+    pub(crate) fn advance_expiry_search(
+        &mut self,
+        now: Now,
+        mut expiry: ExpirySearch,
+        fetched: Option<(BlockId, Block)>,
+        effects: &mut Effects,
+    ) {
+        // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
+        if expiry.relocation_epoch != self.tables.relocation_epoch() {
+            return self.abandon_expiry_search(expiry.stream_key);
+        }
+        let mut scan_budget = SCAN_BATCH_ROWS;
+        let Self { tables, space, .. } = self;
+        let blocks = |at| match &fetched {
+            Some((fetched_at, block)) if *fetched_at == at => Some(block.clone()),
+            Some(_) | None => tables.cache.get(at),
+        };
+        let keep = |row: &Row| space.is_local_or_evicted(SegmentNo(row.location.file.0));
+        match expiry.lookup.step(blocks, keep, &mut scan_budget) {
+            CursorStep::NeedBlock(at) => {
+                let offset = self.tables.offset(at).expect("a table is kept while it is being read");
+                self.read_table(
+                    ReadConsumer::Expiry(Box::new(expiry), at),
+                    (at.table, offset, TABLE_BLOCK_BYTES),
+                    effects,
+                );
+            }
+            CursorStep::Paused => self.advance_expiry_search(now, expiry, fetched, effects),
+            CursorStep::Found(row) => self.finish_expiry_search(now, &expiry, Some(&row)),
+            CursorStep::Done => self.finish_expiry_search(now, &expiry, None),
+        }
+    }
+
+    /// Abandons a search. It is retried at the stream's next deadline.
+    pub(crate) fn abandon_expiry_search(&mut self, stream_key: (GroupId, StreamId)) {
+        self.tables.expiries.remove(&stream_key);
+    }
+
+    /// Handles the result of a search. `row` is the first unexpired row, or `None` if all searched rows have expired.
+    fn finish_expiry_search(&mut self, now: Now, expiry: &ExpirySearch, row: Option<&Row>) {
+        let ExpirySearch { stream_key, end_seq_num, .. } = *expiry;
+        self.tables.expiries.remove(&stream_key);
+        let Some(group_index) = self.state.group_index(stream_key.0) else { return };
+        let Some(config) = self.state.groups[group_index].view(stream_key.1).map(|view| Arc::clone(view.config()))
+        else {
+            return;
+        };
+        let Some(stream) = self.state.groups[group_index].applied.catalog.get_mut(stream_key.1) else { return };
+        if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
+            // The retention period was extended during the search. Retry at the stream's next deadline.
+            return;
+        }
+        let first_hot = stream.index.first_hot(stream.tail.seq_num);
+        let up_to = match row {
+            Some(row) => {
+                stream.index.set_cold_arrival(row.arrived_s);
+                row.key.first_seq_num.min(first_hot)
+            }
+            // Entries flushed to tables since the search started were not examined.
+            None if first_hot != end_seq_num => end_seq_num,
+            None => stream.expired_up_to(&config, now_s(now)).min(stream.tail.seq_num),
+        };
+        self.background_tasks.push_back(BackgroundTask::Expire(group_index, stream_key.1, up_to));
+    }
+}
+
+/// The maximum number of concurrent expiry searches.
+const EXPIRIES_MAX: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use model::StreamId;
+    use model::config::{RetentionPolicy, StreamConfig};
+
+    use crate::event::{Op, StreamSpec};
+    use crate::shard::test_harness::{Rig, target};
+
+    #[test]
+    fn records_flushed_during_an_expiry_search_are_not_expired() {
+        let mut rig = Rig::new();
+        let config = StreamConfig { retention: Some(RetentionPolicy::AgeSecs(60)), ..StreamConfig::default() };
+        let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), cipher: None };
+        rig.request(Op::CreateStream { target: target("s"), spec, request_key: None });
+        rig.append("s", &[b"old"]);
+        // Without a younger record in the table, no search would be needed.
+        rig.advance_time(30_000);
+        rig.fill_segment();
+        rig.held_reads = Some(Vec::new());
+        rig.advance_time(40_000);
+        assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a table block was requested");
+        rig.append("s", &[b"young"]);
+        rig.fill_segment();
+        let (_, stream) = rig
+            .shard
+            .state
+            .groups
+            .iter()
+            .find_map(|g| {
+                let id: StreamId = g.applied.catalog.find(model::BasinId(1), &target("s").stream)?;
+                Some((id, g.applied.catalog.get(id)?))
+            })
+            .expect("the stream exists");
+        assert!(stream.index.entries().is_empty(), "all index entries were flushed");
+        rig.run_held_reads();
+        rig.advance_time(3_000);
+        let bodies: Vec<_> = rig.read_all("s", 1).into_iter().map(|(_, body)| body).collect();
+        assert_eq!(bodies, [b"young"]);
+    }
+}

@@ -1,0 +1,679 @@
+//! Index flush and compaction, as in an LSM tree.
+//!
+//! When the writer has left a segment and all of it is applied, its in-memory index entries are flushed to a sorted
+//! table. Tables are merged into larger ones, and a liveness scan counts their dead rows so that segments can be freed.
+//!
+//! ```text
+//! segment closed and applied -> rows, in batches -> Build -> List -> active -> entries evicted from memory
+//!                  eight tables of one level     -> Merge -> List -> active -> old tables removed
+//! ```
+//!
+//! One job runs at a time. Long work is split into batches, and the shard yields between them. See ADR 0010.
+
+mod liveness;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::planted_bugs::{Mutation, planted};
+use model::{GroupId, StreamId};
+use table::{Block, BlockCache, BlockId, FileId, Lookup, Manifest, ManifestEdit, Seek, Table, TableId, TableSet};
+
+use self::liveness::LivenessScan;
+use crate::event::{Effect, Effects, LogReadId, MergeJob, Now, TableDone, TableJob};
+use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::shard::Shard;
+use crate::shard::read::ReadConsumer;
+use crate::shard::step_budget::{FLUSH_COST, StepKind};
+use crate::stream::index::ENTRY_BYTES;
+
+/// The group and ID of a stream on this shard.
+type StreamKey = (GroupId, StreamId);
+
+/// The index tables of a shard and the state of their maintenance.
+#[derive(Debug)]
+pub(crate) struct Tables {
+    set: TableSet,
+    pub(crate) cache: BlockCache,
+    /// For each unflushed segment, the streams with index entries in it. A stream may be listed twice.
+    unflushed: BTreeMap<SegmentNo, StreamList>,
+    /// The last segment whose index entries are in tables.
+    indexed_through: SegmentNo,
+    job: TableJobState,
+    /// The earliest time for the next job after a failure.
+    retry_at_us: Option<u64>,
+    /// True if the last job failed for lack of file descriptors or memory.
+    is_resource_exhausted: bool,
+    /// True if there may be tables to merge or remove.
+    needs_maintenance: bool,
+    scan: Option<Box<LivenessScan>>,
+    /// The start and end time of the last liveness scan.
+    last_scan_us: (u64, u64),
+    /// The approximate metered bytes that have died since the last scan.
+    dead_bytes: u64,
+    /// The metered bytes that have died in the segment whose table is being built, and that the table may still have
+    /// rows for. 0 if no table is being built.
+    dead_during_build_bytes: u64,
+    /// The trimmed bytes that the last scan found to be in their grace period. They die without another trim.
+    grace_bytes: u64,
+    /// True if a read to find dead data failed for lack of file descriptors or memory, and no scan has completed since.
+    is_scan_blocked: bool,
+    is_pausing: bool,
+    /// The tables with an unreadable block. The liveness of their segments is unknown, so those are kept until the
+    /// tables can be read.
+    corrupt: BTreeSet<TableId>,
+    /// True if the next scan skips the corrupt tables, because the last scan failed on one.
+    skips_corrupt: bool,
+    /// The streams with an expiry search in progress.
+    pub(crate) expiries: BTreeSet<StreamKey>,
+    merges_total: u64,
+    relocation_epoch: u64,
+}
+
+/// A list of streams in insertion order. It is stored in chunks, because growing one long vector would copy it in a
+/// single step.
+#[derive(Debug, Default)]
+struct StreamList(Vec<Vec<StreamKey>>);
+
+impl StreamList {
+    fn push(&mut self, stream_key: StreamKey) {
+        match self.0.last_mut().filter(|chunk| chunk.len() < ROWS_MAX) {
+            Some(chunk) => chunk.push(stream_key),
+            None => self.0.push(vec![stream_key]),
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.0.last().map_or(0, |last| (self.0.len() - 1) * ROWS_MAX + last.len())
+    }
+
+    /// Returns the streams from position `at` on.
+    fn iter_from(&self, at: usize) -> impl Iterator<Item = &StreamKey> {
+        self.0.iter().skip(at / ROWS_MAX).flatten().skip(at % ROWS_MAX)
+    }
+}
+
+/// The table job in progress.
+#[derive(Debug)]
+enum TableJobState {
+    None,
+    /// A segment's rows are being sent to the index builder, from this position in its stream list.
+    Rows(SegmentNo, usize),
+    Building(SegmentNo),
+    /// A segment's entries are being evicted from memory, from this position in its stream list.
+    Evicting(SegmentNo, usize),
+    Merging(Vec<TableId>),
+    /// This table list waits until the log is durable past this LSN. See [`Shard::commit_table_list`].
+    AwaitingLog(Lsn, Box<NewList>),
+    /// This table list is being written.
+    WritingList(Box<NewList>),
+    Removing,
+    /// The index builder is discarding the rows of a failed build.
+    Discarding,
+}
+
+/// A new table list, with the table that it adds and the segment that was flushed, if any.
+type NewList = (Manifest, Option<Table>, Option<SegmentNo>);
+
+impl Tables {
+    pub(crate) fn new(set: TableSet, indexed_through: SegmentNo, cache_bytes_max: usize) -> Self {
+        let has_tables = !set.manifest().tables().is_empty();
+        Self {
+            set,
+            cache: BlockCache::new(cache_bytes_max),
+            unflushed: BTreeMap::new(),
+            indexed_through,
+            job: TableJobState::None,
+            retry_at_us: None,
+            is_resource_exhausted: false,
+            needs_maintenance: true,
+            scan: None,
+            last_scan_us: (0, 0),
+            // The dead bytes since the last scan are unknown after a restart.
+            dead_bytes: u64::from(has_tables),
+            dead_during_build_bytes: 0,
+            grace_bytes: 0,
+            is_scan_blocked: false,
+            is_pausing: false,
+            corrupt: BTreeSet::new(),
+            skips_corrupt: false,
+            expiries: BTreeSet::new(),
+            merges_total: 0,
+            relocation_epoch: 0,
+        }
+    }
+
+    /// Returns the last segment whose index entries are in tables.
+    pub(crate) const fn indexed_through(&self) -> SegmentNo {
+        self.indexed_through
+    }
+
+    /// Records that a stream has an index entry in this segment.
+    pub(crate) fn record_entry(&mut self, segment: SegmentNo, stream_key: StreamKey) {
+        self.unflushed.entry(segment).or_default().push(stream_key);
+    }
+
+    /// Returns true if any stream has an in-memory index entry in this segment.
+    pub(crate) fn has_unflushed_entries(&self, segment: SegmentNo) -> bool {
+        self.unflushed.get(&segment).is_some_and(|streams| streams.len() > 0)
+    }
+
+    /// Schedules a segment for flushing even if it has no index entries, for example because rows were relocated to it.
+    pub(crate) fn expect_rows(&mut self, segment: SegmentNo) {
+        self.unflushed.entry(segment).or_default();
+    }
+
+    /// Returns the number of times that relocated rows have superseded others. A search that started at a lower value
+    /// may find stale locations.
+    pub(crate) const fn relocation_epoch(&self) -> u64 {
+        self.relocation_epoch
+    }
+
+    /// Records the death of approximately this many metered bytes that are indexed in tables.
+    pub(crate) const fn record_dead(&mut self, metered_bytes: u64) {
+        self.dead_bytes = self.dead_bytes.saturating_add(metered_bytes);
+    }
+
+    /// Requests a liveness scan, because some segment's live data has not been counted.
+    fn request_scan(&mut self) {
+        self.dead_bytes = self.dead_bytes.max(1);
+    }
+
+    /// Records the removal of an in-memory index entry, which may also have a row in its segment's table. `is_pinned`
+    /// is true while that table is being built.
+    pub(crate) fn on_entry_released(&mut self, segment: SegmentNo, is_pinned: bool, metered_bytes: u32) {
+        if is_pinned {
+            self.dead_during_build_bytes += u64::from(metered_bytes);
+        } else if segment <= self.indexed_through {
+            self.record_dead(u64::from(metered_bytes));
+        }
+    }
+
+    /// Records that no trimmed rows are in their grace period any more.
+    pub(crate) fn on_grace_ended(&mut self) {
+        let grace_bytes = std::mem::take(&mut self.grace_bytes);
+        self.record_dead(grace_bytes);
+    }
+
+    /// Returns true if several closed segments are waiting to be flushed.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.unflushed.len() > UNFLUSHED_SEGMENTS_MAX
+    }
+
+    /// Returns true if a liveness scan for known dead data is running or about to start.
+    pub(crate) fn is_reclaiming(&self) -> bool {
+        // A count of one byte only means that the amount is unknown.
+        self.dead_bytes > 1
+            || self.dead_during_build_bytes > 0
+            || self.scan.as_ref().is_some_and(|scan| scan.dead_bytes > 1)
+    }
+
+    /// Returns true if segments stay in use because their tables cannot be built or read for lack of file descriptors
+    /// or memory.
+    pub(crate) fn is_resource_exhausted(&self) -> bool {
+        self.is_scan_blocked || (self.is_resource_exhausted && self.unflushed.len() > 1)
+    }
+
+    /// Records that a read to find dead data failed for lack of file descriptors or memory.
+    pub(crate) fn on_scan_blocked(&mut self) {
+        self.is_scan_blocked = true;
+        // Only a completed scan clears the flag, so request one.
+        self.request_scan();
+    }
+
+    /// Returns the IDs of the active tables.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = TableId> + '_ {
+        self.set.manifest().tables().iter().map(|table| table.id)
+    }
+
+    /// Returns the number of rows that the tables have for each segment.
+    pub(crate) fn tallies(&self) -> impl Iterator<Item = (SegmentNo, u64)> {
+        let tables = self.set.manifest().tables().iter().filter_map(|info| self.set.table(info.id));
+        tables.flat_map(|table| table.files()).map(|tally| (SegmentNo(tally.file.0), tally.rows_count))
+    }
+
+    /// Returns the bytes of memory used by the tables, excluding the block cache.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.set.memory_bytes()
+    }
+
+    pub(crate) fn tables_count(&self) -> usize {
+        self.set.manifest().tables().len()
+    }
+
+    /// Returns the number of active tables with an unreadable block.
+    pub(crate) fn corrupt_count(&self) -> usize {
+        self.ids().filter(|id| self.corrupt.contains(id)).count()
+    }
+
+    pub(crate) const fn merges_total(&self) -> u64 {
+        self.merges_total
+    }
+
+    pub(crate) const fn retry_at_us(&self) -> Option<u64> {
+        self.retry_at_us
+    }
+
+    /// Starts a search for a stream's rows in these segments.
+    pub(crate) fn lookup(&self, seek: Seek, (first, last): (SegmentNo, SegmentNo)) -> Lookup {
+        self.set.lookup(seek, FileId(first.0)..=FileId(last.0))
+    }
+
+    /// Verifies a fetched block and adds it to the cache.
+    pub(crate) fn verify_and_cache(&mut self, at: BlockId, bytes: &[u8]) -> Result<Block, String> {
+        let corrupt =
+            |problem: &dyn std::fmt::Display| format!("table {:016x}.tbl, block {}: {problem}", at.table.0, at.block);
+        let Some(table) = self.set.table(at.table) else { return Err(corrupt(&"the table no longer exists")) };
+        let block = table.block(at.block, bytes).map_err(|unreadable| corrupt(&unreadable))?;
+        self.cache.insert(at, block.clone());
+        Ok(block)
+    }
+
+    /// Returns the active tables that have rows for a segment.
+    pub(crate) fn tables_covering(&self, segment: SegmentNo) -> Vec<Arc<Table>> {
+        let file = FileId(segment.0);
+        let infos = self.set.manifest().tables().iter().filter(|info| info.files().contains(&file));
+        let tables = infos.filter_map(|info| self.set.table(info.id));
+        tables.filter(|table| table.files().iter().any(|tally| tally.file == file)).cloned().collect()
+    }
+
+    /// Returns a block's offset in its table file, or `None` if the table no longer exists.
+    pub(crate) fn offset(&self, at: BlockId) -> Option<u64> {
+        self.set.table(at.table).map(|table| table.offset(at.block))
+    }
+}
+
+impl Shard {
+    /// Starts any table job or liveness scan that is due. Cheap when there is none.
+    pub(crate) fn poll_tables(&mut self, now: Now, effects: &mut Effects) {
+        if !self.trim_grace.has_cold() {
+            self.tables.on_grace_ended();
+        }
+        if self.tables.retry_at_us.is_none_or(|at| at <= now.mono_us) {
+            self.tables.retry_at_us = None;
+            if matches!(self.tables.job, TableJobState::None) {
+                self.start_table_job(effects);
+            }
+        }
+        self.write_table_list_if_ready(effects);
+        if self.tables.scan.is_none() && self.is_liveness_scan_due(now) {
+            self.start_liveness_scan(now, effects);
+        }
+    }
+
+    /// Describes the shard's background work for the simulator's diagnostics.
+    #[must_use]
+    pub fn debug_state(&self) -> String {
+        let Tables { unflushed, indexed_through, job: work, retry_at_us, dead_bytes, last_scan_us, scan, .. } =
+            &self.tables;
+        let unflushed: Vec<_> = unflushed.iter().map(|(segment, streams)| (segment.0, streams.len())).collect();
+        let work = match work {
+            TableJobState::None => "idle",
+            TableJobState::Rows(..) | TableJobState::Building(_) => "building a table",
+            TableJobState::Evicting(..) => "evicting entries",
+            TableJobState::Merging(_) => "merging tables",
+            TableJobState::AwaitingLog(..) | TableJobState::WritingList(_) => "writing the table list",
+            TableJobState::Removing | TableJobState::Discarding => "cleaning up",
+        };
+        let is_scanning = scan.is_some();
+        format!(
+            "unflushed (segment, streams) {unflushed:?}, indexed through segment {}; {work}, retry at \
+             {retry_at_us:?}; {dead_bytes} B dead, last scan {last_scan_us:?}, scanning {is_scanning}; {}; {}; {}; \
+             {}",
+            indexed_through.0,
+            self.space.debug_state(),
+            self.cleaner.debug_state(),
+            self.peers.snapshots.debug_state(),
+            self.tier_debug_state(),
+        )
+    }
+
+    /// Returns the oldest unflushed segment, if it is completely applied and the log durably continues after it.
+    fn next_segment_to_flush(&self) -> Option<SegmentNo> {
+        let next = *self.tables.unflushed.first_key_value()?.0;
+        // A later extent must be durable. Otherwise the log could resume in this segment after a crash, and the table
+        // would miss the new entries.
+        let is_closed = planted!(self.geometry.end(next) < self.applied_to(), TableTooSoon => true);
+        (self.space.current() != Some(next) && is_closed).then_some(next)
+    }
+
+    /// Returns true if the next segment to flush has snapshot records that no checkpoint covers.
+    pub(crate) fn table_waits_for_checkpoint(&self) -> bool {
+        self.tables.unflushed.keys().next().is_some_and(|next| self.peers.snapshots.has_unsaved_records(*next))
+            && self.next_segment_to_flush().is_some()
+    }
+
+    fn start_table_job(&mut self, effects: &mut Effects) {
+        if let Some(segment) =
+            self.next_segment_to_flush().filter(|next| !self.peers.snapshots.has_unsaved_records(*next))
+        {
+            if !self.space.contains(segment) {
+                // All of its records are dead, and the segment has been recycled.
+                self.tables.unflushed.remove(&segment);
+                return;
+            }
+            self.space.pin(segment);
+            self.tables.job = TableJobState::Rows(segment, 0);
+            // The flush dominates the step's work, whichever event started it.
+            self.work.reclassify(StepKind::Tables);
+            return self.send_flush_rows(effects);
+        }
+        if !self.tables.needs_maintenance {
+            return;
+        }
+        let unused = self.tables.set.take_unused();
+        if !unused.is_empty() {
+            self.tables.job = TableJobState::Removing;
+            return effects.push(Effect::Table(TableJob::Remove(unused)));
+        }
+        if self.drop_empty_tables(effects) || self.begin_merge(effects) {
+            return;
+        }
+        self.tables.needs_maintenance = false;
+    }
+
+    /// Sends the next batch of a segment's rows to the index builder, or requests the table after the last batch.
+    fn send_flush_rows(&mut self, effects: &mut Effects) {
+        let TableJobState::Rows(segment, at) = self.tables.job else { unreachable!("no segment is being flushed") };
+        let streams = self.tables.unflushed.get(&segment);
+        let listed_count = streams.map_or(0, StreamList::len);
+        let moved = self.cleaner.moved_to(segment);
+        let all_count = listed_count + moved.len();
+        let mut rows = Vec::new();
+        let mut next = at;
+        for (group, id) in streams.into_iter().flat_map(|streams| streams.iter_from(at)) {
+            if rows.len() >= ROWS_MAX || next - at >= ROWS_MAX {
+                break;
+            }
+            next += 1;
+            let group_index = self.state.group_index(*group).expect("listed streams belong to a group of this shard");
+            if let Some(stream) = self.state.groups[group_index].applied.catalog.get(*id) {
+                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, self.geometry));
+            }
+        }
+        let moved_at = next.saturating_sub(listed_count);
+        if next >= listed_count {
+            let more = moved.get(moved_at..).unwrap_or(&[]).iter().take(ROWS_MAX.saturating_sub(rows.len()));
+            next += more.len();
+            rows.extend(more);
+        }
+        self.work.add((next - at) as u64 * FLUSH_COST + rows.len() as u64);
+        let moved_now: Vec<StreamKey> = moved
+            [moved_at.min(moved.len())..next.saturating_sub(listed_count).min(moved.len())]
+            .iter()
+            .map(|row| (row.key.group, row.key.stream))
+            .collect();
+        let is_last = next == all_count;
+        for stream_key in moved_now {
+            self.widen_cold(stream_key, segment);
+        }
+        if is_last && Mutation::TableOmitsLastRow.is_on() {
+            rows.pop();
+        }
+        if next > at {
+            self.tables.job = TableJobState::Rows(segment, next);
+            return effects.push(Effect::Table(TableJob::AddRows(rows)));
+        }
+        self.tables.job = TableJobState::Building(segment);
+        effects.push(Effect::Table(TableJob::Build(self.tables.set.manifest().next_id())));
+    }
+
+    pub(crate) fn on_table_done(&mut self, now: Now, done: TableDone, effects: &mut Effects) {
+        let built = match done {
+            TableDone::Done => None,
+            TableDone::Built(table) => table,
+        };
+        match std::mem::replace(&mut self.tables.job, TableJobState::None) {
+            TableJobState::Rows(segment, at) => {
+                self.tables.job = TableJobState::Rows(segment, at);
+                self.send_flush_rows(effects);
+            }
+            TableJobState::Building(segment) => match built {
+                Some(table) => self.commit_table_list(Some(table), Vec::new(), Some(segment), effects),
+                None => {
+                    self.tables.is_resource_exhausted = false;
+                    self.tables.dead_during_build_bytes = 0;
+                    self.space.unpin();
+                    self.evict_flushed_entries(segment, 0, effects);
+                }
+            },
+            // The inputs have no live rows, but recovery needs them until the next checkpoint is committed.
+            TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(&inputs) => {
+                self.tables.retry_at_us = Some(now.mono_us + NEEDED_RETRY_US);
+            }
+            TableJobState::Merging(inputs) => self.commit_table_list(built, inputs, None, effects),
+            TableJobState::WritingList(list) => {
+                let (manifest, table, segment) = *list;
+                self.install_table_list(manifest, table, segment, effects);
+            }
+            TableJobState::Removing => self.tables.is_resource_exhausted = false,
+            TableJobState::Discarding => {}
+            TableJobState::None | TableJobState::Evicting(..) | TableJobState::AwaitingLog(..) => {
+                unreachable!("a table job completed, but none was in progress")
+            }
+        }
+        self.retry_deferred(now, effects);
+    }
+
+    /// Handles a failed table job, which has no effect and is retried later.
+    ///
+    /// A table list whose write failed may nevertheless be on disk. The same list must be written successfully before
+    /// any other table job, or recovery could look for a table that was removed or replaced.
+    pub(crate) fn on_table_failed(&mut self, now: Now, is_resource_error: bool, effects: &mut Effects) {
+        self.tables.is_resource_exhausted = is_resource_error;
+        self.tables.retry_at_us = Some(now.mono_us + RETRY_US);
+        self.tables.needs_maintenance = true;
+        let failed = std::mem::replace(&mut self.tables.job, TableJobState::None);
+        if let TableJobState::WritingList(list) = failed {
+            self.tables.job = TableJobState::AwaitingLog(Lsn(0), list);
+            return;
+        }
+        self.tables.dead_during_build_bytes = 0;
+        self.space.unpin();
+        if matches!(failed, TableJobState::Merging(_)) {
+            // An input may be corrupt. A liveness scan will find out.
+            self.tables.request_scan();
+        }
+        if matches!(failed, TableJobState::Rows(..) | TableJobState::Building(_)) {
+            self.tables.job = TableJobState::Discarding;
+            effects.push(Effect::Table(TableJob::DiscardRows));
+        }
+    }
+
+    /// Writes a new table list, after first recording each group's applied index in the log.
+    ///
+    /// A table omits the rows that are already trimmed, so recovery must never see a group in an earlier state. That
+    /// could happen to a replica that relies on its peers for the commit index. A single node does the same, because it
+    /// may restart as part of a cluster.
+    fn commit_table_list(
+        &mut self,
+        table: Option<Table>,
+        remove: Vec<TableId>,
+        segment: Option<SegmentNo>,
+        effects: &mut Effects,
+    ) {
+        let add = table.iter().map(|table| *table.info()).collect();
+        let manifest = self.tables.set.manifest().with_edit(&ManifestEdit { add, remove });
+        let manifest = manifest.expect("tables are built in segment order and merged only from listed tables");
+        self.tables.job = TableJobState::AwaitingLog(self.writer.end(), Box::new((manifest, table, segment)));
+        (self.stage.records_applied, self.stage.must_seal) = (true, true);
+        self.write_table_list_if_ready(effects);
+    }
+
+    fn write_table_list_if_ready(&mut self, effects: &mut Effects) {
+        // A snapshot install may have purged a stream of the segment while its table was being built.
+        let is_saved = |list: &NewList| list.2.is_none_or(|segment| !self.peers.snapshots.has_unsaved_records(segment));
+        if matches!(&self.tables.job, TableJobState::AwaitingLog(from, list) if *from < self.applied_end && is_saved(list))
+            && self.tables.retry_at_us.is_none()
+            && let TableJobState::AwaitingLog(_, list) = std::mem::replace(&mut self.tables.job, TableJobState::None)
+        {
+            effects.push(Effect::Table(TableJob::ReplaceList(Bytes::from(list.0.encode()))));
+            self.tables.job = TableJobState::WritingList(list);
+        }
+    }
+
+    /// Activates a table list that has become durable.
+    fn install_table_list(
+        &mut self,
+        manifest: Manifest,
+        table: Option<Table>,
+        segment: Option<SegmentNo>,
+        effects: &mut Effects,
+    ) {
+        let tallies: Vec<_> = table.iter().flat_map(Table::files).map(|file| (file.file, file.rows_count)).collect();
+        self.tables.set.install(manifest, table).expect("the new table was just built");
+        self.tables.is_resource_exhausted = false;
+        self.tables.needs_maintenance = true;
+        match segment {
+            Some(segment) => {
+                for (file, rows_count) in tallies {
+                    self.space.set_rows(SegmentNo(file.0), rows_count);
+                }
+                self.space.unpin();
+                // Many of its rows may have died before the table was built.
+                self.tables.request_scan();
+                let dead_bytes = std::mem::take(&mut self.tables.dead_during_build_bytes);
+                self.tables.record_dead(dead_bytes);
+                if let Some(retained_lsn) = self.cleaner.release_relocated(segment) {
+                    self.space.release(retained_lsn);
+                    self.tables.relocation_epoch += 1;
+                    // Trigger a liveness scan, which will find the source segments empty.
+                    self.tables.record_dead(self.geometry.segment_bytes / 2);
+                }
+                self.evict_flushed_entries(segment, 0, effects);
+            }
+            None => self.tables.merges_total += 1,
+        }
+    }
+
+    /// Evicts a batch of a segment's index entries from memory, now that its table is active.
+    fn evict_flushed_entries(&mut self, segment: SegmentNo, at: usize, effects: &mut Effects) {
+        self.tables.indexed_through = segment;
+        self.tier.request_check();
+        let streams = self.tables.unflushed.remove(&segment).unwrap_or_default();
+        let mut next = at;
+        let mut evicted_count = 0;
+        for (group, id) in streams.iter_from(at).take(ROWS_MAX) {
+            next += 1;
+            let group_index = self.state.group_index(*group).expect("listed streams belong to a group of this shard");
+            let Some(stream) = self.state.groups[group_index].applied.catalog.get_mut(*id) else { continue };
+            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !self.config.voters.is_single_node()) {
+                scan.on_entries_flushed((*group, *id), stream.index.first_hot(stream.tail.seq_num));
+            }
+            for entry in stream.index.evict_through(segment, self.geometry) {
+                self.space.release(entry.lsn);
+                evicted_count += 1;
+            }
+        }
+        self.work.add((next - at) as u64 * FLUSH_COST + evicted_count as u64);
+        self.index_bytes -= evicted_count * ENTRY_BYTES;
+        if next < streams.len() {
+            self.tables.unflushed.insert(segment, streams);
+            self.tables.job = TableJobState::Evicting(segment, next);
+            self.yield_step(effects);
+        } else {
+            self.tables.job = TableJobState::None;
+        }
+    }
+
+    /// Returns true if one of these tables covers a segment that the active checkpoint lists.
+    fn are_needed_by_checkpoint(&self, tables: &[TableId]) -> bool {
+        let files = self.live_files();
+        let tables = tables.iter().filter_map(|id| self.tables.set.table(*id));
+        tables.flat_map(|table| table.files()).any(|tally| files.binary_search(&tally.file).is_ok())
+    }
+
+    /// Removes from the list all tables that cover no live segment. Returns true if there were any.
+    fn drop_empty_tables(&mut self, effects: &mut Effects) -> bool {
+        let files: Vec<FileId> = self.live_files();
+        let has_any = |range: std::ops::RangeInclusive<FileId>| {
+            let at = files.partition_point(|file| file < range.start());
+            files.get(at).is_some_and(|file| file <= range.end())
+        };
+        let empty: Vec<TableId> = self.tables.set.manifest().obsolete_tables(has_any).collect();
+        if empty.is_empty() {
+            return false;
+        }
+        self.commit_table_list(None, empty, None, effects);
+        true
+    }
+
+    /// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.
+    fn live_files(&self) -> Vec<FileId> {
+        self.space.files().into_iter().map(|segment| FileId(segment.0)).collect()
+    }
+
+    fn begin_merge(&mut self, effects: &mut Effects) -> bool {
+        let manifest = self.tables.set.manifest();
+        let files = self.live_files();
+        // Rewrite a table whose rows mostly refer to freed segments.
+        let mostly_dead = || {
+            manifest.tables().iter().filter(|info| !self.tables.corrupt.contains(&info.id)).find(|info| {
+                let table = self.tables.set.table(info.id).expect("listed tables are open");
+                let live = table.files().iter().filter(|tally| files.binary_search(&tally.file).is_ok());
+                let live: u64 = live.map(|tally| tally.rows_count).sum();
+                info.rows_count >= REWRITE_ROWS_MIN && live < info.rows_count / 2
+            })
+        };
+        let (inputs, level) = match manifest.next_merge(|table| self.tables.corrupt.contains(&table)) {
+            Some(plan) => (plan.inputs, plan.level),
+            None => match mostly_dead() {
+                Some(info) => (vec![info.id], info.level),
+                None => return false,
+            },
+        };
+        let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
+        let job = MergeJob { id: manifest.next_id(), level, inputs: inputs.iter().map(open).collect(), files };
+        effects.push(Effect::Table(TableJob::Merge(job)));
+        self.tables.job = TableJobState::Merging(inputs);
+        true
+    }
+
+    fn yield_step(&mut self, effects: &mut Effects) {
+        if !std::mem::replace(&mut self.tables.is_pausing, true) {
+            effects.push(Effect::Pause);
+        }
+    }
+
+    /// Continues batched work after the shard has yielded to other events.
+    pub(crate) fn on_resumed(&mut self, now: Now, effects: &mut Effects) {
+        self.tables.is_pausing = false;
+        if let TableJobState::Evicting(segment, at) = self.tables.job {
+            self.evict_flushed_entries(segment, at, effects);
+        }
+        if self.tables.scan.as_ref().is_some_and(|scan| !scan.is_waiting) {
+            self.advance_liveness_scan(now, effects);
+        }
+    }
+
+    /// Starts a read of table blocks.
+    pub(crate) fn read_table(
+        &mut self,
+        consumer: ReadConsumer,
+        (table, offset, len): (TableId, u64, u32),
+        effects: &mut Effects,
+    ) {
+        self.last_read_id += 1;
+        let id = LogReadId(self.last_read_id);
+        self.reads.insert(id, consumer);
+        self.stats.table_reads_total += 1;
+        effects.push(Effect::ReadTable { id, table, offset, len });
+    }
+}
+
+/// The size of a table block, the unit of table reads.
+pub(crate) const TABLE_BLOCK_BYTES: u32 = 4096;
+const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table::BLOCK_BYTES == BLOCK_BYTES);
+/// The number of rows in one batch, which takes a few hundred microseconds.
+const ROWS_MAX: usize = 1024;
+/// The number of rows that a scan visits in one batch.
+pub(crate) const SCAN_BATCH_ROWS: u32 = 2048;
+/// The delay after a failed table job.
+const RETRY_US: u64 = 1_000_000;
+/// The delay before retrying the removal of empty tables that the checkpoint still needs.
+const NEEDED_RETRY_US: u64 = 10_000_000;
+/// The normal maximum of unflushed segments: the one being written, the one being flushed, and one waiting.
+const UNFLUSHED_SEGMENTS_MAX: usize = 3;
+/// The minimum number of rows that makes a table worth rewriting.
+const REWRITE_ROWS_MIN: u64 = 1024;

@@ -1,0 +1,301 @@
+//! The liveness scan: one pass over the rows of all tables.
+//!
+//! The scan counts the live data in each segment and the stored bytes of each stream. It also collects the rows that
+//! the log cleaner wants to relocate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use model::planted_bugs::Mutation;
+use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
+
+use super::{RETRY_US, SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES, Tables};
+use crate::event::{Effects, Now, ReadFailure};
+use crate::log::{BLOCK_BYTES, SegmentNo};
+use crate::shard::Shard;
+use crate::shard::index::cleaner::{RelocationBatch, SegmentLiveness};
+use crate::shard::read::ReadConsumer;
+use crate::shard::write::append::full_threshold_bytes;
+
+/// A liveness scan in progress.
+#[derive(Debug)]
+pub(super) struct LivenessScan {
+    rows: MergingCursor,
+    /// The last segment that the scanned tables cover.
+    through: SegmentNo,
+    readahead: BTreeMap<BlockId, Block>,
+    current: Option<ScannedStream>,
+    live: BTreeMap<SegmentNo, SegmentLiveness>,
+    /// The corrupt tables that are skipped. `unknown` has their segments, because the tables may be replaced before the
+    /// scan ends.
+    skipped_tables: BTreeSet<TableId>,
+    unknown: BTreeSet<SegmentNo>,
+    /// The rows collected for the cleaner.
+    collected: RelocationBatch,
+    /// The [`ScannedStream::ceiling`] of streams whose entries were flushed to tables that this scan does not cover.
+    ceilings: BTreeMap<StreamKey, u64>,
+    /// The dead bytes that triggered this scan. See [`Tables::record_dead`].
+    pub(super) dead_bytes: u64,
+    /// See [`Tables::grace_bytes`].
+    grace_bytes: u64,
+    pub(super) is_waiting: bool,
+}
+
+/// The stream whose rows are being scanned.
+#[derive(Debug, Clone, Copy)]
+struct ScannedStream {
+    stream_key: StreamKey,
+    /// Rows that end at or below this sequence number are dead. `None` if the stream is deleted, so that all rows are
+    /// dead.
+    live_from: Option<u64>,
+    trim_point: u64,
+    /// Rows that start at or above this sequence number are not relocated. The replica has discarded their records and
+    /// receives them again with different boundaries, so a relocated row could supersede a longer row with the same
+    /// key.
+    ceiling: u64,
+    metered_bytes: u64,
+    /// The last segment with live rows of the stream.
+    last: SegmentNo,
+}
+
+impl LivenessScan {
+    /// Records that a stream's entries from `first_hot` on are being flushed to a table that this scan does not cover.
+    pub(super) fn on_entries_flushed(&mut self, stream_key: StreamKey, first_hot: u64) {
+        if self.collected.has_victims() && self.current.is_none_or(|current| current.stream_key < stream_key) {
+            self.ceilings.entry(stream_key).or_insert(first_hot);
+        }
+    }
+}
+
+impl Shard {
+    /// Returns true if a liveness scan is due, because enough data has died or the cleaner needs rows.
+    pub(super) fn is_liveness_scan_due(&self, now: Now) -> bool {
+        let dead_bytes = self.tables.dead_bytes;
+        let (began_us, ended_us) = self.tables.last_scan_us;
+        let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
+        // The pause between scans is proportional to their duration.
+        if (dead_bytes == 0 && !wants_rows) || now.mono_us < ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us) {
+            return false;
+        }
+        self.is_space_low()
+            || wants_rows
+            || dead_bytes >= self.geometry.segment_bytes / 2
+            || now.mono_us >= ended_us + SCAN_INTERVAL_US
+    }
+
+    /// Discards the rows collected for the cleaner after a stream was purged. The stream may return with different row
+    /// boundaries.
+    pub(crate) fn discard_collected_rows(&mut self, stream_key: StreamKey) {
+        self.cleaner.forget_stream(stream_key);
+        if let Some(scan) = &mut self.tables.scan {
+            scan.collected = RelocationBatch::default();
+        }
+    }
+
+    /// Returns true if the log is low on space.
+    pub(crate) fn is_space_low(&self) -> bool {
+        let segment_bytes = self.geometry.segment_bytes;
+        self.space.free_bytes(self.writer.end())
+            < full_threshold_bytes(segment_bytes) + LOW_SPACE_SEGMENTS * segment_bytes
+    }
+
+    pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
+        let dead_bytes = std::mem::take(&mut self.tables.dead_bytes);
+        self.tables.last_scan_us = (now.mono_us, now.mono_us);
+        let skips_corrupt = std::mem::take(&mut self.tables.skips_corrupt);
+        let skipped_tables = if skips_corrupt { self.tables.corrupt.clone() } else { BTreeSet::new() };
+        let corrupt_files =
+            skipped_tables.iter().filter_map(|id| self.tables.set.table(*id)).flat_map(|table| table.files());
+        let unknown = corrupt_files.map(|tally| SegmentNo(tally.file.0)).collect();
+        let tables = self.tables.set.manifest().tables().iter().filter(|info| !skipped_tables.contains(&info.id));
+        let open = tables.map(|info| self.tables.set.table(info.id).cloned().expect("listed tables are open"));
+        self.tables.scan = Some(Box::new(LivenessScan {
+            rows: MergingCursor::new(open),
+            through: self.tables.indexed_through,
+            readahead: BTreeMap::new(),
+            current: None,
+            live: BTreeMap::new(),
+            skipped_tables,
+            unknown,
+            collected: self.cleaner.next_batch().cloned().unwrap_or_default(),
+            ceilings: BTreeMap::new(),
+            dead_bytes,
+            grace_bytes: 0,
+            is_waiting: false,
+        }));
+        self.yield_step(effects);
+    }
+
+    pub(super) fn advance_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
+        let Some(mut scan) = self.tables.scan.take() else { return };
+        let mut scan_budget = SCAN_BATCH_ROWS;
+        self.work.add(u64::from(SCAN_BATCH_ROWS));
+        loop {
+            let LivenessScan { rows, readahead, .. } = &mut *scan;
+            match rows.step(|at| readahead.get(&at).cloned(), |_| true, &mut scan_budget) {
+                CursorStep::Found(row) => self.scan_row(&mut scan, &row),
+                CursorStep::Done => {
+                    self.finish_scanned_stream(&mut scan);
+                    return self.finish_liveness_scan(now, *scan);
+                }
+                CursorStep::Paused => {
+                    self.tables.scan = Some(scan);
+                    return self.yield_step(effects);
+                }
+                CursorStep::NeedBlock(at) => {
+                    let table = self.tables.set.table(at.table).expect("a table is kept while it is being read");
+                    let blocks = (table.info().blocks_count - at.block).min(READAHEAD_BLOCKS);
+                    let offset = table.offset(at.block);
+                    scan.readahead.retain(|other, _| other.table != at.table);
+                    scan.is_waiting = true;
+                    self.tables.scan = Some(scan);
+                    let bytes = blocks * TABLE_BLOCK_BYTES;
+                    return self.read_table(ReadConsumer::LivenessScan(at), (at.table, offset, bytes), effects);
+                }
+            }
+        }
+    }
+
+    fn scan_row(&mut self, scan: &mut LivenessScan, row: &Row) {
+        let stream_key = (row.key.group, row.key.stream);
+        if scan.current.is_none_or(|current| current.stream_key != stream_key) {
+            self.finish_scanned_stream(scan);
+            let group = self.state.group_index(stream_key.0);
+            let stream = group.and_then(|at| self.state.groups[at].applied.catalog.get(stream_key.1));
+            let trim_point = stream.map_or(0, |stream| stream.trim_point);
+            let live_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
+            let first_hot = stream.map_or(0, |stream| stream.index.first_hot(stream.tail.seq_num));
+            let ceiling = if self.config.voters.is_single_node() {
+                u64::MAX
+            } else {
+                scan.ceilings.remove(&stream_key).unwrap_or(first_hot)
+            };
+            scan.current = Some(ScannedStream {
+                stream_key,
+                live_from,
+                trim_point,
+                ceiling,
+                metered_bytes: 0,
+                last: SegmentNo(0),
+            });
+        }
+        let Some(current) = &mut scan.current else { return };
+        let segment = SegmentNo(row.location.file.0);
+        let is_live = current.live_from.is_some_and(|live_from| row.end_seq_num > live_from)
+            && self.space.is_local_or_evicted(segment);
+        if is_live && (!Mutation::LivenessScanMissesRow.is_on() || scan.live.contains_key(&segment)) {
+            let live = scan.live.entry(segment).or_default();
+            live.rows_count += 1;
+            live.bytes += u64::from(row.frames_bytes);
+            if row.key.first_seq_num < current.ceiling {
+                scan.collected.offer_row(row);
+            } else {
+                live.is_pinned = true;
+            }
+        }
+        if is_live {
+            current.last = current.last.max(segment);
+        }
+        if is_live && row.end_seq_num > current.trim_point {
+            current.metered_bytes += u64::from(row.metered_bytes);
+        } else if is_live && self.trim_grace.has_cold() {
+            scan.grace_bytes += u64::from(row.metered_bytes);
+        }
+    }
+
+    /// Finishes the current stream after all of its rows were scanned.
+    fn finish_scanned_stream(&mut self, scan: &mut LivenessScan) {
+        let Some(ScannedStream { stream_key, metered_bytes, last, .. }) = scan.current.take() else { return };
+        let Some(group) = self.state.group_index(stream_key.0) else { return };
+        let catalog = &mut self.state.groups[group].applied.catalog;
+        let Some(stream) = catalog.get_mut(stream_key.1) else { return };
+        // A checkpoint older than a table does not know about the rows relocated to that table's segment.
+        if !Mutation::RelocatedFramesNotSearched.is_on() {
+            stream.index.widen_cold(last);
+        }
+        // Recount only if the scanned tables cover all of the stream's flushed entries.
+        if scan.skipped_tables.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= scan.through) {
+            let basin = stream.basin;
+            let removed_bytes = stream.index.recount_cold(metered_bytes);
+            catalog.usage.subtract(basin, removed_bytes);
+        }
+    }
+
+    fn finish_liveness_scan(&mut self, now: Now, mut scan: LivenessScan) {
+        scan.live.retain(|segment, _| !scan.unknown.contains(segment));
+        for segment in self.space.files().into_iter().take_while(|segment| *segment <= scan.through) {
+            if !scan.unknown.contains(&segment) {
+                self.space.set_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
+            }
+        }
+        if scan.collected.is_empty() {
+            self.choose_cleaner_victims(&scan.live);
+        } else {
+            self.cleaner.enqueue_batch(scan.collected);
+        }
+        if !scan.skipped_tables.is_empty() {
+            // The skipped tables may be readable next time.
+            self.tables.request_scan();
+        }
+        self.tables.corrupt = scan.skipped_tables;
+        self.tables.last_scan_us.1 = now.mono_us;
+        self.tables.is_scan_blocked = false;
+        self.tables.grace_bytes = scan.grace_bytes;
+        self.tables.needs_maintenance = true;
+    }
+
+    /// Handles a completed read of table blocks for the scan.
+    pub(crate) fn on_scan_blocks_read(
+        &mut self,
+        now: Now,
+        first: BlockId,
+        result: Result<Bytes, ReadFailure>,
+        effects: &mut Effects,
+    ) {
+        let Some(scan) = &mut self.tables.scan else { return };
+        scan.is_waiting = false;
+        let dead_bytes = scan.dead_bytes;
+        let table = self.tables.set.table(first.table);
+        let is_resource_error = matches!(result, Err(ReadFailure::Transient(_)));
+        let mut blocks = Vec::new();
+        if let (Ok(bytes), Some(table)) = (result, table) {
+            for (number, bytes) in (first.block..).zip(bytes.chunks(BLOCK_BYTES)) {
+                let Ok(block) = table.block(number, bytes) else { break };
+                blocks.push((BlockId { table: first.table, block: number }, block));
+            }
+        }
+        if blocks.is_empty() {
+            // Abandon the scan and retry later.
+            self.tables.scan = None;
+            self.tables.last_scan_us = (now.mono_us + RETRY_US, now.mono_us + RETRY_US);
+            self.tables.record_dead(dead_bytes);
+            self.tables.request_scan();
+            if !is_resource_error {
+                self.tables.corrupt.insert(first.table);
+                self.tables.skips_corrupt = true;
+            }
+            return;
+        }
+        scan.readahead.extend(blocks);
+        self.advance_liveness_scan(now, effects);
+    }
+
+    /// Returns the time of the next scan, if one is only waiting for its pause to end.
+    pub(crate) fn next_liveness_scan_us(&self) -> Option<u64> {
+        let Tables { scan, dead_bytes, last_scan_us, .. } = &self.tables;
+        let (began_us, ended_us) = *last_scan_us;
+        let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
+        let pause_us = if wants_rows { SCAN_PAUSE_FACTOR * (ended_us - began_us) } else { SCAN_INTERVAL_US };
+        (scan.is_none() && (*dead_bytes > 0 || wants_rows)).then_some(ended_us + pause_us)
+    }
+}
+
+/// The number of blocks of one table that a scan reads at once.
+const READAHEAD_BLOCKS: u32 = 16;
+/// Space is low when fewer than this many segments remain before appends are rejected. Any dead data then triggers a
+/// scan, because the scan and the following checkpoint take a while.
+const LOW_SPACE_SEGMENTS: u64 = 3;
+/// The pause after a scan, as a multiple of its duration.
+const SCAN_PAUSE_FACTOR: u64 = 4;
+/// The maximum interval between scans while there is dead data.
+const SCAN_INTERVAL_US: u64 = 120_000_000;

@@ -1,0 +1,217 @@
+//! Disk pressure in a cluster: keeps enough space on a quorum to commit the entries that free space.
+//!
+//! The replicas' logs fill at different rates, because each wastes different amounts. Space is freed only by an entry,
+//! such as a trim or a chunk upload, which must follow all the entries that consumed it. Therefore:
+//!
+//! - A follower reports its disk pressure in every response to its leader.
+//! - A leader rejects writes that no quorum has space for, which leaves space for the trim.
+//! - A follower keeps the last of its log for votes. It accepts frames there only if no quorum can commit them without
+//!   it.
+//! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
+//!
+//! See ADR 0027, which also lists the cases in which this is not enough.
+
+use std::collections::BTreeMap;
+
+use model::planted_bugs::planted;
+use replication::{Message, MessageKind, ReplicaId};
+
+use crate::event::Now;
+use crate::shard::Shard;
+use crate::shard::raft::leader_transfer::LAG_MAX;
+use crate::shard::state::group::Group;
+use crate::shard::write::append::WritePurpose;
+
+/// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
+/// [`Message::commit_term`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DiskPressure {
+    #[default]
+    None = 0,
+    /// No space for `WritePurpose::Data`.
+    Data = 1,
+    /// No space for `WritePurpose::Control`.
+    Changes = 2,
+    /// No space for `WritePurpose::Replicated`.
+    Frames = 3,
+}
+
+/// A leader's view of its followers' disk pressure.
+#[derive(Debug, Default)]
+pub(crate) struct DiskPressureTracker {
+    /// The pressure that each follower has reported and the time of the change, by group index and follower. Omits
+    /// followers without pressure.
+    reported: BTreeMap<(usize, ReplicaId), (DiskPressure, u64)>,
+    /// For the same groups, the time since which each lagging replica has been far behind.
+    lagging: BTreeMap<(usize, ReplicaId), u64>,
+    /// The highest quorum pressure among the groups that this node leads.
+    quorum_pressure: DiskPressure,
+}
+
+impl DiskPressureTracker {
+    /// Returns true if a quorum has space for this kind of write.
+    pub(crate) fn allows(&self, purpose: WritePurpose) -> bool {
+        match purpose {
+            WritePurpose::Data => self.quorum_pressure < DiskPressure::Data,
+            WritePurpose::Control => self.quorum_pressure < DiskPressure::Changes,
+            WritePurpose::Replicated | WritePurpose::QuorumCritical | WritePurpose::Cleaner | WritePurpose::Reclaim => {
+                true
+            }
+        }
+    }
+
+    fn pressure_of(&self, group: usize, replica: ReplicaId) -> DiskPressure {
+        self.reported.get(&(group, replica)).map_or(DiskPressure::None, |(pressure, _)| *pressure)
+    }
+}
+
+impl Shard {
+    /// Returns true if the log can accept replicated frames after `waiting_bytes` of queued ones.
+    pub(crate) fn has_space_to_replicate(&self, waiting_bytes: u64) -> bool {
+        let free_bytes = self.space.free_bytes(self.writer.end()).saturating_sub(waiting_bytes);
+        planted!(self.has_log_space(free_bytes, WritePurpose::Replicated), FollowerFillsLog => true)
+    }
+
+    fn has_space_for_quorum(&self, waiting_bytes: u64) -> bool {
+        let free_bytes = self.space.free_bytes(self.writer.end()) + self.space.uncreated_spare_bytes();
+        self.has_log_space(free_bytes.saturating_sub(waiting_bytes), WritePurpose::QuorumCritical)
+    }
+
+    /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
+    pub(crate) fn truncate_to_free_space(&self, message: &mut Message) {
+        let mut waiting_bytes = self.peers.persist_queue_bytes;
+        let is_needed = message.commit_term == QUORUM_CRITICAL;
+        let taken = message.entries.iter().take_while(|head| {
+            let Some(descriptor) = head.descriptor else { return true };
+            let fits =
+                self.has_space_to_replicate(waiting_bytes) || (is_needed && self.has_space_for_quorum(waiting_bytes));
+            waiting_bytes += u64::from(descriptor.frames_bytes);
+            fits
+        });
+        message.entries.truncate(taken.count());
+    }
+
+    /// Adjusts an outgoing message for disk pressure. A response carries this node's pressure, and a follower without
+    /// space receives no frames. Returns `None` if nothing is left to send.
+    pub(crate) fn adjust_for_disk_pressure(
+        &self,
+        now: Now,
+        group: usize,
+        to: ReplicaId,
+        mut message: Message,
+    ) -> Option<Message> {
+        if is_response(&message) {
+            message.commit_term = self.local_disk_pressure() as u64;
+        } else if self.peers.disk_pressure.pressure_of(group, to) == DiskPressure::Frames
+            && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
+        {
+            // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
+            // any amount.
+            if message.index >= self.state.groups[group].committed
+                && self.quorum_disk_pressure(now, group) == DiskPressure::Frames
+            {
+                return Some(Message { commit_term: QUORUM_CRITICAL, ..message });
+            }
+            message.entries.truncate(first);
+            return (first > 0).then_some(message);
+        }
+        Some(message)
+    }
+
+    fn local_disk_pressure(&self) -> DiskPressure {
+        let free_bytes = self.space.free_bytes(self.writer.end()).saturating_sub(self.peers.persist_queue_bytes);
+        if !self.has_space_to_replicate(self.peers.persist_queue_bytes) {
+            DiskPressure::Frames
+        } else if !self.has_log_space(free_bytes, WritePurpose::Control) {
+            DiskPressure::Changes
+        } else if !self.has_log_space(free_bytes, WritePurpose::Data) || self.peers.snapshots.is_out_of_space() {
+            DiskPressure::Data
+        } else {
+            DiskPressure::None
+        }
+    }
+
+    /// Records the disk pressure that a follower's response reports.
+    pub(crate) fn record_peer_pressure(&mut self, now: Now, group: usize, from: ReplicaId, message: &Message) {
+        let pressure = match message.commit_term {
+            0 => DiskPressure::None,
+            1 => DiskPressure::Data,
+            2 => DiskPressure::Changes,
+            _ => DiskPressure::Frames,
+        };
+        if is_response(message) && pressure != self.peers.disk_pressure.pressure_of(group, from) {
+            self.peers.disk_pressure.reported.insert((group, from), (pressure, now.mono_us));
+            self.update_quorum_pressure(now);
+        }
+    }
+
+    /// Switches followers that have had no space for a while to a snapshot.
+    pub(crate) fn poll_disk_pressure(&mut self, now: Now) {
+        self.update_quorum_pressure(now);
+        for ((group, from), (pressure, since_us)) in &self.peers.disk_pressure.reported {
+            if *pressure == DiskPressure::Frames && now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
+                self.state.groups[*group].replica.force_snapshot(*from);
+            }
+        }
+    }
+
+    /// Recomputes the quorum pressure of the groups that this node leads.
+    fn update_quorum_pressure(&mut self, now: Now) {
+        let Self { peers, state, config, .. } = self;
+        peers.disk_pressure.reported.retain(|(group, from), (pressure, _)| {
+            *pressure != DiskPressure::None
+                && state.groups[*group].replica.is_leader()
+                && config.voters.members.contains(from)
+        });
+        let DiskPressureTracker { reported, lagging, .. } = &mut peers.disk_pressure;
+        let replicas = reported.keys().flat_map(|(group, _)| config.voters.voter_ids().map(|id| (*group, id)));
+        let now_lagging = replicas.filter(|(group, id)| is_lagging(now, &state.groups[*group], *id));
+        *lagging = now_lagging.map(|key| (key, lagging.get(&key).copied().unwrap_or(now.mono_us))).collect();
+        let of_groups =
+            self.peers.disk_pressure.reported.keys().map(|(group, _)| self.quorum_disk_pressure(now, *group));
+        self.peers.disk_pressure.quorum_pressure = of_groups.max().unwrap_or_default();
+    }
+
+    /// Returns the lowest pressure at which a quorum can still write.
+    ///
+    /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
+    /// therefore counts as the highest pressure that any replica has reported.
+    fn quorum_disk_pressure(&self, now: Now, group: usize) -> DiskPressure {
+        let (voters, lagging) = (&self.config.voters, &self.peers.disk_pressure.lagging);
+        let is_responsive = |id: &ReplicaId| self.peers.health.links.is_responsive(now.mono_us, *id);
+        let reported = |id| self.peers.disk_pressure.pressure_of(group, id);
+        let worst = voters.voter_ids().map(reported).max().unwrap_or_default();
+        // Writes accepted during the grace period add up over successive leaders, so there is none once the reserve for
+        // trims is in use.
+        let grace_us = if worst == DiskPressure::Changes { 0 } else { LAG_GRACE_US };
+        let keeps_up = |id| {
+            is_responsive(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + grace_us)
+        };
+        let effective = |id| if id == voters.local_id || keeps_up(id) { reported(id) } else { worst };
+        let mut all: Vec<_> = voters.voter_ids().map(effective).collect();
+        all.sort_unstable();
+        all[all.len() / 2]
+    }
+}
+
+/// Returns true if a replica lacks many entries or an old one. A replica that is installing a snapshot accepts no
+/// entries, however much space it has.
+fn is_lagging(now: Now, Group { replica, log, .. }: &Group, id: ReplicaId) -> bool {
+    replica.lag(id).is_some_and(|lag| {
+        let since_us = log.submitted_us(replica.last_index() + 1 - lag);
+        lag > LAG_MAX || since_us.is_some_and(|since_us| now.mono_us >= since_us + STALE_ENTRY_US)
+    })
+}
+
+const fn is_response(message: &Message) -> bool {
+    matches!(message.kind, MessageKind::AppendEntriesResponse | MessageKind::HeartbeatResponse)
+}
+
+/// The value of [`Message::commit_term`] that marks a message's entries as `WritePurpose::QuorumCritical`.
+const QUORUM_CRITICAL: u64 = 1;
+/// The age at which an unacknowledged entry no longer counts as in flight.
+const STALE_ENTRY_US: u64 = 1_000_000;
+/// The time without space after which a follower is sent a snapshot. A shorter shortage may resolve itself.
+const SNAPSHOT_AFTER_US: u64 = 2_000_000;
+/// The grace period for lagging replicas. To a new leader, every follower appears far behind until it responds.
+const LAG_GRACE_US: u64 = 300_000;

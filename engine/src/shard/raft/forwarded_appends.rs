@@ -1,0 +1,197 @@
+//! Resolves the outcome of a forwarded append whose leader has become unreachable.
+//!
+//! This node has a replica of the group's log, so it can find the outcome there. A leader accepts a forwarded append
+//! only if it was addressed to that leader's term, and logs the append's origin right after it. Once an entry of a
+//! later term is applied here, every entry of the earlier term that will ever commit has been applied. An append that
+//! has not appeared by then never took effect.
+//!
+//! See ADR 0025.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use model::Unavailable;
+use model::planted_bugs::planted;
+
+use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
+use crate::shard::Shard;
+use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
+use crate::shard::raft::replicate::not_leader_reply;
+use crate::shard::state::group::{Group, LogEntry};
+use crate::shard::write::stage::StagedOp;
+
+/// The outcomes of appends that a shard knows or is waiting for.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardedAppends {
+    outcomes: OutcomeCache,
+    /// Queries whose outcome is not known yet, by group index and origin number.
+    queries: BTreeMap<(usize, u64), OutcomeQuery>,
+    /// For each group, the applied term at which its queries were last examined.
+    checked_terms: BTreeMap<usize, u64>,
+    /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
+    /// another node, which may become the next leader.
+    overwritten: Vec<OverwrittenRequest>,
+}
+
+#[derive(Debug)]
+struct OverwrittenRequest {
+    group: usize,
+    index: u64,
+    term: u64,
+    to: ReplyTo,
+    /// The deadline, which is set by the first poll.
+    until_us: Option<u64>,
+}
+
+#[derive(Debug)]
+struct OutcomeQuery {
+    term: u64,
+    to: ReplyTo,
+    requested_us: u64,
+    until_us: u64,
+}
+
+impl ForwardedAppends {
+    /// Returns true if any request is waiting for an outcome.
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.queries.is_empty() || !self.overwritten.is_empty()
+    }
+
+    pub(crate) fn record_overwritten(&mut self, group: usize, entries: impl IntoIterator<Item = LogEntry>) {
+        for LogEntry { index, term, ops, .. } in entries {
+            let requesters = ops.into_iter().filter_map(StagedOp::into_requester);
+            self.overwritten.extend(requesters.map(|to| OverwrittenRequest { group, index, term, to, until_us: None }));
+        }
+    }
+
+    /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
+    /// earlier term can follow it.
+    pub(crate) fn on_entry_applied(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
+        let is_settled = |request: &mut OverwrittenRequest| {
+            request.group == group && (request.index == index || request.term < term)
+        };
+        for request in self.overwritten.extract_if(.., is_settled) {
+            effects.reply(request.to, if request.term == term { outcome_unknown() } else { not_leader_reply() });
+        }
+    }
+}
+
+impl Shard {
+    /// Replies with the outcome of a forwarded append as soon as it is certain.
+    pub(crate) fn resolve_forwarded_append(
+        &mut self,
+        now: Now,
+        to: ReplyTo,
+        (origin, requested_us): (Origin, u64),
+        effects: &mut Effects,
+    ) {
+        let forwarded = &mut self.peers.forwarded;
+        if let Some(outcome) = forwarded.outcomes.get(origin.number) {
+            return effects.reply(to, outcome_reply(*outcome, requested_us));
+        }
+        let Some(group) =
+            self.state.group_index(origin.group).filter(|at| forwarded.outcomes.is_complete_since(*at, requested_us))
+        else {
+            return effects.reply(to, outcome_unknown());
+        };
+        let applied_term = self.state.groups[group].applied_term;
+        if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
+            return effects.reply(to, not_leader_reply());
+        }
+        let until_us = now.mono_us + QUERY_TIMEOUT_US;
+        forwarded
+            .queries
+            .insert((group, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
+    }
+
+    /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
+    /// enough to acknowledge it.
+    pub(crate) fn on_forwarded_append_applied(
+        &mut self,
+        now: Now,
+        (at, number): (usize, u64),
+        appended: Option<Appended>,
+        effects: &mut Effects,
+    ) {
+        let forwarded = &mut self.peers.forwarded;
+        if let Some(query) = forwarded.queries.remove(&(at, number)) {
+            return effects.reply(query.to, outcome_reply(appended, query.requested_us));
+        }
+        forwarded.outcomes.insert(now.mono_us, at, number, appended);
+    }
+
+    /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
+    /// never will be.
+    pub(crate) fn fail_stale_outcome_queries(&mut self, at: usize, effects: &mut Effects) {
+        let applied_term = self.state.groups[at].applied_term;
+        // Only a new term resolves anything. This check avoids scanning all queries on every message.
+        if self.peers.forwarded.checked_terms.insert(at, applied_term) == Some(applied_term) {
+            return;
+        }
+        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, query| query.term < applied_term) {
+            effects.reply(query.to, not_leader_reply());
+        }
+    }
+
+    /// Fails a group's queries with "outcome unknown", because a snapshot has replaced the entries that might contain
+    /// the appends.
+    pub(crate) fn abandon_outcome_queries(&mut self, now: Now, at: usize, effects: &mut Effects) {
+        self.peers.forwarded.outcomes.mark_gap(now.mono_us, at);
+        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, _| true) {
+            effects.reply(query.to, outcome_unknown());
+        }
+        for request in self.peers.forwarded.overwritten.extract_if(.., |request| request.group == at) {
+            effects.reply(request.to, outcome_unknown());
+        }
+    }
+
+    /// Fails requests whose deadline has passed.
+    pub(crate) fn poll_forwarded_appends(&mut self, now: Now, effects: &mut Effects) {
+        for (_, query) in self.peers.forwarded.queries.extract_if(.., |_, query| query.until_us <= now.mono_us) {
+            effects.reply(query.to, outcome_unknown());
+        }
+        let is_late = |request: &mut OverwrittenRequest| {
+            *request.until_us.get_or_insert(now.mono_us + QUERY_TIMEOUT_US) <= now.mono_us
+        };
+        for request in self.peers.forwarded.overwritten.extract_if(.., is_late) {
+            effects.reply(request.to, outcome_unknown());
+        }
+        self.state.groups.iter_mut().for_each(|group| time_out_uncommitted(now, group, effects));
+    }
+}
+
+/// Times out requests whose entries no quorum accepts, because most nodes are down or out of space. The entries stay in
+/// the log and may still commit.
+fn time_out_uncommitted(now: Now, Group { log, leader_state: lead, committed, .. }: &mut Group, effects: &mut Effects) {
+    for entry in
+        log.uncommitted_mut(*committed).take_while(|entry| entry.submitted_us + UNCOMMITTED_TIMEOUT_US <= now.mono_us)
+    {
+        let held = lead.as_mut().and_then(|lead| lead.held_replies.remove(&entry.index));
+        let requesters = entry.ops.iter_mut().filter_map(StagedOp::take_requester);
+        requesters
+            .chain(held.into_iter().flatten().map(|(to, _)| to))
+            .for_each(|to| effects.reply(to, outcome_unknown()));
+    }
+}
+
+fn of_group(at: usize) -> RangeInclusive<(usize, u64)> {
+    (at, 0)..=(at, u64::MAX)
+}
+
+fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {
+    outcome.map_or_else(outcome_unknown, |appended| {
+        Reply::Appended(Appended { times: AppendTimes { arrived_us, ..appended.times }, ..appended })
+    })
+}
+
+/// Returns the reply for a request that may or may not have taken effect.
+pub(crate) fn outcome_unknown() -> Reply {
+    Reply::Failed(Unavailable::LeaderUnreachable.into())
+}
+
+/// Memory of the outcome cache when it is full, in bytes.
+pub(crate) const OUTCOME_CACHE_BYTES: usize = OUTCOMES_MAX * 192;
+/// The maximum wait for an outcome. An election takes about half a second.
+const QUERY_TIMEOUT_US: u64 = 3_000_000;
+/// The maximum wait on the node that proposed the entry. It is longer because the followers' disks may just be slow.
+const UNCOMMITTED_TIMEOUT_US: u64 = 10_000_000;

@@ -1,0 +1,406 @@
+//! The health model, which decides where each group is led and therefore which node owns a storage-class shard.
+//!
+//! Four times a second, a shard derives its [`Condition`]s from its disk, free space, buckets and peer connections, and
+//! reports them to the other replicas of its groups. Nodes are ranked by their conditions, the most severe first, so a
+//! fault that two nodes share cancels out. A leader transfers a group in two cases:
+//!
+//! - **Evacuation:** another replica has a strictly better rank, and the difference is confirmed. Nodes notice a shared
+//!   fault at different times; without confirmation, the first to notice would transfer all its groups.
+//! - **Balancing:** the preferred node (near the clients, or the group's home) is healthy and has been for a while.
+//!
+//! The model only chooses. [`Shard::rebalance_leaders`](super::Shard::rebalance_leaders) performs the transfer, and
+//! Raft keeps it safe. See ADR 0037.
+
+mod bucket;
+mod disk;
+mod links;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use model::planted_bugs::{Mutation, planted};
+use replication::{ReplicaConfig, ReplicaId};
+
+use self::bucket::BucketMonitor;
+use self::disk::DiskMonitor;
+use self::links::PeerConnections;
+use crate::event::BucketAccess;
+use crate::format::health::{Condition, Conditions, HealthReport};
+
+/// The health of this shard and of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    pub(crate) links: PeerConnections,
+    disk: DiskMonitor,
+    bucket: BucketMonitor,
+    is_drained: bool,
+    full_since_us: Option<u64>,
+    leaderless_since_us: Option<u64>,
+    /// The state of this shard at the last poll.
+    own: HealthStatus,
+    /// Indexed by [`Condition`].
+    probations: [Probation; Condition::ALL.len()],
+    /// By group index and voter. Nodes may have different shard counts, so each group has its own reports.
+    replicas: BTreeMap<(usize, ReplicaId), ReplicaHealth>,
+    next_poll_us: u64,
+}
+
+/// The inputs of a poll that the shard measures.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Readings {
+    pub(crate) groups_count: usize,
+    pub(crate) has_tier: bool,
+    pub(crate) is_stopping: bool,
+    pub(crate) is_log_full: bool,
+    /// A group has no known leader, or its leader is not connected to this node.
+    pub(crate) lacks_leader: bool,
+    /// The age of the oldest committed entry that is not durable here, in microseconds.
+    pub(crate) pending_write_us: u64,
+}
+
+/// A decision to transfer the leadership of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Transfer {
+    pub(crate) to: ReplicaId,
+    /// The condition that forces an evacuation, or `None` for balancing.
+    pub(crate) cause: Option<Condition>,
+}
+
+/// The health of one shard, with times on the local clock.
+#[derive(Debug, Clone, Copy, Default)]
+struct HealthStatus {
+    conditions: Conditions,
+    /// See [`HealthReport::recent`].
+    recent: Conditions,
+    /// One bit for each voter without a two-way connection, in the order of their ids.
+    unreachable: u32,
+    /// The start of the last bucket probe that confirmed `conditions`.
+    probed_us: Option<u64>,
+}
+
+/// The severity of each of [`Condition::ALL`]. Ranks compare lexicographically, and the lower one is healthier.
+type Rank = [u64; Condition::ALL.len()];
+
+/// Another node's replica of a group.
+#[derive(Debug, Default)]
+struct ReplicaHealth {
+    /// Its last report, and the time of arrival.
+    report: Option<(HealthStatus, u64)>,
+    /// The condition by which it outranks this shard, and since when.
+    advantage: Option<(Condition, u64)>,
+}
+
+/// The time after a condition ends, during which a node receives no groups for balancing.
+#[derive(Debug, Clone, Copy, Default)]
+struct Probation {
+    /// The last poll at which the condition held.
+    seen_us: Option<u64>,
+    length_us: u64,
+}
+
+impl Health {
+    /// Returns the conditions of this shard at the last poll.
+    pub(crate) const fn conditions(&self) -> Conditions {
+        self.own.conditions
+    }
+
+    pub(crate) const fn is_drained(&self) -> bool {
+        self.is_drained
+    }
+
+    /// Drains the node or ends the drain. A poll is due at once.
+    pub(crate) const fn set_drained(&mut self, is_drained: bool) {
+        self.is_drained = is_drained;
+        self.next_poll_us = 0;
+    }
+
+    /// Returns when [`Health::poll`] is due.
+    pub(crate) const fn next_poll_us(&self) -> u64 {
+        self.next_poll_us
+    }
+
+    /// Records an entry of a group led here that became durable. `was_committed` means that a quorum had it first.
+    pub(crate) fn record_write(&mut self, latency_us: u64, was_committed: bool) {
+        self.disk.record_write(latency_us, was_committed);
+    }
+
+    /// Records the result of a chunk upload.
+    pub(crate) fn record_upload(&mut self, now_us: u64, is_ok: bool) {
+        self.bucket.record_upload(now_us, is_ok);
+    }
+
+    /// Records the result of a bucket probe.
+    pub(crate) fn record_probe(&mut self, access: BucketAccess) {
+        self.bucket.record_probe(access);
+    }
+
+    /// Records a report of `peer` about its replica of `group`.
+    pub(crate) fn record_report(
+        &mut self,
+        now_us: u64,
+        voters: &ReplicaConfig,
+        (group, peer): (usize, ReplicaId),
+        report: &HealthReport,
+    ) {
+        self.links.record_echo(now_us, peer, report.is_receiving);
+        let status = HealthStatus {
+            conditions: report.conditions,
+            recent: report.recent,
+            unreachable: unreachable_bits(voters, peer, |voter| report.connected.contains(&voter)),
+            probed_us: report.probe_age_ms.map(|age_ms| now_us.saturating_sub(u64::from(age_ms) * 1000)),
+        };
+        self.replicas.entry((group, peer)).or_default().report = Some((status, now_us));
+    }
+
+    /// Returns whether `peer` reports its health. Version 0.2.0 does not.
+    pub(crate) fn has_report(&self, now_us: u64, group: usize, peer: ReplicaId) -> bool {
+        self.reported(now_us, group, peer).is_some()
+    }
+
+    /// Updates the conditions of this shard and compares them with those of its peers.
+    pub(crate) fn poll(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) {
+        // Multiples of the interval coincide with heartbeats, so an idle node wakes once for both.
+        self.next_poll_us = (now_us / POLL_US + 1) * POLL_US;
+        self.links.start(now_us);
+        self.disk.poll(now_us, readings.pending_write_us);
+        self.full_since_us = readings.is_log_full.then(|| self.full_since_us.unwrap_or(now_us));
+        self.leaderless_since_us = readings.lacks_leader.then(|| self.leaderless_since_us.unwrap_or(now_us));
+        self.own = self.assess(now_us, voters, readings);
+        for group in 0..readings.groups_count {
+            for peer in voters.voter_ids().filter(|peer| *peer != voters.local_id) {
+                let cause = deciding_condition(self.own.rank(), self.status(now_us, group, peer).rank());
+                let cause = cause.filter(|_| self.links.is_connected(now_us, peer));
+                let advantage = &mut self.replicas.entry((group, peer)).or_default().advantage;
+                if advantage.map(|(condition, _)| condition) != cause {
+                    *advantage = cause.map(|condition| (condition, now_us));
+                }
+            }
+        }
+    }
+
+    /// Returns whether the shard must start a bucket probe now.
+    pub(crate) fn start_probe(&mut self, now_us: u64) -> bool {
+        let mut reports = self.replicas.values().filter_map(|replica| replica.current(now_us));
+        let is_peer_failing = reports.any(|peer| {
+            peer.conditions.contains(Condition::BucketUnavailable)
+                || peer.conditions.contains(Condition::ExpressUnavailable)
+        });
+        self.bucket.start_probe(now_us, is_peer_failing)
+    }
+
+    /// Returns the report for `peer`.
+    pub(crate) fn report(&self, now_us: u64, voters: &ReplicaConfig, peer: ReplicaId) -> HealthReport {
+        let is_connected = |voter: &ReplicaId| *voter != voters.local_id && self.links.is_connected(now_us, *voter);
+        HealthReport {
+            conditions: self.own.conditions,
+            recent: self.own.recent,
+            is_receiving: self.links.receives_from(now_us, peer),
+            probe_age_ms: self.own.probed_us.and_then(|at_us| u16::try_from((now_us - at_us).div_ceil(1000)).ok()),
+            connected: voters.voter_ids().filter(is_connected).collect(),
+        }
+    }
+
+    /// Decides whether a group led here moves. `candidates` are the other voters whose logs are nearly up to date.
+    pub(crate) fn choose_transfer(
+        &self,
+        now_us: u64,
+        group: usize,
+        candidates: &[ReplicaId],
+        preferred: Option<ReplicaId>,
+    ) -> Option<Transfer> {
+        // Starting at a different candidate for each group spreads the groups over equally healthy nodes.
+        let rotated = candidates.iter().copied().cycle().skip(group % candidates.len().max(1)).take(candidates.len());
+        let evacuations = rotated.filter_map(|to| Some((to, self.confirmed_advantage(now_us, group, to)?)));
+        if let Some((to, cause)) =
+            evacuations.min_by_key(|(to, _)| (self.fitness(now_us, group, *to), Some(*to) != preferred))
+        {
+            return Some(Transfer { to, cause: Some(cause) });
+        }
+        let to = preferred.filter(|to| candidates.contains(to) && self.links.is_steady(now_us, *to))?;
+        let peer = self.status(now_us, group, to);
+        // An unreachable voter does not stop balancing among the nodes that reach the same voters.
+        let is_healthy = peer.conditions.without(Condition::PeerUnreachable).is_empty()
+            && peer.recent.is_empty()
+            && link_severity(peer.unreachable) <= link_severity(self.own.unreachable);
+        planted!(is_healthy, BalancingIgnoresHealth => true).then_some(Transfer { to, cause: None })
+    }
+
+    /// Returns the best of `candidates` to take over a group from a node that is stopping.
+    pub(crate) fn choose_successor(
+        &self,
+        now_us: u64,
+        group: usize,
+        candidates: impl Iterator<Item = ReplicaId>,
+    ) -> Option<ReplicaId> {
+        let responsive = candidates.filter(|peer| self.links.is_responsive(now_us, *peer));
+        responsive.min_by_key(|peer| self.fitness(now_us, group, *peer))
+    }
+
+    /// Returns whether this shard would be a worse leader than `leader`, which decided on an outdated report or none.
+    ///
+    /// Links and lesser conditions are left out: two nodes may briefly see them differently.
+    pub(crate) fn is_worse_than(&self, now_us: u64, group: usize, leader: ReplicaId) -> bool {
+        let cause = deciding_condition(self.own.rank(), self.status(now_us, group, leader).rank());
+        let is_worse =
+            matches!(cause, Some(Condition::DiskStalled | Condition::BucketUnavailable | Condition::LogFull));
+        planted!(is_worse, BalancingIgnoresHealth => false)
+    }
+
+    fn assess(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) -> HealthStatus {
+        let access = planted!(self.bucket.access(now_us), BucketHealthIgnored => BucketAccess::FULL);
+        let unreachable = unreachable_bits(voters, voters.local_id, |voter| self.links.is_connected(now_us, voter));
+        let holds = |condition: &Condition| match condition {
+            Condition::Stopping => readings.is_stopping,
+            Condition::Drained => self.is_drained,
+            Condition::DiskStalled => self.disk.is_stalled(),
+            Condition::BucketUnavailable => !access.tier,
+            Condition::LogFull => self.full_since_us.is_some_and(|since_us| now_us - since_us >= FULL_US),
+            Condition::LeaderUnreachable => {
+                let is_leaderless = self.leaderless_since_us.is_some_and(|since_us| now_us - since_us >= ELECTION_US);
+                planted!(is_leaderless, RivalLeadersStay => false) && !Mutation::LinkHealthIgnored.is_on()
+            }
+            Condition::PeerUnreachable => unreachable != 0,
+            Condition::ExpressUnavailable => !access.express,
+            Condition::DiskSlow => self.disk.is_slow(now_us),
+        };
+        let conditions: Conditions = Condition::ALL.into_iter().filter(holds).collect();
+        for condition in conditions.iter() {
+            let is_onset = !self.own.conditions.contains(condition);
+            self.probations[condition as usize].record(now_us, condition, is_onset);
+        }
+        let on_probation = Condition::ALL.into_iter().filter(|condition| {
+            !conditions.contains(*condition) && self.probations[*condition as usize].is_running(now_us)
+        });
+        let unverified = (readings.has_tier && !self.bucket.is_settled()).then_some(Condition::BucketUnavailable);
+        let recent = on_probation.chain(unverified).collect();
+        HealthStatus { conditions, recent, unreachable, probed_us: self.bucket.confirmed_us() }
+    }
+
+    /// Returns the condition by which `peer` outranks this shard, if the difference justifies an evacuation now.
+    fn confirmed_advantage(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<Condition> {
+        let (cause, since_us) = self.replicas.get(&(group, peer))?.advantage?;
+        let status = self.status(now_us, group, peer);
+        let has_lasted = |duration_us: u64| now_us >= since_us + duration_us;
+        let is_relapsing = status.recent.contains(cause);
+        let is_confirmed = match cause {
+            Condition::Stopping | Condition::Drained | Condition::DiskStalled => true,
+            // Probes that both started after the difference appeared exclude the start or end of a shared outage.
+            Condition::BucketUnavailable | Condition::ExpressUnavailable => {
+                let are_both_probed = self.own.probed_us.min(status.probed_us) > Some(since_us);
+                let is_verified = are_both_probed && (!is_relapsing || has_lasted(RELAPSE_SETTLE_US));
+                planted!(is_verified, SharedOutageMovesLeaders => true)
+            }
+            Condition::LogFull => !is_relapsing || has_lasted(RELAPSE_SETTLE_US),
+            Condition::LeaderUnreachable | Condition::PeerUnreachable => has_lasted(LINK_SETTLE_US),
+            Condition::DiskSlow => !is_relapsing,
+        };
+        // A stalled leader serves nothing, so even a node that has just started is better.
+        let is_ready = if cause == Condition::DiskStalled {
+            self.links.is_responsive(now_us, peer)
+        } else {
+            self.links.is_steady(now_us, peer)
+        };
+        let still_holds = deciding_condition(self.own.rank(), status.rank()) == Some(cause);
+        (is_confirmed && is_ready && still_holds).then_some(cause)
+    }
+
+    /// Returns a sort key by which the best leader comes first.
+    fn fitness(&self, now_us: u64, group: usize, peer: ReplicaId) -> (Rank, Option<u64>, bool) {
+        let status = self.status(now_us, group, peer);
+        let unsteady_from_us = (!self.links.is_steady(now_us, peer)).then(|| self.links.steady_from_us(peer));
+        (status.rank(), unsteady_from_us, !status.recent.is_empty())
+    }
+
+    /// Returns the health of a replica. Without a report, it counts as healthy and as connected as this shard.
+    fn status(&self, now_us: u64, group: usize, peer: ReplicaId) -> HealthStatus {
+        self.reported(now_us, group, peer)
+            .unwrap_or(HealthStatus { unreachable: self.own.unreachable, ..HealthStatus::default() })
+    }
+
+    fn reported(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<HealthStatus> {
+        self.replicas.get(&(group, peer))?.current(now_us)
+    }
+}
+
+impl HealthStatus {
+    fn rank(&self) -> Rank {
+        Condition::ALL.map(|condition| {
+            if condition == Condition::PeerUnreachable {
+                link_severity(self.unreachable)
+            } else {
+                u64::from(self.conditions.contains(condition))
+            }
+        })
+    }
+}
+
+impl ReplicaHealth {
+    fn current(&self, now_us: u64) -> Option<HealthStatus> {
+        self.report.filter(|(_, received_us)| now_us <= received_us + links::TIMEOUT_US).map(|(status, _)| status)
+    }
+}
+
+impl Probation {
+    fn record(&mut self, now_us: u64, condition: Condition, is_onset: bool) {
+        if is_onset {
+            let is_repeated = self.seen_us.is_some_and(|seen_us| now_us < seen_us + 2 * LONG_PROBATION_US);
+            let is_own_fault = match condition {
+                Condition::BucketUnavailable
+                | Condition::LogFull
+                | Condition::ExpressUnavailable
+                | Condition::DiskSlow => true,
+                // Rolling restarts repeat the first four. A stall also counts as a slow disk.
+                Condition::Stopping
+                | Condition::Drained
+                | Condition::LeaderUnreachable
+                | Condition::PeerUnreachable
+                | Condition::DiskStalled => false,
+            };
+            self.length_us = if is_repeated && is_own_fault { LONG_PROBATION_US } else { PROBATION_US };
+        }
+        self.seen_us = Some(now_us);
+    }
+
+    fn is_running(&self, now_us: u64) -> bool {
+        self.seen_us.is_some_and(|seen_us| now_us < seen_us + self.length_us)
+    }
+}
+
+/// Returns the most severe condition in which the ranks differ, if `other` is the healthier one.
+fn deciding_condition(own: Rank, other: Rank) -> Option<Condition> {
+    let at = own.iter().zip(&other).position(|(own, other)| own != other)?;
+    (own[at] > other[at]).then_some(Condition::ALL[at])
+}
+
+/// Orders nodes by the number of voters that they cannot reach, and then by which voters those are.
+///
+/// A replica that misses the entries of one group can release no later segment, because all groups share its log.
+/// Leaders that miss different voters would thus fill the logs of a majority. With this order, all groups gather on
+/// nodes that miss the same voters. If the best two nodes cannot reach each other, [`Condition::LeaderUnreachable`]
+/// moves their groups to a common neighbour.
+fn link_severity(unreachable: u32) -> u64 {
+    if Mutation::LinkHealthIgnored.is_on() {
+        return 0;
+    }
+    (u64::from(unreachable.count_ones()) << u32::BITS) | u64::from(unreachable)
+}
+
+/// Returns [`Status::unreachable`] for `node`.
+fn unreachable_bits(voters: &ReplicaConfig, node: ReplicaId, is_connected: impl Fn(ReplicaId) -> bool) -> u32 {
+    let bit = |voter: ReplicaId| 1_u32 << voters.voter_ids().filter(|other| *other < voter).count().min(31);
+    voters.voter_ids().filter(|voter| *voter != node && !is_connected(*voter)).fold(0, |bits, voter| bits | bit(voter))
+}
+
+const POLL_US: u64 = 250_000;
+/// A log that is full for less time may be about to have space again.
+const FULL_US: u64 = 1_000_000;
+/// An election takes less time than this.
+const ELECTION_US: u64 = 1_000_000;
+/// All nodes notice a failed or restarted peer within this time of each other.
+const LINK_SETTLE_US: u64 = 2_000_000;
+/// The delay of an evacuation to a node that had the same condition a short time ago.
+const RELAPSE_SETTLE_US: u64 = 10_000_000;
+const PROBATION_US: u64 = 3_000_000;
+/// The probation after a condition that returned within twice this time.
+const LONG_PROBATION_US: u64 = 60_000_000;

@@ -1,0 +1,182 @@
+//! Read-only inspection of a log: its segments, extents, frames and checksums, and the result that recovery would
+//! produce.
+
+use model::{GroupId, ShardId};
+
+use crate::format::extent::{ExtentHeader, verify_frames};
+use crate::log::recovery::{CheckpointCopy, format_of_segment};
+use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::shard::state::group::AppliedState;
+use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, segment_header};
+use crate::stream::state::Lifecycle;
+
+/// An extent as stored on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExtentReport {
+    /// The extent's header, which is intact.
+    pub header: ExtentHeader,
+    /// The byte offset of the extent in its segment file.
+    pub offset: u64,
+    /// True if every frame in the extent is intact.
+    pub is_intact: bool,
+}
+
+/// A segment as stored on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SegmentReport {
+    /// The segment's number.
+    pub segment: SegmentNo,
+    /// The segment's format version, or `None` if its header is corrupt or belongs to another log.
+    pub format: Option<u32>,
+    /// The extents written since the file was last recycled, in order.
+    pub extents: Vec<ExtentReport>,
+}
+
+/// A stream as recovery would find it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamReport {
+    /// The ID of the incarnation of the stream's basin.
+    pub basin_id: u64,
+    /// The stream's name.
+    pub name: String,
+    /// The first readable sequence number.
+    pub trim_point: u64,
+    /// The sequence number after the last record.
+    pub tail: u64,
+    /// True if the stream is being deleted.
+    pub is_deleting: bool,
+}
+
+/// A basin as recovery would find it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BasinReport {
+    /// The ID of the basin's incarnation.
+    pub id: u64,
+    /// The basin's name.
+    pub name: String,
+}
+
+/// The contents of a shard's log.
+#[derive(Debug, Clone)]
+pub struct ShardReport {
+    /// The shard that the log belongs to.
+    pub shard: ShardId,
+    /// The size of the checkpoint, if there is one.
+    pub checkpoint_bytes: Option<usize>,
+    /// The segments, in order.
+    pub segments: Vec<SegmentReport>,
+    /// The result that recovery would produce.
+    pub recovery: Result<RecoverySummary, RecoveryError>,
+    /// The basins. Empty unless the shard hosts the metadata group.
+    pub basins: Vec<BasinReport>,
+    /// The streams, ordered by group and then by catalog slot.
+    pub streams: Vec<StreamReport>,
+}
+
+/// Inspects the log of one shard.
+#[must_use]
+pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
+    let mut segments: Vec<SegmentNo> = image.segments();
+    segments.sort_unstable();
+    let segments = segments.into_iter().map(|segment| inspect_segment(config, image, segment)).collect();
+    let mut report = ShardReport {
+        shard: config.shard,
+        checkpoint_bytes: CheckpointCopy::ALL.into_iter().find_map(|copy| image.checkpoint(copy)).map(<[u8]>::len),
+        segments,
+        recovery: Ok(RecoverySummary::default()),
+        basins: Vec::new(),
+        streams: Vec::new(),
+    };
+    match Shard::recover(config.clone(), image) {
+        Err(error) => report.recovery = Err(error),
+        Ok((shard, recovered)) => {
+            report.recovery = Ok(recovered);
+            let basins = shard.state.groups.iter().flat_map(|group| group.applied.metadata.iter());
+            report.basins = basins.map(|b| BasinReport { id: b.info.id.0, name: b.info.name.to_string() }).collect();
+            for group in &shard.state.groups {
+                report.streams.extend(group.applied.catalog.streams_from_slot(0).map(|(_, stream)| StreamReport {
+                    basin_id: stream.basin.0,
+                    name: stream.name.to_string(),
+                    trim_point: stream.trim_point,
+                    tail: stream.tail.seq_num,
+                    is_deleting: stream.lifecycle == Lifecycle::Deleting,
+                }));
+            }
+        }
+    }
+    report
+}
+
+fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentNo) -> SegmentReport {
+    let geometry = Geometry { segment_bytes: config.segment_bytes };
+    let format = format_of_segment(image, segment, &segment_header(config));
+    let bytes = image.bytes(segment);
+    let mut extents = Vec::new();
+    if !geometry.is_addressable(segment) {
+        return SegmentReport { segment, format, extents };
+    }
+    let mut at = BLOCK_BYTES;
+    while let Some(rest) = bytes.get(at..).filter(|r| !r.is_empty()) {
+        let lsn = Lsn(geometry.start(segment).0 - BLOCK_BYTES as u64 + at as u64);
+        let header = ExtentHeader::decode(rest).map(|(header, _)| header).filter(|header| header.lsn == lsn);
+        // After a corrupt header, the next extent may start at any block. Extents from before the file was recycled
+        // have other LSNs.
+        let Some(header) = header else {
+            at += BLOCK_BYTES;
+            continue;
+        };
+        let is_intact = verify_frames(&header, rest).is_ok();
+        extents.push(ExtentReport { header, offset: at as u64, is_intact });
+        at += if is_intact { header.extent_bytes() } else { BLOCK_BYTES };
+    }
+    SegmentReport { segment, format, extents }
+}
+
+/// The state of a group's replica on this shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// The group.
+    pub group: GroupId,
+    /// The replica's current term.
+    pub term: u64,
+    /// True if the replica is the Raft leader.
+    pub is_leader: bool,
+    /// True if the replica serves requests: it leads and has applied everything that earlier leaders committed.
+    pub is_serving: bool,
+    /// The index of the last applied entry.
+    pub applied_index: u64,
+    /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
+    pub is_exact: bool,
+}
+
+impl Shard {
+    /// Returns the state of each replica on this shard.
+    pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
+        self.state.groups.iter().map(|group| ReplicaReport {
+            group: group.id,
+            term: group.replica.term(),
+            is_leader: group.replica.is_leader(),
+            is_serving: group.leader_state.is_some(),
+            applied_index: group.applied_index,
+            is_exact: group.is_exact(),
+        })
+    }
+
+    /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as
+    /// record locations and timer deadlines.
+    #[must_use]
+    pub fn digest(&self, group: GroupId) -> u32 {
+        let Some(at) = self.state.group_index(group) else { return 0 };
+        let AppliedState { catalog, metadata, tokens, tiered } = &self.state.groups[at].applied;
+        let mut sum = 0;
+        let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
+        for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {
+            add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
+            add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
+        }
+        metadata.iter().for_each(|basin| add(format!("{basin:?}")));
+        tokens.iter().for_each(|token| add(format!("{token:?}")));
+        add(format!("{tiered:?}"));
+        sum
+    }
+}

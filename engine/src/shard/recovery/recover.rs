@@ -1,0 +1,386 @@
+//! Crash recovery: loads the checkpoint and tables, replays the newer part of the log, finds the end of the log, and
+//! rebuilds the segment reference counts.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use model::limits::BATCH_RECORDS_MAX;
+use model::planted_bugs::{Mutation, planted};
+use table::{FileId, Manifest, ManifestEdit, Table, TableInfo, TableSet};
+
+use crate::format::checkpoint::TieredSegments;
+use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan};
+use crate::log::segments::SegmentManager;
+use crate::log::writer::{LogEnd, LogWriter};
+use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::read::cache::TailCache;
+use crate::read::trim_grace::TrimGrace;
+use crate::read::waiters::Waiters;
+use crate::shard::control::METADATA;
+use crate::shard::control::claims::CreateTokens;
+use crate::shard::index::cleaner::Cleaner;
+use crate::shard::index::tables::Tables;
+use crate::shard::raft::replicate::ReplicationState;
+use crate::shard::recovery::checkpoint::{Checkpointer, LoadedCheckpoint, SkippedCorruption, load, replay_end};
+use crate::shard::recovery::replay::{EPOCHS_SKIPPED_AT_TRUNCATION, Replayer};
+use crate::shard::state::ShardState;
+use crate::shard::step_budget::StepBudget;
+use crate::shard::tier::{SegmentEnds, Tier};
+use crate::shard::timer::Timer;
+use crate::shard::write::stage::StagingArea;
+use crate::shard::{GROUPS_MAX, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segment_header};
+use crate::stream::index::ENTRY_BYTES;
+
+impl Shard {
+    /// Recovers a shard from its log and checkpoint. An image without segments yields a new, empty shard.
+    ///
+    /// # Errors
+    /// Fails if durable data is corrupt or missing.
+    pub fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, RecoverySummary), RecoveryError> {
+        Self::recover_with(config, image, None)
+    }
+
+    /// Recovers a shard, using `manifest_override` if given instead of the table list on disk.
+    fn recover_with(
+        mut config: ShardConfig,
+        image: &dyn LogImage,
+        manifest_override: Option<Manifest>,
+    ) -> Result<(Self, RecoverySummary), RecoveryError> {
+        config.voters.is_replacement &= planted!(true, ReplacementVotesEarly => false);
+        let geometry = Geometry { segment_bytes: config.segment_bytes };
+        let header = segment_header(&config);
+        let mut segments: BTreeSet<SegmentNo> = image.segments().into_iter().collect();
+        let named = segments.clone();
+        segments.retain(|segment| is_segment_of(image, *segment, &header));
+        let CheckpointLoad { mut loaded, used, checkpoint_corruption } = load_checkpoint(&config, image, &segments)?;
+        let (from, durable_lsn) =
+            loaded.as_ref().map_or_else(|| (first_extent(geometry), Lsn(0)), |l| (l.replay, l.durable_lsn));
+        let (listed_to, listed) = loaded
+            .as_mut()
+            .map_or_else(|| (SegmentNo(0), BTreeMap::new()), |l| (l.cold.last, std::mem::take(&mut l.cold.rows)));
+        let manifest = manifest_override.map_or_else(|| listed_tables(&config, image), Ok)?;
+        let set = open_tables(&config, image, manifest, &listed)?;
+        let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
+        let indexed_through = listed_to.max(last_file);
+        let TieredSegments { through, evicted, last_indexes: ends } =
+            loaded.as_mut().map_or_else(TieredSegments::default, |l| std::mem::take(&mut l.tiered_segments));
+        if !config.has_tier && !evicted.is_empty() {
+            return Err(config.missing_tier_error());
+        }
+        let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
+        if config.has_tier {
+            let applied = replayer.state.groups.iter().map(|group| group.applied_index).collect();
+            replayer.state.segment_ends = SegmentEnds::new(applied, ends);
+        }
+        if !config.voters.is_single_node() {
+            // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
+            replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = from.end);
+        }
+        let (mut replayed, mut at, mut discarded, mut cleaner) = (Vec::new(), from, None, Cleaner::default());
+        let end = loop {
+            let scanned = scan(image, geometry, at, durable_lsn, |extent| {
+                let segment = geometry.segment(extent.header.lsn);
+                if planted!(replayed.last() != Some(&segment), ReplayedNotSynced => false) {
+                    replayed.push(segment);
+                }
+                replayer.replay_extent(&extent);
+            });
+            let corruption = match scanned {
+                Ok(end) => break end,
+                Err(corruption) => corruption,
+            };
+            if config.voters.is_single_node() {
+                let truncated_segment = geometry.segment(corruption.valid_end);
+                let is_covered_by_table =
+                    config.accept_data_loss && truncated_segment > listed_to && truncated_segment <= indexed_through;
+                if let Some(manifest) = tables_before(set.manifest(), truncated_segment).filter(|_| is_covered_by_table)
+                {
+                    let new_table_list = Some(manifest.encode());
+                    let (shard, recovered) = Self::recover_with(config, image, Some(manifest))?;
+                    return Ok((shard, RecoverySummary { new_table_list, ..recovered }));
+                }
+                let (end, problem) = replayer.truncate_at_corruption(&config, corruption, image, geometry, from)?;
+                discarded = Some(problem);
+                break end;
+            }
+            // If the log continues after the corruption, other replicas have the corrupt entries.
+            let Some(next) = resume(image, geometry, &corruption) else { return Err(config.fatal_error(corruption)) };
+            if !config.voters.has_lost_state {
+                return Err(config.truncatable_error(corruption));
+            }
+            discarded.get_or_insert_with(|| format!("shard {}: {corruption}", config.shard.0));
+            replayer.discard_after_checkpoint();
+            // The checkpoint may have rows that point into the corrupt range.
+            let (first, last) = (geometry.segment(corruption.valid_end), geometry.segment(next.end));
+            (first.0..=last.0).for_each(|segment| cleaner.mark_corrupt(SegmentNo(segment), indexed_through));
+            at = next;
+        };
+        replayer.restore_replicas(&segments);
+        let skipped = if at == from { SkippedCorruption::None } else { SkippedCorruption::InReplayRange };
+        if skipped == SkippedCorruption::InReplayRange {
+            // Later recoveries must ignore everything written so far, too.
+            at = end.log;
+            replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = at.end);
+        }
+        let peers = ReplicationState::new(std::mem::take(&mut replayer.extents), at);
+        replayer.check_group_layout();
+        if let Some(contradiction) = replayer.inconsistency.take() {
+            return Err(config.fatal_error(contradiction));
+        }
+        // A segment file is named only after its header is written. A missing header where the log may continue is
+        // therefore corruption.
+        let last = geometry.segment(Lsn(end.log.end.0.saturating_sub(1)));
+        let corrupt = [last, SegmentNo(last.0 + 1)].into_iter().find(|s| named.contains(s) && !segments.contains(s));
+        if let Some(SegmentNo(no)) = corrupt.filter(|_| !config.accept_data_loss) {
+            return Err(config.truncatable_error(format_args!(
+                "segment {no:016x}.seg does not begin with a valid header, and the log may continue in it"
+            )));
+        }
+        // A segment gets its table only after a later extent is durable.
+        let end_segment = geometry.segment(end.log.end);
+        if end_segment <= indexed_through && indexed_through > SegmentNo(0) {
+            return Err(config.fatal_error(format_args!(
+                "the log ends in segment {:016x}.seg, but the tables show that it continued past {:016x}.seg: \
+                 the later part is corrupt or missing",
+                end_segment.0, indexed_through.0
+            )));
+        }
+        let mut state = replayer.finish();
+        if let Some(group) = state.groups.get_mut(METADATA) {
+            group.applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
+        }
+        let streams_count = state.streams_count() as u64;
+        let replay_from = geometry.segment(from.end).max(SegmentNo(1));
+        let mut tables = Tables::new(set, indexed_through, config.index_bytes_max / TABLE_CACHE_DIVISOR);
+        let mut space = build_segment_manager(&config, geometry, &segments, (replay_from, end.log.end));
+        let index_bytes = retain_entries(&config, &state, &mut space, &mut tables)?;
+        retain_rows(&config, &tables, &mut space, (listed_to, &listed))?;
+        space.restore_evicted(evicted);
+        let recovered = RecoverySummary {
+            replayed_bytes: end.bytes,
+            extents_count: end.extents_count,
+            torn_count: end.torn_count,
+            streams_count,
+            end: end.log.end,
+            discarded_corruption: discarded,
+            replayed,
+            writable_segments: space.to_write().collect(),
+            checkpoint_repair_source: used.filter(|used| image.checkpoint(*used) != image.checkpoint(used.other())),
+            checkpoint_corruption,
+            new_table_list: None,
+            tables: tables.ids().collect(),
+        };
+        let stage = StagingArea::new();
+        let all_groups = config.routes.data_groups().len().min(GROUPS_MAX.into()) + 1;
+        let extents = (config.extent_bytes_max, state.groups.len(), all_groups);
+        let writer = LogWriter::new(geometry, end.log, extents, config.in_flight_max);
+        let shard = Self {
+            geometry,
+            state,
+            writer,
+            space,
+            stage,
+            sealed: VecDeque::new(),
+            deferred: VecDeque::new(),
+            poisoned: BTreeSet::new(),
+            cache: TailCache::new(config.cache_bytes_max, config.extent_bytes_max),
+            waiters: Waiters::default(),
+            woken: VecDeque::new(),
+            trim_grace: TrimGrace::default(),
+            reads: BTreeMap::new(),
+            last_read_id: 0,
+            applied_end: end.log.end,
+            index_bytes,
+            tables,
+            tier: Tier::new(SegmentNo(through)),
+            create_tokens: CreateTokens::default(),
+            cleaner,
+            checkpoint: Checkpointer::new(at.end, skipped),
+            peers,
+            background_tasks: VecDeque::new(),
+            timer: Timer::default(),
+            is_draining: false,
+            stats: ShardStats::default(),
+            work: StepBudget::default(),
+            timestamps: Box::new([0; BATCH_RECORDS_MAX]),
+            config,
+        };
+        Ok((shard, recovered))
+    }
+}
+
+pub(crate) const fn first_extent(geometry: Geometry) -> LogEnd {
+    LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 }
+}
+
+/// The result of loading the two copies of the checkpoint.
+#[derive(Default)]
+struct CheckpointLoad {
+    loaded: Option<LoadedCheckpoint>,
+    used: Option<CheckpointCopy>,
+    /// See [`RecoverySummary::checkpoint_corruption`].
+    checkpoint_corruption: Option<String>,
+}
+
+/// Loads the newer checkpoint copy, or the other one if it is corrupt.
+///
+/// Either copy suffices. They differ only after a crash between their commits, and in that case no segment that the
+/// older copy needs has been recycled.
+fn load_checkpoint(
+    config: &ShardConfig,
+    image: &dyn LogImage,
+    segments: &BTreeSet<SegmentNo>,
+) -> Result<CheckpointLoad, RecoveryError> {
+    let shard = config.shard.0;
+    let expected = (config.directory_id, config.shard, config.segment_bytes);
+    let [first, second] = CheckpointCopy::ALL.map(|copy| image.checkpoint_prefix(copy).and_then(replay_end));
+    let copy = if second > first { CheckpointCopy::Second } else { CheckpointCopy::First };
+    let mut checkpoint_corruption = None;
+    for copy in [copy, copy.other()] {
+        let Some(bytes) = image.checkpoint(copy) else { continue };
+        match load(bytes, expected) {
+            Ok(mut loaded) => {
+                if Mutation::CheckpointGenerationsMixed.is_on()
+                    && let Some(Ok(other)) = image.checkpoint(copy.other()).map(|bytes| load(bytes, expected))
+                {
+                    loaded.streams = other.streams;
+                }
+                let checkpoint_corruption = checkpoint_corruption.map(|problem| {
+                    format!("shard {shard}: {problem}; recovered from the {} copy and rewrote the other", copy.name())
+                });
+                return Ok(CheckpointLoad { loaded: Some(loaded), used: Some(copy), checkpoint_corruption });
+            }
+            Err(problem) => drop(checkpoint_corruption.get_or_insert(problem)),
+        }
+    }
+    if let Some(problem) = checkpoint_corruption {
+        return Err(config.fatal_error(problem));
+    }
+    // Without a checkpoint, the log must start at its first segment.
+    match segments.first() {
+        None | Some(SegmentNo(1)) => Ok(CheckpointLoad::default()),
+        Some(first) => Err(config.fatal_error(format_args!(
+            "the checkpoint is missing and the log begins with segment {:016x}.seg",
+            first.0
+        ))),
+    }
+}
+
+fn listed_tables(config: &ShardConfig, image: &dyn LogImage) -> Result<Manifest, RecoveryError> {
+    let Some(bytes) = image.tables() else { return Ok(Manifest::default()) };
+    Manifest::decode(bytes).map_err(|unreadable| config.fatal_error(format_args!("tables: {unreadable}")))
+}
+
+/// Returns the table list without the tables of `segment` and later, for a log that is truncated in `segment`. Those
+/// tables refer to discarded data, and their valid rows are rebuilt by replay. Returns `None` if a table covers
+/// segments on both sides.
+fn tables_before(manifest: &Manifest, segment: SegmentNo) -> Option<Manifest> {
+    let later_tables = manifest.tables().iter().filter(|table| table.last_file.0 >= segment.0);
+    let is_apart = later_tables.clone().all(|table| table.first_file.0 >= segment.0);
+    let edit = ManifestEdit { add: Vec::new(), remove: later_tables.map(|table| table.id).collect() };
+    manifest.with_edit(&edit).ok().filter(|_| is_apart)
+}
+
+/// Opens the listed tables and checks that they cover every segment that the checkpoint lists as indexed.
+fn open_tables(
+    config: &ShardConfig,
+    image: &dyn LogImage,
+    manifest: Manifest,
+    listed: &BTreeMap<SegmentNo, u64>,
+) -> Result<TableSet, RecoveryError> {
+    let covers = |segment: &SegmentNo| manifest.tables().iter().any(|table| table.files().contains(&FileId(segment.0)));
+    if let Some(segment) = listed.keys().find(|segment| !covers(segment)) {
+        return Err(config.fatal_error(format_args!(
+            "the table list has no table for segment {:016x}.seg, although the checkpoint shows that one existed",
+            segment.0
+        )));
+    }
+    let open = |info: &TableInfo| {
+        let table = Table::open(image.table_tail(info));
+        table.map_err(|unreadable| config.fatal_error(format_args!("table {:016x}.tbl: {unreadable}", info.id.0)))
+    };
+    let tables = manifest.tables().iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let mut set = TableSet::default();
+    set.install(manifest, tables).map_err(|missing| config.fatal_error(missing))?;
+    Ok(set)
+}
+
+/// Builds the segment manager from the existing segments.
+fn build_segment_manager(
+    config: &ShardConfig,
+    geometry: Geometry,
+    segments: &BTreeSet<SegmentNo>,
+    (replay_from, end): (SegmentNo, Lsn),
+) -> SegmentManager {
+    let current = segments.contains(&geometry.segment(end)).then(|| geometry.segment(end));
+    // A log that ends exactly at a segment boundary continues in the next segment.
+    let current =
+        current.filter(|_| geometry.offset(end) != 0).unwrap_or(SegmentNo(geometry.segment(end).0.saturating_sub(1)));
+    let written = segments.range(..=current).copied();
+    let ready = (current.0 + 1..).map(SegmentNo).take_while(|s| segments.contains(s)).collect();
+    // In a log without extents, the first segment is ready rather than written.
+    SegmentManager::new(geometry, config.segments_max, replay_from, written, ready)
+}
+
+/// Adds a segment reference for every in-memory index entry, and checks that the segment exists. Returns the memory
+/// used by the entries.
+fn retain_entries(
+    config: &ShardConfig,
+    state: &ShardState,
+    space: &mut SegmentManager,
+    tables: &mut Tables,
+) -> Result<usize, RecoveryError> {
+    let geometry = Geometry { segment_bytes: config.segment_bytes };
+    let mut index_bytes = 0;
+    for group in &state.groups {
+        for (_, stream) in group.applied.catalog.streams_from_slot(0) {
+            let mut before = None;
+            for entry in stream.index.entries() {
+                let segment = geometry.segment(entry.lsn);
+                if before.replace(segment) != Some(segment) {
+                    tables.record_entry(segment, (group.id, stream.id));
+                }
+                if !space.contains(segment) {
+                    return Err(config.fatal_error(format_args!(
+                        "segment {:016x}.seg is missing or corrupt, but holds records of stream `{}` from \
+                         sequence number {}",
+                        segment.0, stream.name, entry.first_seq_num
+                    )));
+                }
+                space.retain(entry.lsn);
+                index_bytes += ENTRY_BYTES;
+            }
+        }
+    }
+    Ok(index_bytes)
+}
+
+/// Sets each indexed segment's count of live rows, and checks that the segment exists. Uses the checkpoint's counts
+/// where available, and counts all rows for newer tables.
+fn retain_rows(
+    config: &ShardConfig,
+    tables: &Tables,
+    space: &mut SegmentManager,
+    (listed_to, listed): (SegmentNo, &BTreeMap<SegmentNo, u64>),
+) -> Result<(), RecoveryError> {
+    let newer = tables.tallies().filter(|(segment, _)| *segment > listed_to);
+    for (segment, rows_count) in newer.chain(listed.iter().map(|(segment, rows)| (*segment, *rows))) {
+        if !space.contains(segment) {
+            return Err(config.fatal_error(format_args!(
+                "segment {:016x}.seg is missing or corrupt, but the index tables show that it holds records",
+                segment.0
+            )));
+        }
+        space.set_rows(segment, rows_count);
+    }
+    Ok(())
+}
+
+/// The table block cache gets the index memory limit divided by this, in addition to that limit.
+const TABLE_CACHE_DIVISOR: usize = 4;
+/// The number of epochs in an era. Each era assigns basin IDs from its own range of `ERA_BASINS` IDs.
+///
+/// Truncating the log skips two eras, so an ID from the discarded part is never reused. Reuse would expose the streams
+/// that other shards hold for a lost basin under the name of a new one. The epoch, and so the range, is persisted with
+/// the first extent after the truncation.
+const ERA_EPOCHS: u32 = EPOCHS_SKIPPED_AT_TRUNCATION / 2;
+const ERA_BASINS: u64 = 1 << 40;

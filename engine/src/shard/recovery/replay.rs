@@ -1,0 +1,672 @@
+//! Log replay: reapplies the entries after the checkpoint, through the same code that applied them originally.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt::Write as _;
+
+use model::planted_bugs::{Mutation, planted};
+use model::stored::StoredRecords;
+use model::{GroupId, Position, StreamId};
+use replication::{Descriptor, HardState, Output, RecoveredRaftState, Replica, ReplicaConfig};
+use table::TableInfo;
+
+use crate::event::AppendTimes;
+use crate::format::checkpoint::GroupRow;
+use crate::format::entry::{EntryPayload, decode_hard_state};
+use crate::format::extent::ExtentHeader;
+use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
+use crate::log::recovery::{CheckpointCopy, Corruption, LogImage, ScanEnd, VerifiedExtent, scan};
+use crate::log::writer::LogEnd;
+use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::metadata::Basin;
+use crate::shard::control::METADATA;
+use crate::shard::recovery::checkpoint::LoadedCheckpoint;
+use crate::shard::state::group::{Group, GroupLog, LogEntry, Spans};
+use crate::shard::state::{IndexingParams, ShardState};
+use crate::shard::write::stage::{BatchReply, StagedOp};
+use crate::shard::{RecoveryError, ShardConfig};
+use crate::stream::catalog::generation_of;
+use crate::stream::op::{BatchOp, ControlOp};
+use crate::stream::state::Stream;
+
+/// The replay state of one group. The rest of its state is in [`State`]'s group with the same index.
+#[derive(Default)]
+struct GroupReplay {
+    hard_state: HardState,
+    /// Operations that no entry covers yet, each with the offset and length of its frame.
+    pending: Vec<(StagedOp, u32, u32)>,
+    /// The commit index according to the log and the checkpoint. Entries up to it are applied. Later entries stay in
+    /// the group's log until Raft decides them.
+    commit: u64,
+}
+
+/// Replays the log of a shard.
+pub(crate) struct Replayer {
+    ids: Vec<GroupId>,
+    voters: ReplicaConfig,
+    /// The positions of the replayed extents. Recorded only in a cluster.
+    pub(crate) extents: VecDeque<LogEnd>,
+    groups: Vec<GroupReplay>,
+    pub(crate) state: ShardState,
+    indexing: IndexingParams,
+    /// The first inconsistency found, if any. It makes recovery fail.
+    pub(crate) inconsistency: Option<String>,
+    /// See [`Replayer::discard_after_checkpoint`].
+    is_corrupt: bool,
+}
+
+impl Replayer {
+    pub(crate) fn new(
+        config: &ShardConfig,
+        geometry: Geometry,
+        indexed_through: SegmentNo,
+        loaded: Option<LoadedCheckpoint>,
+    ) -> Self {
+        let ids: Vec<GroupId> = config.routes.groups_of(config.shard).collect();
+        let groups =
+            ids.iter().map(|id| Group::new(*id, Replica::single_node(RecoveredRaftState::default()))).collect();
+        let mut replayer = Self {
+            groups: ids.iter().map(|_| GroupReplay::default()).collect(),
+            ids,
+            voters: ReplicaConfig {
+                has_lost_state: planted!(config.voters.has_lost_state, CorruptReplicaVotes => false),
+                ..config.voters.clone()
+            },
+            extents: VecDeque::new(),
+            state: ShardState { groups, ..ShardState::default() },
+            indexing: IndexingParams { geometry, window_bytes: REPLAY_WINDOW_BYTES, indexed_through },
+            inconsistency: None,
+            is_corrupt: false,
+        };
+        let Some(loaded) = loaded else { return replayer };
+        for row in loaded.groups {
+            match replayer.group_index(row.id) {
+                Some(at) => {
+                    let catalog = &mut replayer.state.groups[at].applied.catalog;
+                    catalog.skip_generations(row.generation);
+                    for basin in row.dropped.iter() {
+                        catalog.drop_basin(*basin);
+                    }
+                    replayer.groups[at] = GroupReplay::from_row(&row);
+                    let group = &mut replayer.state.groups[at];
+                    (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
+                    (group.rows_as_of, group.is_partial, group.log_start) =
+                        (row.end_index, row.is_partial, row.valid_from);
+                }
+                None => replayer.record_inconsistency(format!(
+                    "the checkpoint contains group {}, which is not on this shard: it was written with a \
+                     different number of shards",
+                    row.id.0
+                )),
+            }
+        }
+        for (group, applied_index, mut stream) in loaded.streams {
+            stream.as_of = applied_index;
+            // A segment's table may be newer than this row.
+            stream.index.evict_through(indexed_through, geometry);
+            if let Some(at) = replayer.group_index(group) {
+                replayer.state.groups[at].applied.catalog.load(stream);
+            }
+        }
+        replayer.state.groups.iter_mut().for_each(|group| group.applied.catalog.finish_load());
+        if let Some(Group { applied, .. }) = replayer.state.groups.get_mut(METADATA) {
+            for (info, request_key) in loaded.basins {
+                applied.metadata.put(Basin { info: info.into(), request_key });
+            }
+            for token in &loaded.tokens {
+                applied.tokens.apply(token);
+            }
+            applied.metadata.skip_ids(loaded.last_basin_id);
+        }
+        for (id, tiered) in loaded.tiered {
+            if let Some(at) = replayer.group_index(id) {
+                replayer.state.groups[at].applied.tiered = tiered;
+            }
+        }
+        replayer.state.consolidate_all_dropped();
+        if let Some(metadata) = replayer.group_index(GroupId::METADATA) {
+            replayer.state.groups[metadata].basins_as_of = loaded.basins_index;
+        }
+        replayer
+    }
+
+    fn group_index(&self, id: GroupId) -> Option<usize> {
+        self.ids.binary_search(&id).ok()
+    }
+
+    /// Detects a log that was written with a different number of shards.
+    ///
+    /// Every group of a shard writes its hard state in the first extent, so a log with hard states for only some of the
+    /// expected groups has a different layout.
+    pub(crate) fn check_group_layout(&mut self) {
+        // In a cluster, a follower writes no hard state until it receives a message.
+        if !self.voters.is_single_node() {
+            return;
+        }
+        let (new, old): (Vec<_>, Vec<_>) = self.ids.iter().zip(&self.groups).partition(|(_, g)| g.hard_state.term == 0);
+        if let (Some((new, _)), Some(_), false) = (new.first(), old.first(), Mutation::ForeignGroupsAccepted.is_on()) {
+            let id = new.0;
+            self.record_inconsistency(format!(
+                "the log contains nothing for group {id}: it was written with a different number of shards"
+            ));
+        }
+    }
+
+    fn record_inconsistency(&mut self, problem: String) {
+        self.inconsistency.get_or_insert(problem);
+    }
+
+    pub(crate) fn replay_extent(&mut self, replay_extent: &VerifiedExtent<'_>) {
+        if self.is_corrupt {
+            return;
+        }
+        for (frame, payload, offset) in &replay_extent.frames {
+            let Some(group) = self.group_index(frame.group) else {
+                self.record_inconsistency(format!(
+                    "the log has a frame of group {}, which is not on this shard",
+                    frame.group.0
+                ));
+                return;
+            };
+            let lsn = replay_extent.header.lsn.plus(*offset as u64);
+            if self.replay_frame(group, frame, payload, *offset, lsn).is_none() {
+                self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
+            }
+        }
+        let end = replay_extent.header.end();
+        for (at, replayed) in self.groups.iter_mut().enumerate().filter(|(_, replayed)| !replayed.pending.is_empty()) {
+            // The leader was deposed before it wrote an entry for these frames.
+            replayed.pending.clear();
+            self.state.groups[at].overwritten_to = end;
+        }
+        if !self.voters.is_single_node() {
+            let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = replay_extent.header;
+            self.extents.push_back(LogEnd { end: lsn, prev_lsn, prev_header_crc, epoch });
+        }
+        // Apply only after the whole extent, because a commit index may refer to later entries in the extent that
+        // overwrite others. In a cluster those entries may come much later, so everything is applied at the end.
+        if self.voters.is_single_node() {
+            (0..self.groups.len()).for_each(|group| self.apply_committed(group));
+        }
+    }
+
+    /// Discards everything after the checkpoint, because the log is corrupt and other replicas have the data. Unapplied
+    /// entries may have been overwritten within the corrupt range.
+    pub(crate) fn discard_after_checkpoint(&mut self) {
+        self.is_corrupt = true;
+        self.extents.clear();
+        for group in &mut self.state.groups {
+            (group.log, group.overwritten_range, group.revivable) = (GroupLog::default(), None, None);
+        }
+    }
+
+    fn replay_frame(
+        &mut self,
+        group: usize,
+        replay_frame: &FrameHeader,
+        payload: &[u8],
+        offset: usize,
+        lsn: Lsn,
+    ) -> Option<()> {
+        let replayed = &mut self.groups[group];
+        match replay_frame.kind {
+            FrameKind::Batch | FrameKind::Control => {
+                let (op, frame_bytes) =
+                    (decode_op(replay_frame, payload, offset)?, u32::try_from(replay_frame.frame_bytes()).ok()?);
+                replayed.pending.push((op, u32::try_from(offset).ok()?, frame_bytes));
+            }
+            FrameKind::HardState => {
+                let (hard_state, before) = (decode_hard_state(payload).ok()?, replayed.hard_state);
+                // A checkpoint may know of later ones than the log that it wants to have replayed.
+                let is_newer = (hard_state.term, hard_state.vote) >= (before.term, before.vote);
+                let commit = hard_state.commit.max(before.commit);
+                replayed.hard_state = HardState { commit, ..if is_newer { hard_state } else { before } };
+                replayed.commit = replayed.commit.max(commit);
+            }
+            // A moved frame takes effect only through its segment's table.
+            FrameKind::Moved => {}
+            FrameKind::Unknown(_) => return None,
+            FrameKind::Entry => {
+                let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
+                let (mut ops, mut spans, extent) = (Vec::new(), Spans::default(), Lsn(lsn.0 - offset as u64));
+                if let Some(Descriptor { frames_count, .. }) = descriptor {
+                    // Any earlier frames belong to a deposed leader that wrote no entry for them.
+                    let orphaned = replayed.pending.len().checked_sub(frames_count as usize)?;
+                    if orphaned > 0 {
+                        self.state.groups[group].overwritten_to = lsn;
+                    }
+                    for (op, at, bytes) in replayed.pending.drain(..).skip(orphaned) {
+                        spans.add(at, bytes);
+                        ops.push(op);
+                    }
+                }
+                let (is_durable, submitted_us) = (true, 0);
+                let entry = LogEntry { index, term, descriptor, lsn: extent, spans, is_durable, submitted_us, ops };
+                self.replay_entry(group, entry, lsn);
+            }
+        }
+        Some(())
+    }
+
+    /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
+    fn replay_entry(&mut self, at: usize, replay_entry: LogEntry, lsn: Lsn) {
+        let (group, id) = (&mut self.state.groups[at], self.ids[at].0);
+        if group.is_partial || replay_entry.lsn < group.log_start {
+            // The snapshot's source has this entry.
+            group.overwritten_to = lsn;
+            return;
+        }
+        let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
+        if !self.voters.is_single_node() && replay_entry.index <= applied_index && group.log.is_empty() {
+            // The checkpoint includes this entry or its replacement, but a follower may still need it.
+            group.overwritten_to = lsn;
+            return group.log.retain_applied(&replay_entry, self.voters.retained_entries_max);
+        }
+        if !self.voters.is_single_node() && replay_entry.term < group.applied_term {
+            // Another leader had overwritten this entry before the checkpoint.
+            group.overwritten_to = lsn;
+            return;
+        }
+        // In a cluster, an overwriting entry may have an older term: a new leader can resend an entry from an earlier
+        // one.
+        let is_later = replay_entry.term > last_term || !self.voters.is_single_node();
+        if replay_entry.index <= last_index && is_later && replay_entry.index > applied_index {
+            group.overwrite(replay_entry.index, lsn);
+        } else if replay_entry.index != last_index + 1 || replay_entry.term < last_term {
+            let LogEntry { index, term, .. } = replay_entry;
+            return self.record_inconsistency(format!(
+                "group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
+            ));
+        }
+        let hard_state = &mut self.groups[at].hard_state;
+        hard_state.term = hard_state.term.max(replay_entry.term);
+        group.log.push(replay_entry);
+    }
+
+    /// Applies the entries that are known to be committed.
+    fn apply_committed(&mut self, at: usize) {
+        let commit = planted!(self.groups[at].commit, SuffixCommittedByRecovery => u64::MAX);
+        while let Some(entry) = self.state.groups[at].log.pop_committed(commit) {
+            if !self.voters.is_single_node() {
+                self.state.groups[at].log.retain_applied(&entry, self.voters.retained_entries_max);
+            }
+            self.state.groups[at].advance(entry.index, entry.term);
+            // After a snapshot, the rows may be newer than the entries.
+            let is_exact = self.voters.is_single_node() || self.state.groups[at].is_exact();
+            self.state.segment_ends.record(
+                self.indexing.geometry.segment(entry.lsn),
+                at,
+                Some(entry.index).filter(|_| is_exact),
+            );
+            for op in &entry.ops {
+                self.apply(at, entry.index, entry.lsn, op);
+            }
+        }
+    }
+
+    /// Creates each group's Raft replica from the replayed log, and applies the entries that it considers committed.
+    /// Nothing is visible externally before the driver has synced the replayed segments (`RecoverySummary::replayed`).
+    pub(crate) fn restore_replicas(&mut self, segments: &BTreeSet<SegmentNo>) {
+        for at in 0..self.groups.len() {
+            if !self.voters.is_single_node() {
+                self.apply_committed(at);
+                self.infer_commits_from_recycled_segments(at, segments);
+            }
+            let (group, hard_state) = (&mut self.state.groups[at], self.groups[at].hard_state);
+            let (applied_index, applied_term) = (group.applied_index, group.applied_term);
+            group.log.reset_retained_unless_at((applied_index, applied_term));
+            let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
+            let commit = self.groups[at].commit.max(hard_state.commit);
+            let hard_state = HardState { commit, ..hard_state };
+            let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries };
+            let mut replica = Replica::new(&self.voters, restored);
+            replica.on_recovered_log_durable();
+            while let Some(output) = replica.poll() {
+                let Output::Committed(commit) = output else {
+                    unreachable!("unexpected {output:?} from a replica that does not lead")
+                };
+                self.groups[at].commit = self.groups[at].commit.max(commit);
+            }
+            self.apply_committed(at);
+            let group = &mut self.state.groups[at];
+            replica.on_applied(group.applied_index);
+            group.written_hard_state = self.groups[at].hard_state;
+            group.set_replica(replica);
+        }
+    }
+
+    /// Infers commits from recycled segments.
+    ///
+    /// A segment is recycled only when nothing refers to it. If the index still points into a missing segment, the
+    /// entry that removed those records was applied before the crash. All entries up to it are therefore committed,
+    /// even if no hard state records that.
+    fn infer_commits_from_recycled_segments(&mut self, at: usize, segments: &BTreeSet<SegmentNo>) {
+        let geometry = self.indexing.geometry;
+        let has_missing_segment = |stream: &Stream| {
+            stream.index.entries().iter().any(|entry| !segments.contains(&geometry.segment(entry.lsn)))
+        };
+        let streams = self.state.groups[at].applied.catalog.streams_from_slot(0);
+        let mut affected: Vec<StreamId> =
+            streams.filter(|(_, stream)| has_missing_segment(stream)).map(|(_, s)| s.id).collect();
+        while !affected.is_empty() {
+            let group = &self.state.groups[at];
+            let Some(next) = group.log.iter().next().map(|entry| entry.index) else { return };
+            self.groups[at].commit = next;
+            self.apply_committed(at);
+            let catalog = &self.state.groups[at].applied.catalog;
+            affected.retain(|id| catalog.get(*id).is_some_and(has_missing_segment));
+        }
+    }
+
+    fn apply(&mut self, group: usize, index: u64, extent: Lsn, op: &StagedOp) {
+        match self.state.groups[group].should_apply(index, op) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(inconsistency) => return self.record_inconsistency(inconsistency),
+        }
+        match op {
+            StagedOp::Batch(op, ..) => {
+                let lsn = extent.plus(u64::from(op.offset));
+                drop(self.state.apply_batch(group, index, op, lsn, self.indexing));
+            }
+            StagedOp::Control(op, _) => drop(self.state.apply_control(group, index, op)),
+        }
+        while self.state.remove_dropped_streams(usize::MAX).is_some() {
+            // Finish a basin drop before later operations reuse the slots of its streams.
+        }
+    }
+
+    /// Truncates the log before the corruption if the settings accept data loss, and fails otherwise.
+    pub(crate) fn truncate_at_corruption(
+        &mut self,
+        config: &ShardConfig,
+        corruption: Corruption,
+        image: &dyn LogImage,
+        geometry: Geometry,
+        from: LogEnd,
+    ) -> Result<(ScanEnd, String), RecoveryError> {
+        let mut text = corruption.to_string();
+        let mut names = Vec::new();
+        for (group, id) in &corruption.streams {
+            let name = self.group_index(*group).and_then(|at| self.state.groups[at].name_of(*id));
+            names.push(name.map_or_else(|| format!("stream id {}", id.0), |name| format!("`{name}`")));
+        }
+        if names.is_empty() {
+            text.push_str("; the affected streams cannot be determined");
+        } else {
+            let _ = write!(text, "; it holds records of {}", names.join(", "));
+        }
+        if !config.accept_data_loss {
+            return Err(config.truncatable_error(text));
+        }
+        let truncated = TruncatedImage { image, geometry, end: corruption.valid_end };
+        // Everything before the corruption is already applied. Scan again only to find the end of the truncated log.
+        let end = scan(&truncated, geometry, from, Lsn(0), |_: VerifiedExtent<'_>| {});
+        let mut end = end.map_err(|error| config.truncatable_error(error))?;
+        end.log.epoch = end.log.epoch.saturating_add(EPOCHS_SKIPPED_AT_TRUNCATION);
+        Ok((end, format!("shard {}: {text}", config.shard.0)))
+    }
+
+    pub(crate) fn finish(mut self) -> ShardState {
+        for group in self.state.groups.iter_mut().filter(|_| Mutation::HardStateForgotten.is_on()) {
+            let restored = RecoveredRaftState { applied_index: group.applied_index, ..RecoveredRaftState::default() };
+            group.replica = Replica::single_node(restored);
+        }
+        for group in &mut self.state.groups {
+            // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
+            // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
+            if self.voters.is_single_node() || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
+                group.applied.catalog.reset_as_of();
+                (group.rows_as_of, group.basins_as_of) = (0, 0);
+            }
+        }
+        self.state
+    }
+}
+
+impl Group {
+    /// Returns true if an operation of entry `index` still has to be applied. Rows may be newer than the applied index,
+    /// because checkpoints and snapshots are taken while entries are being applied.
+    ///
+    /// # Errors
+    /// Fails if the operation is inconsistent with the current state.
+    pub(crate) fn should_apply(&self, index: u64, op: &StagedOp) -> Result<bool, String> {
+        let stream = match op {
+            // The chunk list is exact at the applied index, and an origin changes no state.
+            StagedOp::Control(ControlOp::ChangeChunks { .. } | ControlOp::Origin { .. }, _) => return Ok(true),
+            StagedOp::Batch(op, ..) => Some(op.stream),
+            StagedOp::Control(op, _) => op.stream(),
+        };
+        match stream {
+            Some(id) => self.should_apply_to_stream(index, id, op),
+            None => Ok(self.id != GroupId::METADATA || index > self.basins_as_of),
+        }
+    }
+
+    fn should_apply_to_stream(&self, index: u64, id: StreamId, op: &StagedOp) -> Result<bool, String> {
+        let creates = matches!(op, StagedOp::Control(ControlOp::CreateStream { .. }, _));
+        let catalog = &self.applied.catalog;
+        // A stream of a deleted basin does not hold its slot, even if it has not been removed here yet.
+        match catalog.in_slot_of(id).filter(|stream| stream.id == id || !catalog.is_purging(stream.basin)) {
+            Some(stream) if stream.id == id => {
+                let next = stream.tail.seq_num;
+                let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
+                match op {
+                    StagedOp::Batch(op, ..) if applies && op.first.seq_num != next => {
+                        let (name, first) = (&stream.name, op.first.seq_num);
+                        Err(format!("stream `{name}` has a batch at sequence number {first}, but its tail is {next}"))
+                    }
+                    StagedOp::Batch(..) | StagedOp::Control(..) => Ok(applies),
+                }
+            }
+            // A later stream has this name, and its row was written after this stream was deleted.
+            None if self.is_superseded(id, op) => Ok(false),
+            // The slot is free, or was given to a later stream before that stream's row was written.
+            None if creates => Ok(true),
+            Some(_) | None if index <= self.rows_as_of && !Mutation::DeletedStreamFailsReplay.is_on() => Ok(false),
+            Some(_) | None => {
+                Err(format!("group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
+            }
+        }
+    }
+
+    /// Returns true if `op` creates a stream whose name already belongs to a later stream.
+    fn is_superseded(&self, id: StreamId, op: &StagedOp) -> bool {
+        let StagedOp::Control(ControlOp::CreateStream { basin, name, .. }, _) = op else { return false };
+        let holder = self.applied.catalog.find(*basin, name);
+        holder.is_some_and(|holder| generation_of(holder) > generation_of(id))
+    }
+}
+
+impl GroupReplay {
+    fn from_row(row: &GroupRow) -> Self {
+        Self {
+            hard_state: row.hard_state,
+            pending: vec![],
+            commit: row.applied_index.max(row.end_index).max(row.hard_state.commit),
+        }
+    }
+}
+
+/// A log image truncated at an LSN.
+struct TruncatedImage<'a> {
+    image: &'a dyn LogImage,
+    geometry: Geometry,
+    end: Lsn,
+}
+
+impl LogImage for TruncatedImage<'_> {
+    fn segments(&self) -> Vec<SegmentNo> {
+        let last = self.geometry.segment(self.end);
+        self.image.segments().into_iter().filter(|s| *s <= last).collect()
+    }
+
+    fn bytes(&self, segment: SegmentNo) -> &[u8] {
+        let bytes = self.image.bytes(segment);
+        if segment < self.geometry.segment(self.end) {
+            return bytes;
+        }
+        let end = usize::try_from(self.geometry.offset(self.end)).unwrap_or(usize::MAX);
+        bytes.get(..end).unwrap_or(bytes)
+    }
+
+    fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]> {
+        self.image.checkpoint(copy)
+    }
+
+    fn tables(&self) -> Option<&[u8]> {
+        self.image.tables()
+    }
+
+    fn table_tail(&self, info: &TableInfo) -> &[u8] {
+        self.image.table_tail(info)
+    }
+}
+
+/// Decodes the operation in a frame. Returns `None` if the frame holds no operation or cannot be decoded.
+pub(crate) fn decode_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<StagedOp> {
+    match frame.kind {
+        FrameKind::Batch => {
+            Some(StagedOp::Batch(batch_op(frame, payload, offset)?, BatchReply::NoReply, AppendTimes::default()))
+        }
+        FrameKind::Control => Some(StagedOp::Control(ControlOp::decode(payload).ok()?, None)),
+        FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => None,
+    }
+}
+
+/// Decodes a batch frame. Returns `None` if the header and payload are inconsistent, or if the frame uses a feature of
+/// a newer version, such as producer sequence numbers.
+pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
+    let is_known = frame.is_plain() || frame.is_tiered() || frame.is_gap();
+    let end_seq_num = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|_| is_known)?;
+    let mut commands = Vec::new();
+    if frame.flags & FLAG_COMMANDS != 0 {
+        for record in StoredRecords::new(payload) {
+            let record = record.ok()?;
+            commands.extend(record.command().map(|command| (record.position.seq_num, command)));
+        }
+    }
+    Some(BatchOp {
+        stream: frame.stream,
+        first: Position { seq_num: frame.first_seq_num, timestamp: frame.first_timestamp },
+        end: Position { seq_num: end_seq_num, timestamp: frame.last_timestamp },
+        metered_bytes: frame.metered_bytes,
+        arrived_s: frame.arrived_s,
+        offset: u32::try_from(offset).ok()?,
+        frame_bytes: u32::try_from(frame.frame_bytes()).ok()?,
+        commands,
+    })
+}
+
+/// The message for an intact frame that this version cannot interpret.
+const UNKNOWN_FRAME: &str =
+    "this version does not know how to read it: a newer version of Millrace wrote it, so run that version";
+/// The span of an index entry during replay. It equals the initial span in normal operation.
+const REPLAY_WINDOW_BYTES: u32 = 256 << 10;
+/// The number of epochs skipped at a truncation, so that no discarded extent can pass as a continuation of the log.
+pub(crate) const EPOCHS_SKIPPED_AT_TRUNCATION: u32 = 1000;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use model::{BasinId, StreamName};
+
+    use super::*;
+    use crate::format::checkpoint::{ColdSegments, TieredSegments};
+    use crate::shard::test_harness::config;
+    use crate::stream::state::Stream;
+
+    fn stream(generation: u64, slot: u64, name: &str) -> Stream {
+        let id = StreamId(generation << 32 | slot);
+        Stream::new(id, BasinId(1), StreamName::try_from(name).expect("valid"), Arc::default(), 0)
+    }
+
+    fn replayer(rows: Vec<(u64, Stream)>) -> Replayer {
+        let streams = rows.into_iter().map(|(index, stream)| (GroupId(1), index, Box::new(stream))).collect();
+        let row = GroupRow {
+            id: GroupId(1),
+            applied_index: 100,
+            applied_term: 1,
+            hard_state: HardState::default(),
+            generation: 9,
+            dropped: vec![],
+            end_index: 200,
+            is_partial: false,
+            valid_from: Lsn(8192),
+        };
+        let row = GroupRow::decode(&row.encode().finish()).map(|read| GroupRow { end_index: row.end_index, ..read });
+        let loaded = LoadedCheckpoint {
+            replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
+            durable_lsn: Lsn(0),
+            cold: ColdSegments { last: SegmentNo(0), rows: BTreeMap::new() },
+            groups: vec![row.expect("the row round-trips")],
+            streams,
+            basins: vec![],
+            basins_index: 0,
+            last_basin_id: 1,
+            tokens: vec![],
+            tiered: vec![],
+            tiered_segments: TieredSegments::default(),
+        };
+        Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))
+    }
+
+    fn creation(stream: &Stream) -> StagedOp {
+        let (id, basin, name, config) = (stream.id, stream.basin, stream.name.clone(), Arc::default());
+        let op = ControlOp::CreateStream { id, basin, name, config, cipher: None, created_ms: 0, request_key: None };
+        StagedOp::Control(op, None)
+    }
+
+    fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
+        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let id =
+            replayer.state.groups[at].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
+        Some(id.0 >> 32)
+    }
+
+    #[test]
+    fn later_stream_wins_when_two_rows_share_a_name() {
+        for rows in [
+            [(100, stream(3, 5, "a")), (150, stream(7, 900, "a"))],
+            [(150, stream(7, 2, "a")), (160, stream(3, 5, "a"))],
+        ] {
+            assert_eq!(holder(&replayer(rows.into()), "a"), Some(7));
+        }
+    }
+
+    #[test]
+    fn creation_superseded_by_a_later_row_is_skipped_with_its_operations() {
+        let mut replayer = replayer(vec![(150, stream(7, 900, "a"))]);
+        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let gone = stream(4, 5, "a");
+        replayer.apply(at, 110, Lsn(1), &creation(&gone));
+        replayer.apply(at, 120, Lsn(2), &StagedOp::Control(ControlOp::PurgeStream { id: gone.id }, None));
+        assert_eq!((holder(&replayer, "a"), replayer.inconsistency), (Some(7), None));
+    }
+
+    #[test]
+    fn stream_can_take_the_slot_of_one_whose_basin_is_deleted() {
+        let mut replayer = replayer(vec![(100, stream(3, 5, "a")), (150, stream(7, 900, "b"))]);
+        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        // As after a snapshot, where the basin's streams are not removed immediately.
+        replayer.state.apply_control(at, 110, &ControlOp::DropBasin { basin: BasinId(1) });
+        let mut next = stream(4, 5, "c");
+        next.basin = BasinId(2);
+        assert_eq!(replayer.state.groups[at].should_apply(120, &creation(&next)), Ok(true));
+    }
+
+    #[test]
+    fn entries_from_before_a_snapshot_are_ignored() {
+        let mut replayer = replayer(vec![]);
+        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let mut last_index_after = |lsn: u64| {
+            let (lsn, spans, ops) = (Lsn(lsn), Spans::default(), Vec::new());
+            let entry =
+                LogEntry { index: 101, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
+            replayer.replay_entry(at, entry, lsn);
+            replayer.state.groups[at].last().0
+        };
+        assert_eq!([4096, 8192].map(&mut last_index_after), [100, 101]);
+    }
+}

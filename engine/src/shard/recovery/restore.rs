@@ -1,0 +1,345 @@
+//! Disaster recovery: rebuilds a shard's log from the tier.
+//!
+//! Catalogs list the streams and chunks hold their records. No records are copied. The result is a checkpoint whose
+//! records are all in the tier, and a log that continues after it.
+//!
+//! A chunk contains only records of applied entries, regardless of which node uploaded it and whether its group
+//! recorded the upload. Every intact chunk is therefore used, up to the first gap in each stream (see `adopt`). See ADR
+//! 0023 and ADR 0035.
+
+mod adopt;
+mod gaps;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use model::{BasinInfo, GroupId, Position, StreamId};
+use replication::HardState;
+use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
+pub use tiering::inventory::TieredGroup;
+use tiering::lineage::{RESTORE_TERM_STEP, restores_between};
+use tiering::{Chunk, ChunkId};
+
+use crate::format::catalog;
+use crate::format::checkpoint::{
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments, next_piece,
+};
+use crate::format::codec::{Reader, Writer};
+use crate::log::writer::LogEnd;
+use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::shard::ShardConfig;
+use crate::shard::raft::snapshot::SnapshotPage;
+use crate::shard::recovery::checkpoint::put_tiered;
+use crate::shard::recovery::restore::adopt::{AdoptedRows, Candidate, Losses, adopt};
+use crate::shard::recovery::restore::gaps::GapWriter;
+use crate::stream::catalog::{generation_of, slot_of};
+use crate::stream::checkpoint_row::put_row;
+use crate::stream::op::basins_payload;
+use crate::stream::state::{Lifecycle, Stream};
+
+/// The files of a shard's log.
+#[derive(Debug)]
+pub struct RestoredLog {
+    /// The contents of both checkpoint copies.
+    pub checkpoint: Bytes,
+    /// The index table that locates the records, or `None` if there are no records.
+    pub table: Option<(TableId, Vec<u8>)>,
+    /// The encoded table list.
+    pub tables: Vec<u8>,
+    /// The segments in which the log continues, each with the initial bytes of its file. The rest of each file is
+    /// zeros.
+    pub segments: Vec<(SegmentNo, Bytes)>,
+}
+
+/// The report on a restored stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoredStream {
+    /// The stream's name.
+    pub name: String,
+    /// The end of the restored records.
+    pub tail: Position,
+    /// The tail recorded in the catalog. Records between `tail` and this were not in the tier.
+    pub catalog_tail: u64,
+    /// The number of records before the tail whose chunk is missing or corrupt. They keep their sequence numbers, and
+    /// reading them fails.
+    pub lost: u64,
+    /// The number of records that the stream may have had, if the tier has none of them because they had expired or
+    /// were never uploaded.
+    pub absent: u64,
+    /// The end of the records that are in the tier but follow an unfinished upload, and are therefore not restored.
+    pub abandoned_end: Option<u64>,
+    /// The arrival time of the newest restored record in Unix seconds, or 0 if there is none.
+    pub arrived_s: u32,
+}
+
+/// Returns the basins of the streams in the groups' notes, which may be newer than the metadata catalog. If several
+/// basins had the same name, returns the latest.
+///
+/// # Errors
+/// Fails if a note is corrupt.
+pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
+    let mut basins = BTreeMap::new();
+    for group in groups {
+        for note in &group.notes {
+            let page = decode_catalog(group.id, note)?;
+            basins.extend(page.basins.into_iter().map(|(info, _)| (info.id, info)));
+        }
+    }
+    let by_name: BTreeMap<_, _> = basins.into_values().map(|info| (info.name.clone(), info)).collect();
+    Ok(by_name.into_values().collect())
+}
+
+/// Builds the log of a shard from all of its groups, and reports on the restored streams.
+///
+/// `noted` lists the basins from the notes of all groups. Each stream continues `skipped` sequence numbers after the
+/// last one that it is known to have used.
+///
+/// # Errors
+/// Fails if a catalog is corrupt.
+pub fn restore(
+    config: &ShardConfig,
+    groups: Vec<TieredGroup>,
+    noted: &[BasinInfo],
+    skipped: u32,
+) -> Result<(RestoredLog, Vec<RestoredStream>), String> {
+    let geometry = Geometry { segment_bytes: config.segment_bytes };
+    // Each chunk is represented as an evicted segment, numbered in time order.
+    let mut chunks: Vec<_> =
+        groups.iter().flat_map(|group| all_chunks(group).map(|c| (c.arrived_s, group.id, c.id))).collect();
+    chunks.sort_unstable();
+    let numbers: BTreeMap<_, u64> = chunks.iter().map(|(_, group, id)| (*group, *id)).zip(1..).collect();
+    let last = SegmentNo(numbers.len() as u64);
+    let next = SegmentNo(last.0 + 1);
+    let replay = LogEnd { end: geometry.start(next), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
+    let mut file = PieceWriter::begin();
+    file.push(
+        PieceKind::Header,
+        CheckpointHeader { identity: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
+    );
+    file.push(PieceKind::Cold, ColdSegments { last: last, rows: BTreeMap::new() }.encode());
+    let (mut table, mut evicted) = (TableBuilder::new(TableId(1), 0), BTreeMap::<SegmentNo, u64>::new());
+    let (mut rest, mut applied, mut restored) = (PieceWriter::default(), Vec::new(), Vec::new());
+    let mut gaps = GapWriter::new(config, replay);
+    let mut groups = groups;
+    groups.sort_unstable_by_key(|group| group.id);
+    for group in groups {
+        let mut all: Vec<_> = all_chunks(&group).collect();
+        let TieredGroup { id, catalog, notes, chunks, missing, corrupt, term_max, .. } = group;
+        let page =
+            catalog.as_ref().map_or_else(|| Ok(SnapshotPage::default()), |catalog| decode_catalog(id, catalog))?;
+        let row = match page.group {
+            Some(row) => row,
+            None if catalog.is_none() => GroupRow::new(id),
+            None => return Err(format!("the catalog of group {} belongs to a different group", id.0)),
+        };
+        let mut rows = page.rows;
+        for note in &notes {
+            // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
+            rows.extend(decode_catalog(id, note)?.rows.into_iter().filter(|(as_of, _)| *as_of > row.applied_index));
+        }
+        // Rows are current to different entries, so the group continues after the latest.
+        let index = rows.iter().map(|(as_of, _)| *as_of).chain([row.applied_index]).max().unwrap_or(0);
+        // Chunks may hold records of streams that are in no catalog. New streams must not reuse their IDs.
+        let with_records = chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.key.stream);
+        let generations = rows.iter().map(|(_, stream)| stream.id).chain(with_records).map(generation_of);
+        let generation = generations.chain([row.generation]).max().unwrap_or(0).saturating_add(GENERATIONS_SKIPPED);
+        let catalog_term = row.hard_state.term;
+        let term = term_max.max(catalog_term) + RESTORE_TERM_STEP;
+        let hard_state = HardState { term, vote: 0, commit: index };
+        let group = GroupRow { applied_index: index, hard_state, end_index: index, generation, ..row };
+        file.push(PieceKind::Group, group.encode());
+        applied.push((id, index));
+        if id == GroupId::METADATA {
+            copy_metadata_pieces(
+                catalog.as_deref().and_then(|catalog| catalog::open(catalog).ok()).map_or(&[], |(_, pieces)| pieces),
+                &mut rest,
+            );
+            // Add the basins that appear only in notes, with default settings. A basin that reuses the name of a
+            // deleted one is written after it and so replaces it.
+            let known = page.known_basin_id.unwrap_or(0);
+            let is_new = |info: &&BasinInfo| {
+                let is_older = |existing: &BasinInfo| existing.id < info.id || existing.name != info.name;
+                info.id.0 > known && page.basins.iter().all(|(existing, _)| is_older(existing))
+            };
+            // Groups may hold streams of unknown basins. New basins must not reuse their IDs.
+            let last_id = noted.iter().map(|info| info.id.0).chain([page.last_basin_id]).max().unwrap_or(0);
+            let basins = basins_payload((index, last_id + BASIN_IDS_SKIPPED), noted.iter().filter(is_new));
+            rest.push(PieceKind::Basins, basins);
+        }
+        let listed = catalog.as_deref().and_then(|catalog| catalog::chunks(catalog).ok()).unwrap_or_default();
+        let location_of = |chunk: ChunkId| chunk_location(numbers[&(id, chunk)]);
+        let mut found = rows_by_stream(chunks, &listed, catalog_term, location_of);
+        let losses = Losses {
+            chunks: missing.iter().map(|chunk| (chunk.arrived_s, location_of(chunk.id))).collect(),
+            has_lost_catalog: catalog.is_none() || !corrupt.is_empty(),
+        };
+        keep_newest(&mut rows);
+        let mut streams = Vec::with_capacity(rows.len());
+        for (_, mut stream) in rows {
+            let (first, catalog_tail) = (stream.trim_point, stream.tail.seq_num);
+            let candidates = found.remove(&stream.id).unwrap_or_default();
+            let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
+            for row in &kept {
+                table.push(row).map_err(|error| error.to_string())?;
+                *evicted.entry(SegmentNo(row.location.file.0)).or_default() += 1;
+            }
+            let report = RestoredStream {
+                name: stream.name.to_string(),
+                tail: stream.tail,
+                catalog_tail,
+                lost,
+                absent: if kept.is_empty() { stream.trim_point - first } else { 0 },
+                abandoned_end: abandoned.iter().map(|row| row.end_seq_num).max(),
+                arrived_s: kept.iter().filter(|row| row.records_count > 0).map(|row| row.arrived_s).max().unwrap_or(0),
+            };
+            streams.push((stream, report, abandoned));
+        }
+        let (mut pieces, mut skips) = (RowEncoder::new(id, index), Vec::new());
+        for (mut stream, report, abandoned) in streams {
+            // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
+            // could confuse them with new records, so their sequence numbers are not reissued.
+            let shares_chunk = abandoned.iter().any(|row| evicted.contains_key(&SegmentNo(row.location.file.0)));
+            if (skipped > 0 || shares_chunk || report.absent > 0) && stream.lifecycle == Lifecycle::Active {
+                skips.extend(skip_seq_nums(
+                    &mut stream,
+                    report.catalog_tail.max(report.abandoned_end.unwrap_or(0)),
+                    skipped,
+                ));
+            }
+            pieces.push(&stream, &mut rest);
+            restored.push(report);
+        }
+        pieces.end(&mut rest);
+        gaps.put(id, (term, index), &skips);
+        // Drop the chunks whose records are all in other chunks.
+        all.retain(|chunk| evicted.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
+        all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
+        put_tiered(&mut file, id, index, &all);
+    }
+    file.push(
+        PieceKind::TieredSegments,
+        TieredSegments { through: last.0, evicted, last_indexes: BTreeMap::new() }.encode(),
+    );
+    let mut end = PieceWriter::default();
+    end.push(PieceKind::End, CheckpointEnd { durable_lsn: replay.end, applied }.encode());
+    let checkpoint = [file.finish(), rest.finish(), end.finish()].concat().into();
+    let blocks = table.take();
+    let table = table.finish();
+    let add = table.iter().map(|table| table.info).collect();
+    let manifest = Manifest::default().with_edit(&ManifestEdit { add, remove: Vec::new() });
+    let tables = manifest
+        .map_err(|_| "cannot build the table list: the restored index table is inconsistent".to_owned())?
+        .encode();
+    let table = table.map(|table| (table.info.id, [blocks, table.bytes].concat()));
+    Ok((RestoredLog { checkpoint, table, tables, segments: gaps.finish() }, restored))
+}
+
+fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
+    let corrupt = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
+    let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;
+    SnapshotPage::decode(pieces, id).map_err(corrupt)
+}
+
+/// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.
+fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
+    rows.sort_unstable_by_key(|(as_of, stream)| Reverse((generation_of(stream.id), *as_of)));
+    let (mut slots, mut names) = (BTreeSet::new(), BTreeSet::new());
+    rows.retain(|(_, stream)| slots.insert(slot_of(stream.id)) && names.insert((stream.basin, stream.name.clone())));
+    rows.sort_unstable_by_key(|(_, stream)| stream.id);
+}
+
+/// Copies the basin and access token pieces unchanged.
+fn copy_metadata_pieces(pieces: &[u8], to: &mut PieceWriter) {
+    let mut r = Reader::new(pieces);
+    while let Ok((kind, payload)) = next_piece(&mut r) {
+        for wanted in [PieceKind::Basins, PieceKind::Tokens].into_iter().filter(|wanted| *wanted as u8 == kind) {
+            let mut w = Writer::new();
+            w.raw(payload);
+            to.push(wanted, w);
+        }
+    }
+}
+
+/// Returns the nominal location of a row in the chunk with this number. The offset is never read, and is fixed because
+/// a chunk may be larger than a segment.
+const fn chunk_location(number: u64) -> FileOffset {
+    FileOffset { file: FileId(number), offset: BLOCK_BYTES as u64 }
+}
+
+/// Returns the intact and the missing chunks of a group.
+fn all_chunks(group: &TieredGroup) -> impl Iterator<Item = Chunk> {
+    group.chunks.iter().map(|(chunk, _)| *chunk).chain(group.missing.iter().copied())
+}
+
+/// Groups the rows of all chunks by stream. Each row gets the place that represents its chunk in the restored log.
+fn rows_by_stream(
+    chunks: Vec<(Chunk, Vec<Row>)>,
+    listed: &[Chunk],
+    catalog_term: u64,
+    location_of: impl Fn(ChunkId) -> FileOffset,
+) -> BTreeMap<StreamId, Vec<Candidate>> {
+    let listed: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
+    let mut found = BTreeMap::<StreamId, Vec<Candidate>>::new();
+    for (Chunk { id, .. }, rows) in chunks {
+        let (place, is_listed) = (location_of(id), listed.contains(&id));
+        let restores_count = restores_between(catalog_term, id.term);
+        for row in rows {
+            let candidate = Candidate { row: Row { location: place, ..row }, is_listed, restores_count };
+            found.entry(row.key.stream).or_default().push(candidate);
+        }
+    }
+    found
+}
+
+/// Advances a stream `skipped` sequence numbers past the last one that it is known to have used. Returns the gap to
+/// write after its records, or `None` if it has no records.
+fn skip_seq_nums(stream: &mut Stream, catalog_tail: u64, skipped: u32) -> Option<(StreamId, Position, Position)> {
+    let first = stream.tail;
+    let end = catalog_tail.max(first.seq_num).saturating_add(skipped.into());
+    let end = end.min(first.seq_num.saturating_add(SKIPPED_MAX.into()));
+    if stream.trim_point < first.seq_num {
+        return Some((stream.id, first, Position { seq_num: end, ..first }));
+    }
+    (stream.trim_point, stream.tail.seq_num) = (end, end);
+    None
+}
+
+/// Encodes stream rows into checkpoint pieces of bounded size.
+struct RowEncoder {
+    group: GroupId,
+    index: u64,
+    count: u32,
+    rows: Writer,
+}
+
+impl RowEncoder {
+    const fn new(group: GroupId, index: u64) -> Self {
+        Self { group, index, count: 0, rows: Writer::new() }
+    }
+
+    fn push(&mut self, stream: &Stream, to: &mut PieceWriter) {
+        put_row(&mut self.rows, stream);
+        self.count += 1;
+        if self.rows.len() >= PIECE_BYTES {
+            self.end(to);
+        }
+    }
+
+    fn end(&mut self, to: &mut PieceWriter) {
+        let mut w = Writer::new();
+        let rows = std::mem::take(&mut self.rows).finish();
+        w.u32(self.group.0).u64(self.index).u32(std::mem::take(&mut self.count)).raw(&rows);
+        to.push(PieceKind::Rows, w);
+    }
+}
+
+/// The maximum number of sequence numbers that a stream skips at once. The gap and the following records in the same
+/// row must fit a frame's count.
+pub const SKIPPED_MAX: u32 = 1 << 31;
+/// The number of stream generations skipped. It exceeds the streams that a group can have created since its last
+/// catalog.
+const GENERATIONS_SKIPPED: u32 = 1 << 21;
+/// The number of basin IDs skipped. It exceeds the basins that can have been created since the last catalog.
+const BASIN_IDS_SKIPPED: u64 = 1 << 32;
+const PIECE_BYTES: usize = 64 << 10;

@@ -1,0 +1,137 @@
+//! Selection of the records that a restored stream keeps.
+//!
+//! Only the trim point in a catalog or a note drops records. A gap after the trim point is one of two things:
+//!
+//! - **A loss**, if the catalog lists later records, or if a missing chunk or catalog could explain the gap. The later
+//!   records are kept, and reads inside the gap fail.
+//! - **An unfinished upload** otherwise. Chunks are uploaded concurrently, so a crash can leave chunk n+1 without chunk
+//!   n. The stream ends at the gap. A trim that no catalog records yet looks the same and is treated the same.
+
+use std::cmp::Reverse;
+
+use model::planted_bugs::Mutation;
+use model::{GroupId, Position, StreamId};
+use table::{FileOffset, Row};
+
+use crate::log::SegmentNo;
+use crate::read::chunk_writer::row_for_frame;
+use crate::read::raw_frames;
+use crate::stream::index::{ColdSummary, StreamIndex};
+use crate::stream::state::Stream;
+
+/// A row of an intact chunk.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Candidate {
+    pub(super) row: Row,
+    /// True if the catalog lists the chunk.
+    pub(super) is_listed: bool,
+    /// The number of restores between the catalog and the upload of the chunk.
+    pub(super) restores_count: u64,
+}
+
+/// The objects that a group has lost.
+#[derive(Debug)]
+pub(super) struct Losses {
+    /// The arrival times (Unix seconds) and the place of each missing chunk.
+    pub(super) chunks: Vec<((u32, u32), FileOffset)>,
+    /// True if the newest catalog is missing or corrupt, so that any chunk may have been listed.
+    pub(super) has_lost_catalog: bool,
+}
+
+/// The outcome for one stream.
+#[derive(Debug, Default)]
+pub(super) struct AdoptedRows {
+    /// The rows of the stream in order, including placeholders for lost records.
+    pub(super) rows: Vec<Row>,
+    /// The number of lost records.
+    pub(super) lost_count: u64,
+    /// Rows after an unfinished upload, which are not restored.
+    pub(super) abandoned: Vec<Row>,
+}
+
+/// Selects the rows of `stream`, and sets its tail and index accordingly.
+pub(super) fn adopt(
+    group: GroupId,
+    stream: &mut Stream,
+    mut candidates: Vec<Candidate>,
+    losses: &Losses,
+) -> AdoptedRows {
+    // Uploads of a restored server that has not written a catalog yet continue from where its restore ended.
+    candidates.sort_unstable_by_key(|Candidate { row, restores_count, .. }| {
+        (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), row.location)
+    });
+    let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
+    let (owner, mut adopted) = ((group, stream.id), AdoptedRows::default());
+    let (mut end, mut arrived_s) = (Position { seq_num: stream.trim_point, timestamp: 0 }, 0);
+    for Candidate { row, .. } in candidates {
+        let first = row.key.first_seq_num;
+        if row.end_seq_num <= end.seq_num {
+            continue;
+        }
+        if first > end.seq_num {
+            let is_loss = first < listed_end || losses.has_lost_catalog;
+            let missing = losses.chunk_between(arrived_s, row.arrived_s);
+            if let Some(at) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
+                adopted.add_lost(owner, (end, first), at);
+            } else if Mutation::UploadGapTakenForTrim.is_on() {
+                (stream.trim_point, adopted) = (first, AdoptedRows::default());
+            } else {
+                adopted.abandoned.push(row);
+                continue;
+            }
+        }
+        // A chunk that was compacted after a restore can have one row in place of several earlier ones.
+        adopted.rows.truncate(adopted.rows.partition_point(|earlier| earlier.key < row.key));
+        adopted.rows.push(row);
+        (end, arrived_s) = (Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp }, row.arrived_s);
+    }
+    adopted.abandoned.retain(|row| row.end_seq_num > end.seq_num);
+    if !adopted.rows.is_empty() {
+        stream.tail = end;
+    } else if let Some(at) = losses.chunk_between(0, u32::MAX) {
+        adopted.add_lost(owner, (end, stream.tail.seq_num), at);
+    } else {
+        // No record was uploaded. The stream is empty and does not reissue the sequence numbers that it had.
+        stream.trim_point = stream.tail.seq_num;
+    }
+    stream.index = index_of(&adopted.rows);
+    adopted
+}
+
+impl Losses {
+    /// Returns an arrival time and the place of a missing chunk with records from between two times (Unix seconds).
+    fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, FileOffset)> {
+        let since_s = from_s.min(to_s).saturating_sub(CLOCK_SKEW_S);
+        let until_s = from_s.max(to_s).saturating_add(CLOCK_SKEW_S);
+        let found = self.chunks.iter().find(|((first_s, last_s), _)| *first_s <= until_s && *last_s >= since_s);
+        found.map(|((_, last_s), place)| (until_s.min(*last_s), *place))
+    }
+}
+
+impl AdoptedRows {
+    /// Adds placeholder rows for lost records. No intact chunk contains these records, so reading them fails.
+    fn add_lost(
+        &mut self,
+        owner: (GroupId, StreamId),
+        (from, to): (Position, u64),
+        (arrived_s, place): (u32, FileOffset),
+    ) {
+        self.lost_count += to - from.seq_num;
+        let gaps = raw_frames::gap_frames(owner, from, Position { seq_num: to, ..from });
+        self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap) }));
+    }
+}
+
+fn index_of(rows: &[Row]) -> StreamIndex {
+    let segments = rows.iter().map(|row| SegmentNo(row.location.file.0));
+    let cold = segments.clone().min().zip(segments.max()).map(|(first, last)| ColdSummary {
+        first,
+        last,
+        metered_bytes: rows.iter().map(|row| u64::from(row.metered_bytes)).sum(),
+        arrived_s: rows.iter().map(|row| row.arrived_s).min().unwrap_or(0),
+    });
+    StreamIndex::try_from_parts([], cold).expect("the first segment is not after the last")
+}
+
+/// The amount by which the clocks of two nodes may differ, or a clock may be set back.
+const CLOCK_SKEW_S: u32 = 60;

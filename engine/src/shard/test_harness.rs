@@ -1,0 +1,585 @@
+//! The test harness: a synchronous driver with an in-memory disk, on which a crash may persist any subset of the writes
+//! in flight.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use model::config::BasinConfig;
+use model::placement::Placement;
+use model::record::{BatchBuilder, Span};
+use model::stored::StoredRecords;
+use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, ShardId, Slot, StreamName};
+use replication::ReplicaId;
+use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
+
+use crate::event::*;
+use crate::log::index_job::build;
+use crate::log::{Lsn, SegmentNo};
+use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
+
+/// The contents of stable storage.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct MemoryDisk {
+    pub(crate) segments: BTreeMap<SegmentNo, Vec<u8>>,
+    pub(crate) checkpoint: Option<Vec<u8>>,
+    /// The second checkpoint copy. The harness never writes it; only tests do.
+    pub(crate) second_checkpoint: Option<Vec<u8>>,
+    pub(crate) list: Option<Vec<u8>>,
+    pub(crate) tables: BTreeMap<TableId, Vec<u8>>,
+    /// The tier, which also survives crashes.
+    pub(crate) tier: tiering::MemoryChunkStore,
+    /// The latest catalog of each group in the tier, possibly incomplete.
+    pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
+    pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
+    /// The term up to which an operator has confirmed restores.
+    pub(crate) confirmed_term: u64,
+}
+
+impl LogImage for MemoryDisk {
+    fn segments(&self) -> Vec<SegmentNo> {
+        self.segments.keys().copied().collect()
+    }
+
+    fn bytes(&self, segment: SegmentNo) -> &[u8] {
+        &self.segments[&segment]
+    }
+
+    fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]> {
+        match copy {
+            CheckpointCopy::First => self.checkpoint.as_deref(),
+            CheckpointCopy::Second => self.second_checkpoint.as_deref(),
+        }
+    }
+
+    fn tables(&self) -> Option<&[u8]> {
+        self.list.as_deref()
+    }
+
+    fn table_tail(&self, info: &TableInfo) -> &[u8] {
+        let offset = usize::try_from(info.tail_offset()).expect("small");
+        self.tables.get(&info.id).and_then(|bytes| bytes.get(offset..)).unwrap_or_default()
+    }
+}
+
+impl MemoryDisk {
+    fn perform(&mut self, job: TableJob, rows: &mut Vec<Row>) -> TableDone {
+        let files = self.tables.clone();
+        let Self { tables, .. } = self;
+        let mut install = |built: Option<BuiltTable>, mut bytes: Vec<u8>| {
+            let table = built.map(|built| {
+                bytes.extend_from_slice(&built.bytes);
+                let table = Table::open(&bytes).expect("it was just built");
+                tables.insert(built.info.id, bytes);
+                table
+            });
+            TableDone::Built(table)
+        };
+        match job {
+            TableJob::AddRows(more) => rows.extend(more),
+            TableJob::Build(id) => return install(build(id, std::mem::take(rows)), vec![]),
+            TableJob::Merge(job) => {
+                let read = |table: &Table, at: BlockId| {
+                    let offset = table.offset(at.block) as usize;
+                    table.block(at.block, &files[&at.table][offset..offset + 4096])
+                };
+                let mut bytes = vec![];
+                let built = job.perform(read, |more| {
+                    bytes.extend(more);
+                    Ok(())
+                });
+                let built = built.expect("blocks are intact");
+                return install(built, bytes);
+            }
+            TableJob::ReplaceList(list) => self.list = Some(list.to_vec()),
+            TableJob::Remove(ids) => ids.iter().for_each(|id| drop(self.tables.remove(id))),
+            TableJob::DiscardRows => rows.clear(),
+        }
+        TableDone::Done
+    }
+}
+
+/// An extent write in flight.
+#[derive(Debug, Clone)]
+pub(crate) struct PendingWrite {
+    pub(crate) lsn: Lsn,
+    pub(crate) segment: SegmentNo,
+    pub(crate) offset: usize,
+    pub(crate) bytes: Bytes,
+}
+
+pub(crate) struct Rig {
+    pub(crate) shard: Shard,
+    pub(crate) disk: MemoryDisk,
+    pub(crate) now: Now,
+    pub(crate) writes: Vec<PendingWrite>,
+    pub(crate) replies: BTreeMap<u64, Reply>,
+    pub(crate) no_space: bool,
+    /// If true, a checkpoint that starts never completes.
+    pub(crate) no_checkpoints: bool,
+    /// If true, table reads fail for lack of file descriptors.
+    pub(crate) no_descriptors: bool,
+    /// A segment whose reads fail with a device error.
+    pub(crate) unreadable_segment: Option<SegmentNo>,
+    /// If true, a table list is persisted but its write is reported as failed.
+    pub(crate) no_list_syncs: bool,
+    /// While `Some`, table jobs are queued here instead of executed.
+    pub(crate) held_jobs: Option<Vec<TableJob>>,
+    /// While `Some`, table reads are queued here instead of executed.
+    pub(crate) held_reads: Option<Vec<Effect>>,
+    /// If true, uploads to the tier fail.
+    pub(crate) is_tier_down: bool,
+    pub(crate) packing: tiering::ChunkOptions,
+    /// Log bytes read to build chunks.
+    pub(crate) upload_read_bytes: u64,
+    /// Log bytes read for all other purposes.
+    pub(crate) read_bytes: u64,
+    /// The messages sent to other replicas.
+    pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
+    known: tiering::ChunkRegistry,
+    partial_checkpoint: Option<Vec<u8>>,
+    rows: Vec<Row>,
+    timer_us: Option<u64>,
+    pub(crate) last_token: u64,
+}
+
+pub(crate) fn config() -> ShardConfig {
+    ShardConfig {
+        shard: ShardId(0),
+        routes: Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 }),
+        voters: replication::ReplicaConfig::single_node(),
+        directory_id: 7,
+        segment_bytes: 8 << 20,
+        segments_max: 8,
+        extent_bytes_max: super::EXTENT_BYTES_MIN,
+        in_flight_max: 4,
+        cache_bytes_max: 1 << 20,
+        index_bytes_max: 1 << 20,
+        readers_max: 10,
+        basins_max: 10,
+        streams_max: usize::MAX,
+        checkpoint_log_bytes: 1 << 20,
+        has_tier: false,
+        tier_flush_us: 5_000_000,
+        has_express: false,
+        default_class: model::config::MeteredClass::Native,
+        accept_data_loss: false,
+    }
+}
+
+pub(crate) fn basin() -> BasinName {
+    BasinName::try_from("test-basin").expect("valid")
+}
+
+pub(crate) fn target(stream: &str) -> Target {
+    let stream = StreamName::try_from(stream).expect("valid");
+    let group = config().routes.group(Slot::of(&basin(), &stream));
+    Target {
+        group,
+        basin_id: BasinId(1),
+        basin: basin(),
+        stream,
+        incarnation: None,
+        create_token: model::claim::CreateToken::default(),
+    }
+}
+
+pub(crate) fn batch(bodies: &[&[u8]]) -> Batch {
+    let mut builder = BatchBuilder::new(Bytes::from(bodies.concat()));
+    let mut start = 0;
+    for body in bodies {
+        builder.push(None, Span::default(), Span::new(start, body.len()).expect("small")).expect("valid");
+        start += body.len();
+    }
+    builder.finish().expect("valid")
+}
+
+pub(crate) fn command(op: &str, body: &[u8]) -> Batch {
+    let mut raw = vec![0x12, 2 + u8::try_from(op.len()).expect("short"), 0x12, u8::try_from(op.len()).expect("short")];
+    raw.extend_from_slice(op.as_bytes());
+    let headers = Span::new(0, raw.len());
+    let body_span = Span::new(raw.len(), body.len());
+    raw.extend_from_slice(body);
+    let mut builder = BatchBuilder::new(raw.into());
+    builder.push(None, headers.expect("small"), body_span.expect("small")).expect("valid");
+    builder.finish().expect("valid")
+}
+
+pub(crate) fn spec() -> StreamSpec {
+    StreamSpec { config: std::sync::Arc::default(), cipher: None }
+}
+
+pub(crate) fn append_op(stream: &str, batch: Batch) -> Append {
+    Append {
+        target: target(stream),
+        batch,
+        match_seq_num: None,
+        fencing_token: None,
+        create: Some(spec()),
+        session: None,
+        origin: None,
+    }
+}
+
+impl Rig {
+    pub(crate) fn new() -> Self {
+        let mut rig = Self::recover(MemoryDisk::default()).expect("an empty log").0;
+        let config = BasinConfig::default();
+        rig.request(Op::CreateBasin { basin: basin(), config, request_key: None });
+        rig
+    }
+
+    pub(crate) fn recover(disk: MemoryDisk) -> Result<(Self, RecoverySummary), RecoveryError> {
+        Self::recover_with(config(), disk)
+    }
+
+    pub(crate) fn recover_with(
+        config: ShardConfig,
+        mut disk: MemoryDisk,
+    ) -> Result<(Self, RecoverySummary), RecoveryError> {
+        let (shard, recovered) = Shard::recover(config, &disk)?;
+        disk.list = recovered.new_table_list.clone().or(disk.list);
+        let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
+        let mut rig = Self {
+            shard,
+            disk,
+            now,
+            writes: vec![],
+            replies: BTreeMap::new(),
+            no_space: false,
+            no_checkpoints: false,
+            no_descriptors: false,
+            unreadable_segment: None,
+            no_list_syncs: false,
+            held_jobs: None,
+            held_reads: None,
+            is_tier_down: false,
+            packing: tiering::ChunkOptions::default(),
+            upload_read_bytes: 0,
+            read_bytes: 0,
+            to_peers: vec![],
+            known: tiering::ChunkRegistry::default(),
+            partial_checkpoint: None,
+            rows: vec![],
+            timer_us: None,
+            last_token: 0,
+        };
+        let mut effects = Effects::default();
+        rig.shard.start(rig.now, &mut effects);
+        rig.execute(&mut effects);
+        rig.settle();
+        Ok((rig, recovered))
+    }
+
+    pub(crate) fn step(&mut self, event: Event) {
+        // Real drivers also end a burst after peer messages, though they may batch several.
+        let is_burst = matches!(event, Event::Peer { .. });
+        let mut effects = Effects::default();
+        let scanned_before = self.shard.stats.read_frames_scanned_total;
+        self.shard.step(self.now, event, &mut effects);
+        self.shard.check_invariants();
+        let readers = 1 + self.shard.config.readers_max as u64;
+        assert!(
+            self.shard.stats.read_frames_scanned_total - scanned_before <= 8192 * readers,
+            "reads of one step are bounded"
+        );
+        let (kind, work) = self.shard.last_step();
+        assert!(work <= kind.work_max(), "a step of kind `{}` took {work} units", kind.name());
+        self.execute(&mut effects);
+        if is_burst {
+            self.step(Event::BurstEnd);
+        }
+    }
+
+    pub(crate) fn execute(&mut self, effects: &mut Effects) {
+        let effects: Vec<Effect> = effects.drain().collect();
+        // Set the timer first, because effects that complete synchronously below may set it again.
+        let timers =
+            effects.iter().filter_map(|e| if let Effect::SetTimer { at_us } = e { Some(*at_us) } else { None });
+        self.timer_us = timers.last().or(self.timer_us);
+        for effect in effects {
+            match effect {
+                Effect::Reply { to, reply } => {
+                    assert!(self.replies.insert(to.token, reply).is_none(), "a request gets one reply")
+                }
+                Effect::PublishBasin(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } => {}
+                Effect::WriteExtent { lsn, segment, offset, bytes } => {
+                    assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
+                    self.writes.push(PendingWrite { lsn, segment, offset: offset as usize, bytes });
+                }
+                Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {
+                    self.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
+                }
+                Effect::ReadLog { id, segment, offset, len } => {
+                    self.read_bytes += u64::from(len);
+                    let bytes = self.disk.segments[&segment][offset as usize..][..len as usize].to_vec();
+                    self.step(Event::LogRead { id, result: Ok(bytes.into()) });
+                }
+                Effect::ReadTable { id, .. } if self.no_descriptors => {
+                    let result = Err(ReadFailure::Transient("no descriptors".into()));
+                    self.step(Event::LogRead { id, result });
+                }
+                Effect::ReadTable { .. } if self.held_reads.is_some() => {
+                    self.held_reads.as_mut().expect("checked by the guard").push(effect);
+                }
+                Effect::ReadTable { id, table, offset, len } => {
+                    let bytes = self.disk.tables[&table][offset as usize..][..len as usize].to_vec();
+                    self.step(Event::LogRead { id, result: Ok(bytes.into()) });
+                }
+                Effect::Table(job) if self.held_jobs.is_some() => {
+                    self.held_jobs.as_mut().expect("checked by the guard").push(job)
+                }
+                Effect::Table(job) => {
+                    let is_lost = self.no_list_syncs && matches!(job, TableJob::ReplaceList(_));
+                    let done = self.disk.perform(job, &mut self.rows);
+                    let failed = Event::TableFailed { is_transient: false, reason: "no sync".into() };
+                    self.step(if is_lost { failed } else { Event::TableDone(done) });
+                }
+                Effect::Tier(job) => self.tier(job),
+                Effect::Pause => self.step(Event::Resumed),
+                Effect::PrepareSegment { segment, .. } if self.no_space => {
+                    let why = PrepareFailure::NoSpace;
+                    self.step(Event::SegmentFailed { segment, failure: why, reason: "no space".into() });
+                }
+                Effect::PrepareSegment { segment, recycled, header } => {
+                    let old = recycled.map(|old| self.disk.segments.remove(&old).expect("it exists"));
+                    let mut file = old.unwrap_or_else(|| vec![0; config().segment_bytes as usize]);
+                    file[..4096].copy_from_slice(&header);
+                    self.disk.segments.insert(segment, file);
+                    self.step(Event::SegmentReady { segment });
+                }
+                Effect::Checkpoint(_) if self.no_checkpoints => {}
+                Effect::Checkpoint(part) => {
+                    match part {
+                        CheckpointPart::Begin => self.partial_checkpoint = Some(vec![]),
+                        CheckpointPart::Bytes(bytes) => {
+                            self.partial_checkpoint.as_mut().expect("begun").extend_from_slice(&bytes)
+                        }
+                        CheckpointPart::Commit => self.disk.checkpoint = self.partial_checkpoint.take(),
+                    }
+                    self.step(Event::CheckpointWritten);
+                }
+                Effect::SetTimer { .. } => {}
+                Effect::SendPeer { to, group, message, frames } => {
+                    self.to_peers.push((to, group, message, frames.concat()));
+                }
+                Effect::SendGroup { to, message } => self.step(Event::Group { to, message }),
+            }
+        }
+    }
+
+    fn tier(&mut self, job: TierJob) {
+        match job {
+            TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
+            TierJob::Delete(group, chunks) => chunks.iter().for_each(|chunk| self.disk.tier.delete(group, *chunk)),
+            TierJob::ListStreams(group, chunk, after) => {
+                let page = self.disk.tier.list_streams((group, &chunk), after, 2).expect("the chunk exists");
+                let page = ChunkStreams { streams: page.0, has_more: page.1 };
+                self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
+            }
+            TierJob::Catalog(part) => {
+                let catalog = self.disk.catalogs.entry(part.group).or_default();
+                if part.is_first {
+                    catalog.clear();
+                }
+                catalog.extend_from_slice(&part.bytes);
+                self.step(Event::Tier(TierDone::CatalogWritten(Ok(()))));
+            }
+            TierJob::Probe => {
+                let access = BucketAccess { tier: !self.is_tier_down, express: true };
+                self.step(Event::Tier(TierDone::Probed(access)));
+            }
+            TierJob::ListGcCandidates(group) => {
+                let (chunks, confirmed_term) = (self.disk.tier.chunk_ids(group).collect(), self.disk.confirmed_term);
+                self.step(Event::Tier(TierDone::GcCandidatesListed(Ok(Listing { chunks, confirmed_term }))));
+            }
+            TierJob::Merge(merge) => {
+                let read_object = |chunk: &tiering::Chunk| {
+                    self.disk.tier.get_range(merge.group, chunk.id, 0..chunk.bytes).expect("the chunk exists")
+                };
+                let objects: Vec<_> = merge.chunks.iter().map(read_object).collect();
+                let (chunk, object) = merge.perform(self.packing.compression, objects).expect("the chunks are intact");
+                self.disk.tier.put(merge.group, merge.id, object);
+                self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
+            }
+            TierJob::WriteThrough(job) => {
+                let result = if self.is_tier_down {
+                    Err("503 slow down".to_owned())
+                } else {
+                    let objects = job.perform(self.packing.compression).expect("frames are in order");
+                    if let Some((_, object)) = objects.into_iter().find(|(name, _)| name.ends_with(".chunk")) {
+                        self.disk.tier.put(job.group, job.id, object);
+                    }
+                    self.disk.notes.entry(job.group).or_default().extend(job.note.map(|note| note.bytes));
+                    Ok(())
+                };
+                self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
+            }
+            TierJob::Upload(job_spec) if self.is_tier_down => {
+                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, Err("503 slow down".to_owned()))));
+            }
+            TierJob::Upload(job_spec) => {
+                assert!(
+                    self.disk.segments.contains_key(&job_spec.segment),
+                    "segment {} has no file",
+                    job_spec.segment.0
+                );
+                let MemoryDisk { tables, segments, tier, .. } = &mut self.disk;
+                let block = |table: &Table, at: BlockId| {
+                    let offset = table.offset(at.block) as usize;
+                    table.block(at.block, &tables[&at.table][offset..offset + 4096]).map_err(|e| e.to_string())
+                };
+                let all = job_spec.run_sequentially(|job_spec| {
+                    let log = |SegmentRange { offset, len, .. }| {
+                        self.upload_read_bytes += len as u64;
+                        Ok(Some(segments[&job_spec.segment][offset as usize..][..len].to_vec().into()))
+                    };
+                    let (stored, object) = job_spec.perform(self.packing, block, log).expect("the segment is intact");
+                    if stored.chunk.is_some() {
+                        tier.put(job_spec.group, job_spec.id, object);
+                    }
+                    Ok(stored)
+                });
+                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, all)));
+            }
+            TierJob::Read(id, wanted) => {
+                self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));
+            }
+        }
+    }
+
+    /// Completes the write at this position of `writes`.
+    pub(crate) fn complete_write(&mut self, at: usize) {
+        let write = self.writes.remove(at);
+        let file = self.disk.segments.get_mut(&write.segment).expect("prepared");
+        file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
+        self.step(Event::ExtentDurable { lsn: write.lsn });
+    }
+
+    /// Executes the held table jobs and all that follow from them.
+    pub(crate) fn run_held_jobs(&mut self) {
+        for job in self.held_jobs.take().unwrap_or_default() {
+            let mut effects = Effects::default();
+            effects.push(Effect::Table(job));
+            self.execute(&mut effects);
+        }
+        self.settle();
+    }
+
+    /// Executes the held table reads.
+    pub(crate) fn run_held_reads(&mut self) {
+        for read in self.held_reads.take().unwrap_or_default() {
+            let mut effects = Effects::default();
+            effects.push(read);
+            self.execute(&mut effects);
+        }
+        self.settle();
+    }
+
+    /// Ends the burst and completes all writes in flight.
+    pub(crate) fn settle(&mut self) {
+        self.step(Event::BurstEnd);
+        while !self.writes.is_empty() {
+            self.complete_write(0);
+        }
+    }
+
+    /// Advances time by `ms` milliseconds, firing the timer whenever it is due.
+    pub(crate) fn advance_time(&mut self, ms: u64) {
+        let end_us = self.now.mono_us + ms * 1000;
+        while let Some(at) = self.timer_us.filter(|at| *at <= end_us) {
+            let at = at.max(self.now.mono_us);
+            self.now.wall_ms += (at - self.now.mono_us) / 1000;
+            self.now.mono_us = at;
+            self.timer_us = None;
+            self.step(Event::Timer);
+            self.settle();
+        }
+        self.now.wall_ms += (end_us - self.now.mono_us) / 1000;
+        self.now.mono_us = end_us;
+    }
+
+    /// Sends a request without waiting. Returns the token under which its reply appears in `replies`.
+    pub(crate) fn send(&mut self, op: Op) -> u64 {
+        self.last_token += 1;
+        let reply_to = ReplyTo { worker: 0, token: self.last_token };
+        self.step(Event::Request(Request { reply_to, arrived_us: self.now.mono_us, forwarded_by: None, op }));
+        self.last_token
+    }
+
+    pub(crate) fn request(&mut self, op: Op) -> Reply {
+        let token = self.send(op);
+        self.settle();
+        self.replies.remove(&token).expect("the request has a reply")
+    }
+
+    pub(crate) fn append(&mut self, stream: &str, bodies: &[&[u8]]) -> Reply {
+        self.request(Op::Append(append_op(stream, batch(bodies))))
+    }
+
+    /// Fills the current segment with another stream's records, so that the writer moves on and the segment's index
+    /// entries are flushed.
+    pub(crate) fn fill_segment(&mut self) {
+        for _ in 0..9 {
+            assert!(matches!(self.append("bulk", &[&vec![b'x'; 1_000_000]]), Reply::Appended(_)));
+        }
+    }
+
+    pub(crate) fn append_if(&mut self, stream: &str, match_seq_num: Option<u64>, token: Option<&str>) -> Reply {
+        let fencing_token = token.map(|t| FencingToken::try_from(t).expect("valid"));
+        self.request(Op::Append(Append { match_seq_num, fencing_token, ..append_op(stream, batch(&[b"x"])) }))
+    }
+
+    pub(crate) fn tail(&mut self, stream: &str) -> Reply {
+        self.request(Op::CheckTail { target: target(stream), create: None })
+    }
+
+    pub(crate) fn read(&mut self, stream: &str, start: ReadStart) -> Reply {
+        let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
+        let (target, goes_on) = (target(stream), false);
+        self.request(Op::Read(Read {
+            target,
+            create: None,
+            start,
+            clamp: false,
+            may_follow: true,
+            is_continuation: goes_on,
+            limits,
+        }))
+    }
+
+    /// Reads all records of a stream starting at `from`, with as many reads as needed.
+    pub(crate) fn read_all(&mut self, stream: &str, from: u64) -> Vec<(Position, Vec<u8>)> {
+        let mut records = Vec::new();
+        let mut next = from;
+        loop {
+            let reply = match self.read(stream, ReadStart::SeqNum(next)) {
+                Reply::Read(reply) => reply,
+                other => panic!("{other:?}"),
+            };
+            records.extend(records_of(&reply));
+            if reply.batches.is_empty() || reply.next_seq_num == reply.tail.seq_num {
+                return records;
+            }
+            assert!(reply.next_seq_num > next);
+            next = reply.next_seq_num;
+        }
+    }
+}
+
+/// Returns the segment and offset at which these bytes occur in the log.
+pub(crate) fn find_body(disk: &MemoryDisk, body: &[u8]) -> (SegmentNo, usize) {
+    let mut found = disk
+        .segments
+        .iter()
+        .filter_map(|(segment, bytes)| Some((*segment, bytes.windows(body.len()).position(|w| w == body)?)));
+    found.next().expect("the bytes are in the log")
+}
+
+pub(crate) fn records_of(reply: &ReadReply) -> Vec<(Position, Vec<u8>)> {
+    let mut records = Vec::new();
+    for batch in &reply.batches {
+        let bytes = batch.runs.concat();
+        records.extend(StoredRecords::new(&bytes).map(|r| r.expect("readable")).map(|r| (r.position, r.body.to_vec())));
+    }
+    records
+}

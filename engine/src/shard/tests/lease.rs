@@ -1,0 +1,284 @@
+//! Scripted lease tests. Each line of a script is a command, optionally followed by `->` and the expected result.
+
+use model::{Failure, FencingToken, Rejected};
+
+use crate::event::{LeaseInfo, LeaseRequest, Op, Reply};
+use crate::shard::test_harness::{Rig, append_op, command, target};
+use crate::stream::checkpoint_row::round_trip_row;
+
+fn token(text: &str) -> FencingToken {
+    FencingToken::try_from(text).expect("a token")
+}
+
+fn describe(reply: Reply) -> String {
+    let info = |lease: LeaseInfo| {
+        format!(
+            "{} #{} for {} of {}",
+            lease.holder.as_str(),
+            lease.generation,
+            lease.expires_in_ms,
+            lease.duration.as_ms()
+        )
+    };
+    match reply {
+        Reply::Lease(None) => "free".into(),
+        Reply::Lease(Some(lease)) => info(lease),
+        Reply::LeaseHeld(lease) => format!("held by {}", info(lease)),
+        Reply::LeaseLost => "lost".into(),
+        Reply::Done => "done".into(),
+        Reply::Appended(appended) => format!("at {}", appended.start.seq_num),
+        Reply::Failed(Failure::Rejected(Rejected::FencingTokenMismatch(token))) => {
+            format!("fenced by {:?}", token.as_str())
+        }
+        Reply::Failed(failure) => failure.to_string(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`,
+/// `fence TOKEN`, `pass MS`, `restart`, `delete` or `create`.
+fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
+    let words: Vec<&str> = line.split(' ').collect();
+    let ms = |text: &str| text.parse::<u64>().expect("a number");
+    let duration = |text: &str| ms(text).try_into().expect("a duration");
+    let lease = |request| Op::Lease { target: target("s"), request };
+    let op = match words[..] {
+        ["acquire", holder, for_ms, given] => lease(LeaseRequest::Acquire {
+            holder: holder.try_into().expect("a holder"),
+            duration: duration(for_ms),
+            token: token(given),
+        }),
+        ["renew", given] => lease(LeaseRequest::Renew { token: token(given), duration: None }),
+        ["renew", given, for_ms] => {
+            lease(LeaseRequest::Renew { token: token(given), duration: Some(duration(for_ms)) })
+        }
+        ["release", given] => lease(LeaseRequest::Release { token: token(given) }),
+        ["look"] => lease(LeaseRequest::Inspect),
+        ["append", given] => {
+            return {
+                let reply = rig.append_if("s", None, Some(given));
+                (rig, describe(reply))
+            };
+        }
+        ["fence", given] => Op::Append(append_op("s", command("fence", given.as_bytes()))),
+        ["create"] => {
+            Op::CreateStream { target: target("s"), spec: crate::shard::test_harness::spec(), request_key: None }
+        }
+        ["delete"] => Op::DeleteStream { target: target("s") },
+        ["pass", for_ms] => {
+            rig.advance_time(ms(for_ms));
+            return (rig, String::new());
+        }
+        // The new process has a different monotonic clock, so the elapsed time is lost.
+        ["restart"] => return (Rig::recover(rig.disk).expect("the log is intact").0, String::new()),
+        _ => panic!("{line}"),
+    };
+    let reply = rig.request(op);
+    let outcome = if matches!(reply, Reply::Stream(..)) { String::new() } else { describe(reply) };
+    (rig, outcome)
+}
+
+#[track_caller]
+fn check(script: &str) {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let (command_line, expected) = line.split_once(" -> ").unwrap_or((line, ""));
+        let outcome;
+        (rig, outcome) = run_command(rig, command_line);
+        assert_eq!(outcome, expected, "{line}\nin{script}");
+    }
+}
+
+#[test]
+fn lease_has_one_holder_at_a_time() {
+    check(
+        "look -> free
+         acquire a 5000 ta -> a #1 for 5000 of 5000
+         append ta -> at 1
+         acquire b 5000 tb -> held by a #1 for 5000 of 5000
+         acquire a 5000 ta2 -> held by a #1 for 5000 of 5000
+         pass 2000
+         look -> a #1 for 3000 of 5000
+         append tb -> fenced by \"ta\"
+         append ta -> at 2",
+    );
+}
+
+#[test]
+fn unrenewed_lease_expires_and_can_be_acquired() {
+    check(
+        "acquire a 2000 ta -> a #1 for 2000 of 2000
+         pass 1500
+         renew ta -> a #1 for 2000 of 2000
+         pass 1999
+         acquire b 1000 tb -> held by a #1 for 1 of 2000
+         pass 1
+         look -> free
+         renew ta -> lost
+         release ta -> lost
+         append ta -> at 1
+         acquire b 1000 tb -> b #2 for 1000 of 1000
+         append ta -> fenced by \"tb\"
+         renew ta -> lost
+         release ta -> lost
+         append tb -> at 3",
+    );
+}
+
+#[test]
+fn renewal_may_change_the_duration() {
+    check(
+        "acquire a 2000 ta -> a #1 for 2000 of 2000
+         renew tb -> lost
+         renew ta 60000 -> a #1 for 60000 of 60000
+         pass 30000
+         renew ta -> a #1 for 60000 of 60000
+         renew ta 1000 -> a #1 for 1000 of 1000
+         pass 1000
+         look -> free",
+    );
+}
+
+#[test]
+fn release_frees_the_lease_and_invalidates_its_token() {
+    check(
+        "acquire a 60000 ta -> a #1 for 60000 of 60000
+         release tb -> lost
+         release ta -> done
+         look -> free
+         append ta -> fenced by \"\"
+         release ta -> lost
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn fence_with_another_token_ends_the_lease() {
+    check(
+        "acquire a 60000 ta -> a #1 for 60000 of 60000
+         fence ta -> at 1
+         look -> a #1 for 60000 of 60000
+         fence other -> at 2
+         look -> free
+         renew ta -> lost
+         append ta -> fenced by \"other\"
+         fence ta -> at 3
+         look -> free
+         renew ta -> lost
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn restart_extends_a_lease_to_its_full_duration_plus_a_second() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         pass 4000
+         restart
+         look -> a #1 for 6000 of 5000
+         acquire b 5000 tb -> held by a #1 for 6000 of 5000
+         append ta -> at 1
+         pass 5999
+         acquire b 5000 tb -> held by a #1 for 1 of 5000
+         pass 1
+         acquire b 5000 tb -> b #2 for 5000 of 5000
+         restart
+         append ta -> fenced by \"tb\"
+         renew tb -> b #2 for 5000 of 5000
+         fence x -> at 3
+         restart
+         look -> free
+         acquire c 5000 tc -> c #3 for 5000 of 5000
+         release tc -> done
+         restart
+         look -> free
+         acquire d 5000 td -> d #4 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn deleting_a_stream_deletes_its_lease() {
+    check(
+        "acquire a 60000 ta -> a #1 for 60000 of 60000
+         delete -> done
+         look -> stream deletion pending: stream `s` in basin `test-basin` is being deleted
+         renew ta -> stream deletion pending: stream `s` in basin `test-basin` is being deleted
+         pass 5000
+         look -> stream `s` in basin `test-basin` not found
+         create
+         look -> free
+         acquire b 5000 tb -> b #1 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn requests_in_one_burst_see_pending_state() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    let acquire = |holder: &str, given: &str| Op::Lease {
+        target: target("s"),
+        request: LeaseRequest::Acquire {
+            holder: holder.try_into().expect("a holder"),
+            duration: 5000.try_into().expect("a duration"),
+            token: token(given),
+        },
+    };
+    let first = rig.send(acquire("a", "ta"));
+    let second = rig.send(acquire("b", "tb"));
+    assert!(
+        !rig.replies.contains_key(&first) && !rig.replies.contains_key(&second),
+        "no reply is sent before the lease is durable"
+    );
+    rig.settle();
+    assert_eq!(describe(rig.replies.remove(&first).expect("a reply was sent")), "a #1 for 5000 of 5000");
+    assert_eq!(describe(rig.replies.remove(&second).expect("a reply was sent")), "held by a #1 for 5000 of 5000");
+}
+
+#[test]
+fn crash_before_durability_leaves_neither_lease_nor_fence() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    rig.send(Op::Lease {
+        target: target("s"),
+        request: LeaseRequest::Acquire {
+            holder: "a".try_into().expect("a holder"),
+            duration: 5000.try_into().expect("a duration"),
+            token: token("ta"),
+        },
+    });
+    rig.step(crate::event::Event::BurstEnd);
+    assert!(!rig.writes.is_empty());
+    let (rig, outcome) = run_command(Rig::recover(rig.disk).expect("the log is intact").0, "look");
+    assert_eq!(outcome, "free");
+    assert_eq!(run_command(rig, "append ").1, "at 0", "the current token is empty");
+}
+
+#[test]
+fn lease_round_trips_through_a_checkpoint_row() {
+    for script in [&["acquire a 5000 ta"][..], &["acquire a 5000 ta", "release ta"], &[]] {
+        let mut rig = run_command(Rig::new(), "create").0;
+        for line in script {
+            rig = run_command(rig, line).0;
+        }
+        let stream_ref = rig.shard.find_stream(&target("s")).ok().flatten().expect("the stream exists");
+        let stream = rig.shard.stream(stream_ref).applied;
+        let read = round_trip_row(stream);
+        assert_eq!(read.lease, stream.lease);
+        assert_eq!((&read.token, read.cipher, read.tail), (&stream.token, stream.cipher, stream.tail));
+        assert_eq!(read.lease.is_some(), !script.is_empty(), "a stream that never had a lease stores none");
+    }
+}
+
+#[test]
+fn foreign_fence_ends_a_pending_lease() {
+    let mut rig = Rig::new();
+    rig.append("s", &[b"x"]);
+    let acquire = |holder: &str, given: &str| {
+        let (holder, duration) = (holder.try_into().expect("a holder"), 5000.try_into().expect("a duration"));
+        Op::Lease { target: target("s"), request: LeaseRequest::Acquire { holder, duration, token: token(given) } }
+    };
+    let first = rig.send(acquire("a", "t1"));
+    rig.send(Op::Append(append_op("s", command("fence", b"other"))));
+    let second = rig.send(acquire("b", "t2"));
+    rig.settle();
+    let mut outcome_of = |token| describe(rig.replies.remove(&token).expect("a reply was sent"));
+    assert_eq!([outcome_of(first), outcome_of(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
+}

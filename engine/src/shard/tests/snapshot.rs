@@ -1,0 +1,270 @@
+//! Snapshot transfer between two replicas, over a link with latency and while clients keep appending.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use model::GroupId;
+use replication::{ReplicaConfig, ReplicaId};
+use tiering::{Chunk, ChunkId};
+
+use crate::event::{Append, Effects, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
+use crate::format::catalog;
+use crate::format::peer::SnapshotMessage;
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config, records_of};
+use crate::shard::{Shard, ShardConfig};
+use crate::stream::op::ControlOp;
+
+const GROUP: GroupId = GroupId(1);
+
+/// A leader that commits alone, and a learner that starts with an empty disk.
+struct Pair {
+    leader: Rig,
+    learner: Rig,
+    latency_ms: u64,
+    /// Messages on the link, each with its time of arrival in microseconds and its recipient.
+    in_transit: VecDeque<(u64, ReplicaId, Event)>,
+    /// Applied to each message that is sent. `None` drops the message.
+    link: fn(PeerMessage) -> Option<PeerMessage>,
+    /// One append for each stream, and the number of appends that were made, round robin.
+    load: Vec<Append>,
+    appends_count: usize,
+}
+
+impl Pair {
+    /// Creates a pair whose leader keeps only 20 applied entries per group.
+    fn new(config: &ShardConfig, streams_count: usize) -> Self {
+        let rig = |me| {
+            let (all, learners) = ([1, 2].map(ReplicaId).to_vec(), vec![ReplicaId(2)]);
+            let voters = ReplicaConfig { learners, retained_entries_max: 20, ..ReplicaConfig::new(ReplicaId(me), all) };
+            Rig::recover_with(ShardConfig { voters, ..config.clone() }, MemoryDisk::default()).expect("an empty log").0
+        };
+        let first = append_op("s", batch(&[b"0"]));
+        let append = |number| {
+            let stream = format!("s{number}").as_str().try_into().expect("a valid name");
+            Append { target: Target { group: GROUP, stream, ..first.target.clone() }, ..first.clone() }
+        };
+        let (in_transit, load) = (VecDeque::new(), (0..streams_count).map(append).collect());
+        let mut pair =
+            Self { leader: rig(1), learner: rig(2), latency_ms: 20, in_transit, link: Some, load, appends_count: 0 };
+        pair.leader.advance_time(100);
+        pair.learner.advance_time(100);
+        pair
+    }
+
+    /// Appends one record to the next stream, in an extent of its own. The record holds its sequence number.
+    fn append(&mut self) {
+        let (seq_num, stream) = (self.appends_count / self.load.len(), self.appends_count % self.load.len());
+        let append = Append { batch: batch(&[&(seq_num as u64).to_le_bytes()]), ..self.load[stream].clone() };
+        assert!(matches!(self.leader.request(Op::Append(append)), Reply::Appended(_)));
+        self.appends_count += 1;
+    }
+
+    /// Makes appends that the learner does not receive.
+    fn append_unseen(&mut self, count: usize) {
+        (0..count).for_each(|_| self.append());
+        self.leader.to_peers.clear();
+    }
+
+    /// Appends a record to a separate stream, then trims the records before it and `trimmed_count` more.
+    fn append_and_trim(&mut self, body_bytes: usize, trimmed_count: u64) {
+        let target = Target { stream: "trimmed".try_into().expect("a valid name"), ..self.load[0].target.clone() };
+        let append = |batch| Op::Append(Append { target: target.clone(), batch, ..self.load[0].clone() });
+        let reply = self.leader.request(append(batch(&[&vec![7; body_bytes]])));
+        let Reply::Appended(appended) = reply else { panic!("{reply:?}") };
+        let trim = command("trim", &(appended.start.seq_num + trimmed_count).to_be_bytes());
+        assert!(matches!(self.leader.request(append(trim)), Reply::Appended(_)));
+    }
+
+    /// Starts a snapshot whose records do not arrive, and writes `count` large records meanwhile.
+    fn stall_snapshot(&mut self, count: usize) {
+        self.append_unseen(50);
+        self.link =
+            |message| Some(message).filter(|it| !matches!(it, PeerMessage::Snapshot(SnapshotMessage::Ranges { .. })));
+        while !self.learner.shard.state.groups[GROUP.0 as usize].is_partial {
+            self.tick();
+        }
+        for _ in 0..count {
+            self.append_and_trim(900 << 10, 2);
+            self.tick();
+        }
+        self.link = Some;
+    }
+
+    /// Advances time by one millisecond.
+    fn tick(&mut self) {
+        for rig in [&mut self.leader, &mut self.learner] {
+            rig.advance_time(1);
+            rig.settle();
+            let (from, due_us) = (rig.shard.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
+            for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
+                let Some(message) = (self.link)(message) else { continue };
+                let bytes = Bytes::from(message.encode());
+                assert!(bytes.len() + frames.len() <= 16 << 20, "a peer connection rejects a larger message");
+                let message = PeerMessage::decode(&bytes).expect("it was just encoded");
+                self.in_transit.push_back((due_us, to, Event::Peer { from, group, message, frames: frames.into() }));
+            }
+        }
+        while self.in_transit.front().is_some_and(|(due_us, ..)| *due_us <= self.leader.now.mono_us) {
+            let (_, to, event) = self.in_transit.pop_front().expect("not empty");
+            if to.0 == 1 { &mut self.leader } else { &mut self.learner }.step(event);
+        }
+    }
+
+    /// Returns the number of entries that the leader has applied and the learner has not.
+    fn lag(&self) -> u64 {
+        let applied = |rig: &Rig| rig.shard.state.groups[GROUP.0 as usize].applied_index;
+        applied(&self.leader) - applied(&self.learner)
+    }
+
+    fn snapshots_count(&self) -> u64 {
+        self.learner.shard.stats.snapshots_installed_total
+    }
+
+    /// Calls `each_ms` once per millisecond until the learner has installed a snapshot and is close to the leader.
+    fn catch_up(&mut self, within_ms: u64, mut each_ms: impl FnMut(&mut Self)) {
+        for _ in 0..within_ms {
+            each_ms(self);
+            self.tick();
+            if self.snapshots_count() > 0 && self.lag() <= 5 * self.latency_ms {
+                return;
+            }
+        }
+        panic!("the learner lacks {} entries after {} snapshots", self.lag(), self.snapshots_count());
+    }
+
+    /// Waits for the learner to apply everything, then compares its state and reads records from its disk.
+    fn assert_replicas_match(mut self) {
+        (0..300).for_each(|_| self.tick());
+        assert_eq!(self.lag(), 0);
+        assert_eq!(self.learner.shard.digest(GROUP), self.leader.shard.digest(GROUP));
+        for (at, append) in self.load.iter().enumerate() {
+            let count = (self.appends_count - at).div_ceil(self.load.len()) as u64;
+            let expected: Vec<_> = (0..count).map(|seq_num| seq_num.to_le_bytes().to_vec()).collect();
+            assert_eq!(read_bodies(&mut self.learner, &append.target), expected, "stream {at}");
+        }
+    }
+}
+
+/// Reads a stream from a replica's own log, whether or not the replica is the leader.
+fn read_bodies(rig: &mut Rig, target: &Target) -> Vec<Vec<u8>> {
+    let mut bodies = Vec::new();
+    loop {
+        let (target, start, limits) = (target.clone(), ReadStart::SeqNum(bodies.len() as u64), ReadLimits::default());
+        let read = Read { target, create: None, start, clamp: false, may_follow: true, is_continuation: false, limits };
+        let mut effects = Effects::default();
+        rig.shard.read(rig.now, ReplyTo { worker: 0, token: 0 }, read, &mut effects);
+        rig.execute(&mut effects);
+        let Some(Reply::Read(reply)) = rig.replies.remove(&0) else { panic!("the read failed") };
+        bodies.extend(records_of(&reply).into_iter().map(|(_, body)| body));
+        if reply.next_seq_num == reply.tail.seq_num {
+            return bodies;
+        }
+    }
+}
+
+/// A tail cache so small that every record of a snapshot is a read of its own from the disk.
+fn cold() -> ShardConfig {
+    ShardConfig { cache_bytes_max: 64 << 10, ..config() }
+}
+
+/// Runs a test on a large stack. The rig completes I/O recursively, so long chains of reads or writes nest deeply.
+fn with_large_stack(test: fn()) {
+    let thread = std::thread::Builder::new().stack_size(256 << 20).spawn(test).expect("a thread");
+    thread.join().expect("the test passes");
+}
+
+#[test]
+fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
+    with_large_stack(|| {
+        let mut pair = Pair::new(&cold(), 300);
+        pair.append_unseen(1200);
+        pair.catch_up(1500, Pair::append);
+        assert_eq!(pair.snapshots_count(), 1);
+        pair.assert_replicas_match();
+    });
+}
+
+#[test]
+fn a_replica_catches_up_from_a_leader_with_protocol_6() {
+    let mut pair = Pair::new(&config(), 8);
+    pair.link = PeerMessage::for_protocol_6;
+    pair.append_unseen(50);
+    // The leader's responses reach beyond the tails of the rows, because every stream is written in each round trip.
+    pair.catch_up(1500, Pair::append);
+    assert_eq!(pair.snapshots_count(), 1);
+    pair.assert_replicas_match();
+}
+
+#[test]
+fn a_snapshot_completes_while_a_stream_is_trimmed_faster_than_a_round_trip() {
+    let mut pair = Pair::new(&config(), 8);
+    pair.append_unseen(50);
+    let mut calls_count = 0;
+    pair.catch_up(1500, |pair| {
+        calls_count += 1;
+        if calls_count % 10 == 1 {
+            pair.append_and_trim(10, 0);
+        }
+    });
+    assert_eq!(pair.snapshots_count(), 1);
+    pair.assert_replicas_match();
+}
+
+#[test]
+fn the_leader_retains_trimmed_segments_until_the_snapshot_is_installed() {
+    let mut pair = Pair::new(&ShardConfig { segments_max: 24, ..cold() }, 8);
+    pair.stall_snapshot(45);
+    pair.latency_ms = 1;
+    pair.catch_up(3000, |_| {});
+    assert_eq!(pair.snapshots_count(), 1);
+    (0..100).for_each(|_| pair.tick());
+    assert!(pair.leader.shard.peers.retention.is_empty(), "the leader has released its log");
+    pair.assert_replicas_match();
+}
+
+#[test]
+fn retention_for_a_stalled_snapshot_does_not_fill_the_log() {
+    let mut pair = Pair::new(&ShardConfig { segments_max: 12, ..cold() }, 8);
+    pair.stall_snapshot(120);
+    pair.latency_ms = 1;
+    pair.catch_up(3000, |_| {});
+    pair.assert_replicas_match();
+}
+
+/// The rig fails a step that exceeds its budget of work, and the link fails a message that exceeds 16 MiB.
+#[test]
+fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
+    with_large_stack(|| {
+        let chunk = |term, number| Chunk {
+            id: ChunkId { term, number },
+            bytes: 32 << 20,
+            frames_bytes: 32 << 20,
+            tail_bytes: 4096,
+            arrived_s: (number, number),
+        };
+        let chunks_of = |shard: &Shard| shard.state.groups[GROUP.0 as usize].applied.tiered.chunks.snapshot();
+        let mut pair = Pair::new(&ShardConfig { has_tier: true, ..config() }, 8);
+        pair.latency_ms = 1;
+        pair.append_unseen(50);
+        let list = &mut pair.leader.shard.state.groups[GROUP.0 as usize].applied.tiered.chunks;
+        list.extend((0..1_000_000).map(|number| chunk(0, number)));
+        // The list changes at both ends while its pages are sent.
+        let mut number = 0;
+        pair.catch_up(3000, |pair| {
+            number += 1;
+            if number % 200 == 0 {
+                let gone = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
+                let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed: gone };
+                pair.leader.shard.stage_control(GROUP.0 as usize, change, None);
+            }
+        });
+        (0..200).for_each(|_| pair.tick());
+        let expected = chunks_of(&pair.leader.shard);
+        assert!(expected.len() < 1_000_000 - 3 && expected.get(200) == Some(&chunk(9, 200)));
+        assert!(pair.snapshots_count() == 1 && chunks_of(&pair.learner.shard) == expected);
+        let (restarted, _) = Shard::recover(pair.learner.shard.config.clone(), &pair.learner.disk).expect("intact");
+        assert!(chunks_of(&restarted) == expected);
+        let listed = catalog::chunks(&pair.leader.disk.catalogs[&GROUP]).expect("a complete catalog");
+        assert!(listed.len() > 999_000 && listed[500_000].id.number >= 500_000);
+    });
+}

@@ -1,0 +1,593 @@
+//! Tests of tiered storage: upload, eviction, reads from the tier, write-through and restore.
+
+use model::config::{BasinConfig, MeteredClass, Patch, StreamReconfiguration};
+use model::{Failure, GroupId, Position, StreamConfig, Unavailable};
+use tiering::Chunk;
+
+use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, UsageScope};
+use crate::read::raw_frames::batches_to_frames;
+use crate::shard::test_harness::{
+    MemoryDisk, Rig, append_op, basin, batch, command, config, find_body, records_of, target,
+};
+use crate::shard::{RestoredStream, ShardConfig, TieredGroup, noted_basins, restore};
+
+/// A stream in a different group from `bulk`.
+const SMALL: &str = "s";
+
+fn tiered() -> ShardConfig {
+    ShardConfig { has_tier: true, cache_bytes_max: 0, ..config() }
+}
+
+fn rig() -> Rig {
+    assert_ne!(target(SMALL).group, target("bulk").group);
+    let mut rig = Rig::recover_with(tiered(), MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig
+}
+
+/// Appends `count` records of 1 MB to one stream, each followed by a short record to another. The log holds about 50 of
+/// them.
+fn fill(rig: &mut Rig, count: u64) {
+    for n in 0..count {
+        let large = [&n.to_le_bytes()[..], &[b'x'; 1_000_000]].concat();
+        for (stream, body) in [("bulk", &large[..]), (SMALL, &n.to_le_bytes())] {
+            let reply = rig.request(Op::Append(append_op(stream, batch(&[body]))));
+            assert!(matches!(reply, Reply::Appended(_)), "{n}: {reply:?}");
+        }
+        rig.advance_time(100);
+    }
+}
+
+fn numbers(rig: &mut Rig, stream: &str, from: u64) -> Vec<u64> {
+    let records = rig.read_all(stream, from);
+    assert!(records.iter().zip(from..).all(|((position, _), n)| position.seq_num == n), "numbers are dense");
+    records.iter().map(|(_, body)| u64::from_le_bytes(body[..8].try_into().expect("long enough"))).collect()
+}
+
+fn stored(rig: &mut Rig, stream: &str) -> u64 {
+    match rig.request(Op::MeterStorage(UsageScope::Stream(target(stream)))) {
+        Reply::StorageUsage(stored) => stored.iter().map(|(_, bytes)| bytes).sum(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Restores a disk from the tier alone, treating the chunks in `missing_chunks` as lost.
+fn restored_without(missing_chunks: &[Chunk], source: &MemoryDisk, skipped: u32) -> (MemoryDisk, Vec<RestoredStream>) {
+    let of_group = |id: GroupId| {
+        let catalog = source.catalogs.get(&id).map(|catalog| catalog.clone().into());
+        let notes = source.notes.get(&id).cloned().unwrap_or_default();
+        let chunks = source.tier.load_chunks(id).expect("intact").into_iter();
+        let (missing, chunks): (Vec<_>, Vec<_>) = chunks.partition(|(chunk, _)| missing_chunks.contains(chunk));
+        let missing = missing.into_iter().map(|(chunk, _)| chunk).collect();
+        let term_max = source.tier.chunk_ids(id).map(|chunk| chunk.term).max().unwrap_or(0);
+        TieredGroup { id, catalog, catalog_age: None, notes, chunks, missing, corrupt: Vec::new(), term_max }
+    };
+    let groups: Vec<_> = (0..=2).map(GroupId).map(of_group).collect();
+    let basins = noted_basins(&groups).expect("the notes are intact");
+    let (log, streams) = restore(&tiered(), groups, &basins, skipped).expect("the restore succeeds");
+    let segments = log.segments.iter().map(|(segment, begins)| {
+        let mut bytes = vec![0; usize::try_from(config().segment_bytes).expect("small")];
+        bytes[..begins.len()].copy_from_slice(begins);
+        (*segment, bytes)
+    });
+    let disk = MemoryDisk {
+        segments: segments.collect(),
+        checkpoint: Some(log.checkpoint.to_vec()),
+        second_checkpoint: Some(log.checkpoint.to_vec()),
+        list: Some(log.tables),
+        tables: log.table.into_iter().collect(),
+        ..source.clone()
+    };
+    (disk, streams)
+}
+
+fn restored(source: &MemoryDisk, skipped: u32) -> (MemoryDisk, Vec<RestoredStream>) {
+    restored_without(&[], source, skipped)
+}
+
+#[test]
+fn restore_reports_a_lost_chunk_and_restores_everything_else() {
+    let mut rig = rig();
+    fill(&mut rig, 200);
+    rig.advance_time(60_000);
+    let groups = [GroupId(1), GroupId(2)];
+    let complete = restored(&rig.disk, 0).1;
+    assert!(complete.iter().all(|stream| stream.lost == 0));
+    for group in groups {
+        for (chunk, rows) in rig.disk.tier.load_chunks(group).expect("intact") {
+            let mut disk = rig.disk.clone();
+            let (restored_disk, streams) = restored_without(&[chunk], &disk, 0);
+            disk.tier.delete(group, chunk.id);
+            let mut restored_rig = Rig::recover_with(tiered(), MemoryDisk { tier: disk.tier, ..restored_disk })
+                .expect("the restored log recovers")
+                .0;
+            let mut lost_count = 0;
+            for (stream, original) in streams.iter().zip(&complete) {
+                let is_lost = |seq_num: &u64| match restored_rig.read(&stream.name, ReadStart::SeqNum(*seq_num)) {
+                    Reply::Read(reply) => records_of(&reply)[0].0.seq_num != *seq_num,
+                    Reply::Failed(Failure::Corrupt(_)) => true,
+                    other => panic!("{other:?}"),
+                };
+                assert_eq!((0..stream.tail.seq_num).filter(is_lost).count() as u64, stream.lost);
+                lost_count += stream.lost + original.tail.seq_num - stream.tail.seq_num;
+            }
+            assert_eq!(lost_count, rows.iter().map(|row| u64::from(row.records_count)).sum::<u64>(), "{streams:?}");
+        }
+    }
+}
+
+#[test]
+fn tiered_log_stores_and_serves_more_than_its_capacity() {
+    let mut rig = rig();
+    fill(&mut rig, 200);
+    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    for _ in 0..2 {
+        assert_eq!(numbers(&mut rig, SMALL, 0), (0..200).collect::<Vec<_>>());
+        assert_eq!(numbers(&mut rig, "bulk", 0), (0..200).collect::<Vec<_>>());
+        rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
+    }
+    let error = Rig::recover(rig.disk).err().expect("records are in the tier only");
+    assert!(error.text.contains("--tier"), "{error}");
+}
+
+#[test]
+fn log_starts_without_a_tier_once_no_evicted_record_is_live() {
+    let mut rig = rig();
+    fill(&mut rig, 100);
+    // A log that is low on space would evict the trim records too.
+    let roomy = ShardConfig { segments_max: 32, ..tiered() };
+    rig = Rig::recover_with(roomy.clone(), rig.disk).expect("intact").0;
+    for stream in ["bulk", SMALL] {
+        // The read starts a trim grace period of a few seconds.
+        assert_eq!(numbers(&mut rig, stream, 0).len(), 100);
+        let trim = append_op(stream, command("trim", &100_u64.to_be_bytes()));
+        assert!(matches!(rig.request(Op::Append(trim)), Reply::Appended(_)));
+    }
+    assert!(rig.shard.stats().tier_only_bytes > 0);
+    rig.advance_time(15_000);
+    assert_eq!(rig.shard.stats().tier_only_bytes, 0, "{}", rig.shard.debug_state());
+    rig.step(Event::Drain);
+    rig.settle();
+    let mut rig =
+        Rig::recover_with(ShardConfig { has_tier: false, ..roomy }, rig.disk).expect("the log needs no tier").0;
+    assert_eq!(rig.read_all(SMALL, 100).len(), 1);
+}
+
+#[test]
+fn interleaved_streams_are_uploaded_in_one_pass_per_group() {
+    let mut rig = rig();
+    for n in 0..2000_u64 {
+        assert!(matches!(rig.append(&format!("s{}", n % 20), &[&(n / 20).to_le_bytes()]), Reply::Appended(_)));
+    }
+    rig.advance_time(6000);
+    let stats = rig.shard.stats();
+    assert!(
+        stats.tier_pending_upload_bytes == 0 && rig.upload_read_bytes < 3 * stats.extent_bytes_total,
+        "{}",
+        rig.upload_read_bytes
+    );
+    let mut rig = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("intact").0;
+    assert_eq!(numbers(&mut rig, "s7", 0), (0..100).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
+    let mut rig = rig();
+    rig.packing.chunk_bytes = 2 << 20;
+    let group = target("bulk").group;
+    let names = (0..).map(|n| format!("s{n}")).filter(|name| target(name).group == group).take(5).collect::<Vec<_>>();
+    for (name, count) in names.iter().zip([1, 1, 12, 1, 1]) {
+        (0..count).for_each(|_| assert!(matches!(rig.append(name, &[&vec![7; 300_000]]), Reply::Appended(_))));
+    }
+    rig.advance_time(6000);
+    let streams_of = |(chunk, _): &(Chunk, _)| {
+        let (slices, _) = rig.disk.tier.list_streams((group, chunk), None, 10).expect("the chunk is intact");
+        slices.iter().map(|slice| slice.end_seq_num - slice.first_seq_num).collect::<Vec<_>>()
+    };
+    let chunks: Vec<_> =
+        rig.disk.tier.load_chunks(group).expect("the chunks are intact").iter().map(streams_of).collect();
+    assert_eq!(chunks, [vec![1, 1], vec![7], vec![5], vec![1, 1]]);
+}
+
+#[test]
+fn existing_log_with_recycled_segments_can_be_tiered() {
+    let mut rig =
+        Rig::recover_with(ShardConfig { has_tier: false, ..tiered() }, MemoryDisk::default()).expect("empty").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    let mut tail = 0_u64;
+    while rig.disk.segments.keys().zip(1..).all(|(segment, number)| segment.0 == number) {
+        fill(&mut rig, 20);
+        tail += 20;
+        assert!(matches!(
+            rig.request(Op::Append(append_op("bulk", command("trim", &tail.to_be_bytes())))),
+            Reply::Appended(_)
+        ));
+        tail += 1;
+        rig.advance_time(60_000);
+    }
+    let mut rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
+    fill(&mut rig, 100);
+    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    assert_eq!(rig.read_all("bulk", tail).len(), 100);
+}
+
+#[test]
+fn records_in_the_tier_are_found_by_their_time() {
+    let mut rig = rig();
+    fill(&mut rig, 120);
+    let all = rig.read_all(SMALL, 0);
+    for at in [0, 1, 17, 50, 119] {
+        let position = all[at].0;
+        for timestamp in [position.timestamp - 1, position.timestamp] {
+            let Reply::Read(reply) = rig.read(SMALL, ReadStart::Timestamp(timestamp)) else { panic!("at {at}") };
+            assert_eq!(records_of(&reply)[0].0, position);
+        }
+    }
+}
+
+#[test]
+fn trimmed_records_are_deleted_from_the_tier() {
+    let mut rig = rig();
+    fill(&mut rig, 120);
+    rig.advance_time(300_000);
+    let before = stored(&mut rig, "bulk");
+    assert!((120_000_000..121_000_000).contains(&before), "{before}");
+    let trim = command("trim", &100u64.to_be_bytes());
+    assert!(matches!(rig.request(Op::Append(append_op("bulk", trim))), Reply::Appended(_)));
+    rig.advance_time(300_000);
+    let after = stored(&mut rig, "bulk");
+    assert!((20_000_000..22_000_000).contains(&after), "{after}");
+    assert_eq!(rig.read_all("bulk", 100).len(), 21);
+    let bytes: usize = rig.disk.tier.objects().map(|(.., object)| object.len()).sum();
+    assert!(bytes < 30_000_000, "{bytes} bytes remain of 120 MB");
+    assert_eq!(numbers(&mut rig, SMALL, 0).len(), 120);
+}
+
+#[test]
+fn lost_log_is_restored_from_the_tier() {
+    let mut rig = rig();
+    fill(&mut rig, 120);
+    rig.advance_time(60_000);
+    let (disk, streams) = restored(&rig.disk, 0);
+    assert!(streams.iter().all(|stream| stream.tail.seq_num == 120 && stream.catalog_tail == 120), "{streams:?}");
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
+    for _ in 0..2 {
+        assert_eq!(numbers(&mut rig, SMALL, 0), (0..120).collect::<Vec<_>>());
+        assert_eq!(numbers(&mut rig, "bulk", 0), (0..120).collect::<Vec<_>>());
+        assert!(matches!(rig.append("new", &[b"appended"]), Reply::Appended(_)));
+        rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
+    }
+    fill(&mut rig, 60);
+    assert_eq!(rig.read_all("bulk", 0).len(), 180);
+}
+
+#[test]
+fn restored_log_does_not_reuse_sequence_numbers() {
+    let mut rig = rig();
+    fill(&mut rig, 120);
+    let trimmed = rig.append("trimmed", &[b"x"]);
+    assert!(matches!(trimmed, Reply::Appended(_)), "{trimmed:?}");
+    rig.request(Op::Append(append_op("trimmed", command("trim", &2u64.to_be_bytes()))));
+    rig.advance_time(60_000);
+    let (disk, streams) = restored(&rig.disk, 1000);
+    assert_eq!(streams.iter().map(|stream| stream.tail.seq_num).sum::<u64>(), 242);
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
+    for (stream, first) in [(SMALL, 1120), ("bulk", 1120), ("trimmed", 1002)] {
+        let Reply::Appended(appended) = rig.append(stream, &[b"12345678"]) else { panic!("the append failed") };
+        assert_eq!(appended.start.seq_num, first);
+    }
+    // A snapshot read returns the gap as a frame without records.
+    let limits = ReadLimits { batches: 4, split_by_age: true, ..ReadLimits::default() };
+    let (target, create, start) = (target(SMALL), None, ReadStart::SeqNum(700));
+    let group = target.group;
+    let read = Read { target, create, start, clamp: false, may_follow: false, is_continuation: false, limits };
+    let Reply::Read(read) = rig.request(Op::Read(read)) else { panic!("the read failed") };
+    let end = Position { seq_num: read.next_seq_num, ..read.tail };
+    let frames = batches_to_frames((group, read.stream), &read.batches, (700, end)).expect("the frames decode");
+    let frames =
+        frames.iter().map(|(frame, runs)| (frame.first_seq_num, frame.end_seq_num(), frame.is_gap(), runs.len()));
+    assert_eq!(frames.collect::<Vec<_>>(), [(700, 1120, true, 0), (1120, 1121, false, 1)]);
+    let expected: Vec<u64> = (0..120).chain([1120]).collect();
+    // Check before the gap is uploaded, and afterwards.
+    for count in [0, 60, 60] {
+        fill(&mut rig, count);
+        rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
+        for stream in [SMALL, "bulk"] {
+            let found: Vec<u64> = rig.read_all(stream, 0).iter().map(|(at, _)| at.seq_num).collect();
+            assert_eq!(found[..121], expected);
+            for from in [120, 700, 1119] {
+                assert_eq!(rig.read_all(stream, from)[0].0.seq_num, 1120);
+            }
+        }
+    }
+}
+
+fn standard() -> ShardConfig {
+    ShardConfig { default_class: MeteredClass::Standard, cache_bytes_max: 1 << 20, ..tiered() }
+}
+
+/// Appends a record and advances time until its reply arrives.
+fn append(rig: &mut Rig, stream: &str, body: &[u8]) -> Reply {
+    request_and_wait(rig, Op::Append(append_op(stream, batch(&[body]))))
+}
+
+fn request_and_wait(rig: &mut Rig, op: Op) -> Reply {
+    let token = rig.send(op);
+    for _ in 0..2000 {
+        rig.settle();
+        if let Some(reply) = rig.replies.remove(&token) {
+            return reply;
+        }
+        rig.advance_time(10);
+    }
+    panic!("no reply arrived: {}", rig.shard.debug_state())
+}
+
+#[test]
+fn class_change_waits_only_for_the_streams_earlier_records() {
+    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    for round in 0..60 {
+        for (stream, class) in [(SMALL, "native"), ("bulk", "native"), (SMALL, "standard"), ("bulk", "standard")] {
+            let change = StreamReconfiguration { storage_class: Patch::Set(class.into()), ..Default::default() };
+            let reply = match round {
+                0 => append(&mut rig, stream, b"x"),
+                _ => request_and_wait(
+                    &mut rig,
+                    Op::ReconfigureStream { target: target(stream), change, defaults: StreamConfig::default() },
+                ),
+            };
+            assert!(
+                !matches!(reply, Reply::Failed(_)),
+                "round {round} {stream} {class}: {reply:?} {}",
+                rig.shard.debug_state()
+            );
+        }
+    }
+}
+
+#[test]
+fn acknowledged_standard_appends_survive_the_loss_of_all_disks() {
+    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    let mut count = 0;
+    for run in 0..4u64 {
+        for _ in 0..20 {
+            for stream in [SMALL, "bulk"] {
+                let reply = append(&mut rig, stream, &u64::to_le_bytes(count));
+                assert!(matches!(reply, Reply::Appended(_)), "run {run}: {reply:?}");
+            }
+            count += 1;
+            let (disk, _) = restored(&rig.disk, 0);
+            let mut other = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
+            for stream in [SMALL, "bulk"] {
+                assert_eq!(numbers(&mut other, stream, 0), (0..count).collect::<Vec<_>>(), "run {run}");
+            }
+        }
+        // Alternate between losing the log and an ordinary restart.
+        let disk = if run % 2 == 0 { restored(&rig.disk, 0).0 } else { rig.disk };
+        rig = Rig::recover_with(standard(), disk).expect("intact").0;
+    }
+    rig.disk.confirmed_term = u64::MAX;
+    // The bucket is listed once an hour.
+    rig.advance_time(4_000_000);
+    let objects = rig.disk.tier.objects().count();
+    assert!(
+        objects < 30,
+        "{objects} objects remain, but write-through objects should be deleted once their segment is uploaded"
+    );
+}
+
+/// The metadata catalog is written only periodically, so a basin's streams may reach the tier first.
+#[test]
+fn basin_known_only_from_notes_is_restored_unless_deleted() {
+    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    let basins = |rig: &Rig| {
+        let (disk, _) = restored(&rig.disk, 0);
+        let restored_rig = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
+        let all = restored_rig.shard.state.groups.iter().flat_map(|group| group.applied.metadata.iter());
+        all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
+    };
+    for id in 1..4 {
+        let created =
+            rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        assert!(matches!(created, Reply::Basin(..)), "{created:?}");
+        let mut append = append_op(SMALL, batch(&[b"x"]));
+        append.target.basin_id = model::BasinId(id);
+        assert!(matches!(request_and_wait(&mut rig, Op::Append(append)), Reply::Appended(_)));
+        assert_eq!(basins(&rig), [(id, basin())], "just created");
+        rig.advance_time(200_000);
+        assert_eq!(basins(&rig), [(id, basin())]);
+        rig.request(Op::DeleteBasin { basin: basin() });
+        // The latest catalog still has the second basin when the third is created.
+        rig.advance_time(if id == 2 { 200 } else { 200_000 });
+        assert!(id == 2 || basins(&rig).is_empty());
+    }
+}
+
+#[test]
+fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
+    let mut rig = rig();
+    fill(&mut rig, 20);
+    rig.advance_time(60_000);
+    // A stream created from now on has records in the tier but is in no catalog.
+    let (catalogs, group) = (rig.disk.catalogs.clone(), target(SMALL).group);
+    let name_in_group = |from: u32| {
+        (from..).map(|n| format!("n{n}")).find(|name| target(name).group == group).expect("there are only two groups")
+    };
+    let (lost, new) = (name_in_group(0), name_in_group(1000));
+    append(&mut rig, &lost, b"of a lost stream");
+    fill(&mut rig, 20);
+    let (disk, streams) = restored(&MemoryDisk { catalogs, ..rig.disk }, 0);
+    assert!(streams.iter().all(|stream| stream.name != lost));
+    let chunks = disk.tier.load_chunks(group).expect("intact");
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
+    append(&mut rig, &new, b"new");
+    let at = rig.shard.state.group_index(group).expect("the group is on this shard");
+    let id = rig.shard.state.groups[at].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
+    let id = id.expect("the stream was created");
+    assert!(chunks.iter().flat_map(|(_, rows)| rows).all(|row| row.key.stream != id));
+    let config = BasinConfig::default();
+    let later = "later-basin".try_into().expect("valid");
+    let Reply::Basin(created, _) = rig.request(Op::CreateBasin { basin: later, config, request_key: None }) else {
+        panic!("the basin was not created")
+    };
+    assert!(created.id.0 > 1 << 32, "groups may hold streams of unknown basins");
+}
+
+#[test]
+fn tier_outage_does_not_fill_a_nearly_idle_log() {
+    let mut rig = rig();
+    rig.is_tier_down = true;
+    for n in 0..40u64 {
+        let reply = rig.request(Op::Append(append_op(SMALL, batch(&[&n.to_le_bytes()]))));
+        assert!(matches!(reply, Reply::Appended(_)), "{n}: {reply:?}");
+        rig.advance_time(10_000);
+    }
+    assert!(rig.shard.space.current().is_some_and(|current| current.0 < 6), "{}", rig.shard.debug_state());
+    rig.is_tier_down = false;
+    rig.advance_time(60_000);
+    assert_eq!(
+        numbers(
+            &mut Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0,
+            SMALL,
+            0
+        )
+        .len(),
+        40
+    );
+}
+
+#[test]
+fn write_through_appends_fail_during_a_tier_outage() {
+    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    assert!(matches!(append(&mut rig, SMALL, b"before"), Reply::Appended(_)));
+    rig.is_tier_down = true;
+    let late = append(&mut rig, SMALL, b"may be there");
+    assert!(matches!(late, Reply::Failed(Failure::Unavailable(Unavailable::TierTimeout))), "{late:?}");
+    let waits = rig.send(Op::Append(append_op(SMALL, batch(&[b"waits"]))));
+    rig.advance_time(100);
+    let rejected = append(&mut rig, SMALL, b"not taken");
+    assert!(matches!(rejected, Reply::Failed(Failure::Unavailable(Unavailable::TierBehind))), "{rejected:?}");
+    rig.is_tier_down = false;
+    rig.advance_time(3_000);
+    assert!(matches!(rig.replies.remove(&waits), Some(Reply::Appended(_))), "{}", rig.shard.debug_state());
+    assert!(matches!(append(&mut rig, SMALL, b"after"), Reply::Appended(_)));
+    let mut other = Rig::recover_with(standard(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
+    assert_eq!(other.read_all(SMALL, 0).len(), 4);
+}
+
+#[test]
+fn busiest_stream_is_throttled_before_the_log_is_full() {
+    let mut rig = rig();
+    rig.is_tier_down = true;
+    let large = [b'x'; 1_000_000];
+    let write = |rig: &mut Rig| {
+        let token = rig.send(Op::Append(append_op("bulk", batch(&[&large]))));
+        rig.settle();
+        match rig.replies.get(&token) {
+            None => Some(token),
+            Some(Reply::Appended(_)) => None,
+            other => panic!("{other:?}"),
+        }
+    };
+    let throttled = std::iter::repeat_with(|| write(&mut rig)).flatten().next().expect("the log is not full yet");
+    assert!(
+        matches!(rig.request(Op::Append(append_op(SMALL, batch(&[b"x"])))), Reply::Appended(_)),
+        "a quiet stream is not throttled"
+    );
+    rig.advance_time(2_100);
+    assert!(matches!(rig.replies.remove(&throttled), Some(Reply::Appended(_))), "{}", rig.shard.debug_state());
+    let throttled: Vec<_> = (0..2).filter_map(|_| write(&mut rig)).collect();
+    assert!(!throttled.is_empty() && !rig.shard.is_idle());
+    rig.is_tier_down = false;
+    rig.advance_time(1_100);
+    let are_acked = throttled.iter().all(|token| matches!(rig.replies.get(token), Some(Reply::Appended(_))));
+    assert!(are_acked, "the tier keeps up again: {}", rig.shard.debug_state());
+    assert_eq!(write(&mut rig), None);
+}
+
+#[test]
+fn corruption_before_upload_loses_only_the_corrupt_record() {
+    let large = [&3u64.to_le_bytes()[..], &[b'x'; 16]].concat();
+    // Cover a record with its own index row, and records that share a row with others.
+    for (body, corrupt_seq_num) in [(&large[..], 13), (b"little 4", 4), (b"little 0", 0), (b"little 9", 9)] {
+        corrupt_and_check(body, corrupt_seq_num);
+    }
+}
+
+fn corrupt_and_check(body: &[u8], corrupt_seq_num: u64) {
+    let mut rig = rig();
+    rig.is_tier_down = true;
+    for n in 0..10 {
+        let body = format!("little {n}");
+        assert!(matches!(rig.append("bulk", &[body.as_bytes()]), Reply::Appended(_)));
+    }
+    fill(&mut rig, 20);
+    let (segment, at) = find_body(&rig.disk, body);
+    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
+    rig.is_tier_down = false;
+    rig.advance_time(60_000);
+    assert_eq!(rig.shard.stats().tier_lost_rows_total, 0, "the row is not given up while the log has space");
+    fill(&mut rig, 80);
+    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    assert_eq!(rig.shard.stats().tier_lost_rows_total, 1);
+    assert_only_lost(&mut rig, corrupt_seq_num);
+    let mut other = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
+    assert_only_lost(&mut other, corrupt_seq_num);
+}
+
+/// Asserts that every record except this one is readable, and that reading this one reports corruption.
+fn assert_only_lost(rig: &mut Rig, corrupt_seq_num: u64) {
+    for from in (0..40).filter(|from| *from != corrupt_seq_num) {
+        let Reply::Read(read) = rig.read("bulk", ReadStart::SeqNum(from)) else {
+            panic!("record {from} is not readable")
+        };
+        assert_eq!(records_of(&read)[0].0.seq_num, from);
+    }
+    let lost = rig.read("bulk", ReadStart::SeqNum(corrupt_seq_num));
+    assert!(matches!(lost, Reply::Failed(Failure::Corrupt(_))), "{lost:?}");
+}
+
+#[test]
+fn mostly_dead_chunk_is_rewritten() {
+    let mut rig = rig();
+    let small = (0..).map(|n| format!("k{n}")).find(|name| target(name).group == target("bulk").group);
+    let small = small.expect("there are two groups");
+    for n in 0..40u64 {
+        let large = [&n.to_le_bytes()[..], &[b'x'; 1_000_000]].concat();
+        for (stream, body) in [("bulk", &large[..]), (&small[..], &n.to_le_bytes())] {
+            assert!(matches!(rig.request(Op::Append(append_op(stream, batch(&[body])))), Reply::Appended(_)));
+        }
+        rig.advance_time(100);
+    }
+    assert!(matches!(
+        rig.request(Op::Append(append_op("bulk", command("trim", &39u64.to_be_bytes())))),
+        Reply::Appended(_)
+    ));
+    rig.advance_time(3_600_000);
+    let bytes: usize = rig.disk.tier.objects().map(|(.., object)| object.len()).sum();
+    assert!(bytes < 10_000_000, "{bytes} bytes remain for 1 MB and some short records");
+    rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
+    assert_eq!(numbers(&mut rig, &small, 0), (0..40).collect::<Vec<_>>());
+}
+
+#[test]
+fn memory_stays_bounded_during_a_long_tier_outage() {
+    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+    rig.is_tier_down = true;
+    for n in 0..20u64 {
+        for _ in 0..3 {
+            rig.send(Op::Append(append_op("bulk", batch(&[&[b'x'; 500_000]]))));
+        }
+        rig.settle();
+        rig.advance_time(11_000);
+        assert!(rig.shard.tier.write_through.bytes() < 4_000_000, "{n}");
+    }
+    rig.is_tier_down = false;
+    rig.advance_time(60_000);
+    assert!(matches!(append(&mut rig, "bulk", b"after"), Reply::Appended(_)));
+    assert_eq!(rig.shard.tier.write_through.bytes(), 0, "no frames are buffered any more");
+}

@@ -1,0 +1,115 @@
+//! Backpressure for a tier that falls behind: delays acknowledgements to the busiest streams before the log fills up.
+//!
+//! Once pending uploads take [`THROTTLE_PERCENT`] of the log, each stream is limited to a byte rate, which halves with
+//! every further percent. The log therefore settles where the total append rate matches the upload rate. Streams below
+//! the limit are acknowledged immediately.
+
+use std::collections::BTreeMap;
+
+use model::{GroupId, StreamId};
+
+use crate::event::{Effects, Now, Reply, ReplyTo};
+use crate::shard::Shard;
+use crate::shard::write::append::full_threshold_bytes;
+
+/// The state of append throttling.
+#[derive(Debug, Default)]
+pub(crate) struct TierBackpressure {
+    /// For each throttled stream, the time at which its writes so far are paid off at the allowed rate.
+    paid_until_us: BTreeMap<(GroupId, StreamId), u64>,
+    /// The delayed replies, by due time and then arrival order.
+    held: BTreeMap<(u64, u64), (ReplyTo, Reply)>,
+}
+
+impl TierBackpressure {
+    /// Returns true if no reply is delayed.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Returns the time at which the next reply is due.
+    pub(super) fn next_us(&self) -> Option<u64> {
+        self.held.first_key_value().map(|((due_us, _), _)| *due_us)
+    }
+
+    /// Charges a write to a stream that is limited to `bytes_per_s`. Returns the time at which to acknowledge it.
+    fn charge(&mut self, now_us: u64, stream: (GroupId, StreamId), bytes: u32, bytes_per_s: u64) -> u64 {
+        if self.paid_until_us.len() >= STREAMS_MAX {
+            self.paid_until_us = BTreeMap::new();
+        }
+        let paid_until_us = self.paid_until_us.get(&stream).map_or(now_us, |paid_until_us| now_us.max(*paid_until_us));
+        let paid_until_us =
+            (paid_until_us + u64::from(bytes) * 1_000_000 / bytes_per_s).min(now_us + BURST_US + DELAY_US_MAX);
+        self.paid_until_us.insert(stream, paid_until_us);
+        paid_until_us.saturating_sub(BURST_US)
+    }
+}
+
+impl Shard {
+    /// Returns the percentage of the log's usable capacity that is occupied only because it is not uploaded yet.
+    fn upload_backlog_percent(&self) -> u64 {
+        let segment_bytes = self.geometry.segment_bytes;
+        let (end, stored_to) = (self.writer.end(), (self.tier.uploaded_through().0 + 1) * segment_bytes);
+        let capacity =
+            (self.config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
+        // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
+        let free_bytes = self.space.free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
+        end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity
+    }
+
+    /// Returns true if the upload backlog is large enough to postpone other tier work.
+    pub(super) fn is_upload_urgent(&self) -> bool {
+        self.upload_backlog_percent() >= URGENT_PERCENT
+    }
+
+    /// Acknowledges an append, immediately or after its stream's throttling delay.
+    pub(crate) fn ack_with_backpressure(
+        &mut self,
+        now: Now,
+        (stream, bytes): ((GroupId, StreamId), u32),
+        (to, reply): (ReplyTo, Reply),
+        effects: &mut Effects,
+    ) {
+        // Send the due replies first, so that this one overtakes none of its stream.
+        self.release_throttled_acks(now, effects);
+        let percent = if self.config.has_tier && !self.is_draining { self.upload_backlog_percent() } else { 0 };
+        let Some(over) = percent.checked_sub(THROTTLE_PERCENT) else { return self.reply_committed(to, reply, effects) };
+        let bytes_per_s = (BYTES_PER_S >> over.min(u64::from(u64::BITS - 1))).max(BYTES_PER_S_MIN);
+        let due_us = self.tier.backpressure.charge(now.mono_us, stream, bytes, bytes_per_s);
+        if due_us <= now.mono_us {
+            return self.reply_committed(to, reply, effects);
+        }
+        self.stats.tier_throttled_appends_total += 1;
+        self.tier.backpressure.held.insert((due_us, self.stats.tier_throttled_appends_total), (to, reply));
+    }
+
+    /// Sends the delayed replies that are due, or all of them once the tier has caught up.
+    pub(super) fn release_throttled_acks(&mut self, now: Now, effects: &mut Effects) {
+        if self.tier.backpressure.is_idle() {
+            return;
+        }
+        let is_throttling = !self.is_draining && self.upload_backlog_percent() >= THROTTLE_PERCENT;
+        let up_to_us = if is_throttling { now.mono_us } else { u64::MAX };
+        if !is_throttling {
+            self.tier.backpressure.paid_until_us = BTreeMap::new();
+        }
+        while let Some(due) = self.tier.backpressure.held.first_entry().filter(|held| held.key().0 <= up_to_us) {
+            let (to, reply) = due.remove();
+            self.reply_committed(to, reply, effects);
+        }
+    }
+}
+
+/// The backlog at which the tier does nothing but upload records.
+const URGENT_PERCENT: u64 = 70;
+/// The backlog at which throttling starts.
+const THROTTLE_PERCENT: u64 = 85;
+/// The rate limit per stream when throttling starts.
+const BYTES_PER_S: u64 = 256 << 20;
+const BYTES_PER_S_MIN: u64 = 8 << 10;
+/// The time for which a stream may exceed its rate limit.
+const BURST_US: u64 = 100_000;
+/// The maximum delay of a reply. Clients would treat a later one as lost.
+const DELAY_US_MAX: u64 = 2_000_000;
+/// The maximum number of tracked streams. Beyond it, all of them are reset.
+const STREAMS_MAX: usize = 64 << 10;

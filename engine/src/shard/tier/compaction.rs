@@ -1,0 +1,227 @@
+//! Size-tiered compaction of small chunks, so that a group's chunk list grows with its data and not with time.
+//!
+//! ```text
+//! eight recent chunks of similar size -> Merge -> uploaded -> a ChangeChunks entry replaces them -> old objects deleted
+//! ```
+//!
+//! Each record is rewritten once per size class, and large chunks are never merged. If sizes fluctuate, there may never
+//! be eight similar chunks in a row. Once there are many small chunks, the cheapest run of eight is merged instead.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use model::StreamId;
+use model::planted_bugs::Mutation;
+use tiering::{Chunk, ChunkId};
+
+use crate::event::{ChunkMergeJob, Effect, Effects, Now, TierJob};
+use crate::shard::timer::earliest;
+use crate::shard::{CONTROL_BYTES_MAX, Shard};
+use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
+
+/// The state of chunk compaction. A shard runs one merge at a time.
+#[derive(Debug, Default)]
+pub(super) struct Compactor {
+    current: Option<MergeInProgress>,
+    /// True if there may be chunks to merge.
+    is_due: bool,
+    /// A chunk that is waiting to be rewritten without its deleted records.
+    pending_rewrite: Option<ChunkRewrite>,
+    /// The groups whose last merge failed, each with the end and the length of its backoff.
+    backoffs: BTreeMap<usize, (u64, u64)>,
+    /// The time at which the earliest backoff ends.
+    retry_at_us: Option<u64>,
+}
+
+/// A group index, a chunk, and the first live sequence number of each stream to keep.
+type ChunkRewrite = (usize, Chunk, Vec<(StreamId, u64)>);
+
+/// A merge in progress for a group that this node leads.
+#[derive(Debug)]
+struct MergeInProgress {
+    /// The index of the group.
+    at: usize,
+    merge: ChunkMergeJob,
+    /// The index of the entry that records the result, once the merged chunk is uploaded.
+    entry_index: Option<u64>,
+}
+
+impl Compactor {
+    /// Requests a check, because a group has a new chunk or this node has become its leader.
+    pub(super) const fn request_check(&mut self) {
+        self.is_due = true;
+    }
+
+    /// Queues a chunk to be rewritten with only the `kept` records.
+    pub(super) fn queue_rewrite(&mut self, group: usize, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
+        (self.pending_rewrite, self.is_due) = (Some((group, chunk, kept)), true);
+    }
+
+    /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
+    pub(super) fn is_rewriting(&self) -> bool {
+        self.pending_rewrite.is_some()
+            || self.current.as_ref().is_some_and(|current| current.merge.live_streams.is_some())
+    }
+
+    /// Starts no further merges.
+    pub(super) const fn stop(&mut self) {
+        (self.is_due, self.retry_at_us) = (false, None);
+    }
+
+    pub(super) fn next_us(&self) -> Option<u64> {
+        self.retry_at_us.filter(|_| self.current.is_none())
+    }
+
+    /// Backs off a group whose merge failed, so that other groups can proceed.
+    fn back_off(&mut self, now: Now, at: usize) {
+        let pause_us = self.backoffs.get(&at).map_or(RETRY_US, |(_, pause_us)| (2 * pause_us).min(RETRY_US_MAX));
+        self.backoffs.insert(at, (now.mono_us + pause_us, pause_us));
+    }
+
+    /// Returns the ID of the chunk that is being built for a group.
+    pub(super) fn in_flight_chunk(&self, group: usize) -> Option<ChunkId> {
+        self.current.as_ref().filter(|current| current.at == group).map(|current| current.merge.id)
+    }
+}
+
+impl Shard {
+    /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
+    pub(super) fn merge_chunks(&mut self, now: Now, effects: &mut Effects) {
+        if let Some(MergeInProgress { at, merge, entry_index: Some(index) }) = &self.tier.compaction.current
+            && (self.state.groups[*at].applied_index >= *index || !self.leads_in(*at, merge.id.term))
+        {
+            self.tier.compaction.current = None;
+        }
+        let compactor = &mut self.tier.compaction;
+        if compactor.current.is_some()
+            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at| at <= now.mono_us))
+        {
+            return;
+        }
+        (compactor.is_due, compactor.retry_at_us) = (true, None);
+        if self.is_upload_urgent() {
+            // Uploads have priority. Compaction resumes when they have caught up.
+            return;
+        }
+        let compactor = &mut self.tier.compaction;
+        compactor.is_due = false;
+        let mut pending_rewrite = compactor.pending_rewrite.take();
+        for (at, group) in self.state.groups.iter_mut().enumerate() {
+            if group.leader_state.is_none() {
+                continue;
+            }
+            let chunks = &group.applied.tiered.chunks;
+            let of_group =
+                pending_rewrite.take_if(|(rewrite_group, chunk, _)| *rewrite_group == at && chunks.contains(chunk.id));
+            let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(CANDIDATES_MAX)).copied().collect();
+            let (chunks, kept) = match (of_group, mergeable(&youngest)) {
+                (Some((_, chunk, kept)), _) => (vec![chunk], Some(kept.into())),
+                (None, Some(eight)) => (youngest[eight].to_vec(), None),
+                (None, None) => continue,
+            };
+            // A purge has its own retry schedule, and must not wait for merges that keep failing.
+            if let Some((until_us, _)) = compactor.backoffs.get(&at).filter(|(until_us, _)| now.mono_us < *until_us)
+                && kept.is_none()
+            {
+                compactor.retry_at_us = earliest(&[compactor.retry_at_us, Some(*until_us)]);
+                continue;
+            }
+            // The term must be durable before it is used in chunk IDs. See `next_upload`.
+            if group.applied_term != group.replica.term() {
+                compactor.is_due = true;
+                continue;
+            }
+            let id = group.allocate_chunk_id().expect("this node leads the group");
+            let merge = ChunkMergeJob { group: group.id, id, chunks, live_streams: kept };
+            let mut job = merge.clone();
+            if Mutation::MergeDropsLast.is_on() {
+                job.chunks.truncate(MERGE_CHUNKS_MAX - 1);
+            }
+            effects.push(Effect::Tier(TierJob::Merge(job)));
+            compactor.current = Some(MergeInProgress { at, merge, entry_index: None });
+            compactor.pending_rewrite = pending_rewrite;
+            return;
+        }
+    }
+
+    /// Handles the result of a merge.
+    pub(super) fn on_merge_done(&mut self, now: Now, result: Result<Chunk, String>, effects: &mut Effects) {
+        let MergeInProgress { at, merge, .. } = self.tier.compaction.current.take().expect("a merge is in progress");
+        self.tier.compaction.is_due = true;
+        let Ok(chunk) = result else {
+            return self.tier.compaction.back_off(now, at);
+        };
+        // Otherwise the new object is an orphan.
+        if self.leads_in(at, merge.id.term) && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
+            self.stats.tier_merged_total += merge.chunks.len() as u64;
+            if merge.live_streams.is_some() {
+                self.tier.garbage.note_rewrite(now, at, merge.chunks[0].id, chunk.id);
+            }
+            let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
+            let index = self.state.groups[at].next_index();
+            self.stage_control(at, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);
+            self.tier.compaction.current = Some(MergeInProgress { at, merge, entry_index: Some(index) });
+            self.tier.compaction.backoffs.remove(&at);
+        } else {
+            self.tier.compaction.back_off(now, at);
+        }
+    }
+}
+
+/// Returns a run of consecutive small chunks to merge.
+fn mergeable(chunks: &[Chunk]) -> Option<Range<usize>> {
+    let size = |chunk: &Chunk| SIZES.iter().position(|max| chunk.frames_bytes < *max);
+    let first = chunks.len().saturating_sub(CANDIDATES_MAX);
+    let young = &chunks[first..];
+    let runs = || {
+        young.windows(MERGE_CHUNKS_MAX).enumerate().filter(|(_, eight)| eight.iter().all(|chunk| size(chunk).is_some()))
+    };
+    let is_alike = |(_, eight): &(usize, &[Chunk])| eight.iter().all(|chunk| size(chunk) == size(&eight[0]));
+    let cost = |(_, eight): &(usize, &[Chunk])| eight.iter().map(|chunk| u64::from(chunk.frames_bytes)).sum::<u64>();
+    let has_many = || young.iter().filter(|chunk| size(chunk).is_some()).count() > SMALL_MAX;
+    let (at, _) = runs().rfind(is_alike).or_else(|| runs().min_by_key(cost).filter(|_| has_many()))?;
+    Some(first + at..first + at + MERGE_CHUNKS_MAX)
+}
+
+/// The upper bounds of the size classes. Merging eight chunks of the last class yields the largest chunk size.
+const SIZES: [u32; 3] = [64 << 10, 512 << 10, 4 << 20];
+/// The number of most recent chunks that are considered for merging.
+const CANDIDATES_MAX: usize = 1024;
+/// With more small chunks than this, chunks of different size classes are merged too.
+const SMALL_MAX: usize = 64;
+/// The initial backoff after a failed merge. It doubles with each failure, because an object may be permanently
+/// missing.
+const RETRY_US: u64 = 10_000_000;
+const RETRY_US_MAX: u64 = 600_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_similar_chunks_are_merged_or_else_the_cheapest_run() {
+        let chunks = |sizes: &[u32]| -> Vec<Chunk> {
+            let id = ChunkId { term: 1, number: 1 };
+            sizes
+                .iter()
+                .map(|kib| Chunk { id, bytes: 0, frames_bytes: kib << 10, tail_bytes: 0, arrived_s: (0, 0) })
+                .collect()
+        };
+        assert_eq!(mergeable(&chunks(&[1; 7])), None);
+        assert_eq!(mergeable(&chunks(&[1; 20])), Some(12..20));
+        assert_eq!(mergeable(&chunks(&[&[100; 8][..], &[1; 7]].concat())), Some(0..8));
+        assert_eq!(
+            mergeable(&chunks(&[&[1; 8][..], &[5000], &[1; 7]].concat())),
+            Some(0..8),
+            "a run before a large chunk is merged too"
+        );
+        assert_eq!(
+            mergeable(&chunks(&[&[1; 7][..], &[5000], &[1; 7]].concat())),
+            None,
+            "a run never includes a large chunk"
+        );
+        assert_eq!(mergeable(&chunks(&[1, 100].repeat(32))), None);
+        let many = [&[1, 100].repeat(20)[..], &[2, 1, 1, 100, 1, 1, 1, 1], &[1, 100].repeat(20)].concat();
+        assert_eq!(mergeable(&chunks(&many)), Some(41..49));
+    }
+}

@@ -1,0 +1,380 @@
+//! Tier garbage collection: deletes chunks without live records, and orphans, which are objects in no group's chunk
+//! list.
+//!
+//! ```text
+//! each chunk: a stream has live records in it -> remember that stream, and recheck once it has none
+//!             no stream has live records      -> ChangeChunks entry -> the object is deleted
+//!             some records are deleted        -> compaction rewrites the live records (see PurgeSchedule)
+//! each group: old objects in no chunk list    -> an empty ChangeChunks entry confirms leadership and an up-to-date list
+//!                                             -> the objects that are still unlisted are deleted
+//! ```
+//!
+//! An object is deleted only after a later catalog has been written. An older catalog shows streams starting with
+//! records in that object, so a restore from it would find a gap and drop everything after it.
+//!
+//! An object counts as old if its uploader recorded it in the group long ago, or never will because it lost leadership
+//! or its process ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::planted_bugs::planted;
+use model::{GroupId, StreamId};
+use tiering::lineage::{awaits_confirmation, restores_between};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange};
+
+use crate::event::{ChunkStreams, Effect, Effects, Listing, Now, TierJob};
+use crate::shard::state::group::Group;
+use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
+use crate::shard::{CONTROL_BYTES_MAX, Shard};
+use crate::stream::op::ControlOp;
+
+/// The progress of garbage collection.
+#[derive(Debug, Default)]
+pub(super) struct GarbageCollector {
+    /// For each chunk, by group index and ID, a stream known to have live records in it.
+    live_refs: BTreeMap<(usize, ChunkId), LiveRef>,
+    /// The next chunk to check, as group index and position in the chunk list.
+    next: (usize, usize),
+    check: Option<GcCheck>,
+    /// Unlisted objects that await deletion, each batch with its group index and the last entry that involved it.
+    dropped: Vec<(usize, u64, Vec<ChunkId>)>,
+    /// The time of the next step, or 0 before the first poll.
+    at_us: u64,
+    rounds: u32,
+}
+
+/// A stream with live records in a chunk.
+#[derive(Debug, Clone, Copy)]
+struct LiveRef {
+    stream: StreamId,
+    /// The end sequence number of the stream's records in the chunk.
+    end: u64,
+    /// When the chunk is next checked for deleted records.
+    purge: PurgeSchedule,
+}
+
+/// The check in progress, with the group index and the term in which this node started it as leader.
+#[derive(Debug)]
+struct GcCheck {
+    at: usize,
+    term: u64,
+    phase: GcPhase,
+}
+
+#[derive(Debug)]
+enum GcPhase {
+    /// Searching this chunk's index for a stream with live records.
+    FindLiveStream(Chunk),
+    /// Measuring the live part of this chunk, with the usage found so far.
+    MeasureUsage(Chunk, ChunkUsage),
+    /// Listing the group's objects.
+    ListObjects,
+    /// Checking a listing for orphans. Holds the unchecked objects and the orphans found so far.
+    FindOrphans(Vec<ChunkId>, Vec<ChunkId>),
+    /// Waiting for this entry to be applied before deleting these orphans.
+    ConfirmOrphans(Vec<ChunkId>, u64),
+}
+
+impl GarbageCollector {
+    /// Schedules objects for deletion once the group's catalog reflects entry `index`.
+    pub(super) fn drop_objects(&mut self, group: usize, index: u64, objects: Vec<ChunkId>) {
+        self.dropped.push((group, index, objects));
+    }
+
+    /// Records that chunk `old` of a group was rewritten as `new`, without its deleted records.
+    pub(super) fn note_rewrite(&mut self, now: Now, group: usize, old: ChunkId, new: ChunkId) {
+        if let Some(live_ref) = self.live_refs.get(&(group, old)).copied() {
+            self.live_refs.insert((group, new), LiveRef { purge: live_ref.purge.after_rewrite(now), ..live_ref });
+        }
+    }
+
+    pub(super) fn next_us(&self) -> Option<u64> {
+        let waits_for_timer = matches!(self.check, None | Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }));
+        (waits_for_timer && self.at_us > 0).then_some(self.at_us)
+    }
+}
+
+impl Shard {
+    /// Advances garbage collection if its next step is due.
+    pub(super) fn collect_garbage(&mut self, now: Now, effects: &mut Effects) {
+        self.delete_dropped(effects);
+        if let Some(GcCheck { phase: GcPhase::ConfirmOrphans(..), .. }) = self.tier.garbage.check {
+            return self.drop_orphans(now);
+        }
+        if let Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }) = self.tier.garbage.check
+            && now.mono_us >= self.tier.garbage.at_us
+            && let Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) = self.take_gc_check(now)
+        {
+            return self.check_listing(now, (at, term), (unchecked, orphans), effects);
+        }
+        if self.tier.garbage.at_us == 0 {
+            self.tier.garbage.at_us = now.mono_us + FIRST_US;
+        }
+        if self.tier.garbage.check.is_some() || now.mono_us < self.tier.garbage.at_us {
+            return;
+        }
+        for _ in 0..CHUNKS_PER_STEP {
+            let (at, position) = self.tier.garbage.next;
+            let Some(group) = self.state.groups.get(at) else {
+                let garbage = &mut self.tier.garbage;
+                (garbage.next, garbage.rounds) = ((0, 0), garbage.rounds + 1);
+                garbage.at_us = now.mono_us + ROUND_US;
+                return;
+            };
+            let term = group.replica.term();
+            let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.leader_state.is_some()).copied();
+            let Some(chunk) = chunk else {
+                self.tier.garbage.next = (at + 1, 0);
+                if group.leader_state.is_some() && self.tier.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
+                    effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
+                    self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ListObjects });
+                    return;
+                }
+                continue;
+            };
+            self.tier.garbage.next = (at, position + 1);
+            let live_ref = self.tier.garbage.live_refs.get(&(at, chunk.id)).copied();
+            let phase = match live_ref.filter(|live_ref| self.needed_from(at, live_ref.stream, live_ref.end).is_some())
+            {
+                Some(live_ref) if !live_ref.purge.is_due(now) => continue,
+                Some(_) if self.tier.compaction.is_rewriting() => {
+                    // Chunks are rewritten one at a time. This one is next.
+                    self.tier.garbage.next = (at, position);
+                    break;
+                }
+                Some(_) => GcPhase::MeasureUsage(chunk, ChunkUsage::default()),
+                None => GcPhase::FindLiveStream(chunk),
+            };
+            effects.push(Effect::Tier(TierJob::ListStreams(group.id, chunk, None)));
+            self.tier.garbage.check = Some(GcCheck { at, term, phase });
+            return;
+        }
+        self.tier.garbage.at_us = now.mono_us + PAUSE_US;
+    }
+
+    /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
+    fn needed_from(&self, at: usize, stream: StreamId, end: u64) -> Option<u64> {
+        let Group { id, applied: agreed, .. } = &self.state.groups[at];
+        let live_from = self.trim_grace.first_readable_seq_num((*id, stream), agreed.catalog.get(stream)?.trim_point);
+        (live_from < end).then_some(live_from)
+    }
+
+    /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
+    fn take_gc_check(&mut self, now: Now) -> Option<GcCheck> {
+        self.tier.garbage.at_us = now.mono_us + PAUSE_US;
+        let check = self.tier.garbage.check.take()?;
+        self.leads_in(check.at, check.term).then_some(check)
+    }
+
+    /// Handles a page of the streams that have records in the chunk being checked.
+    pub(super) fn on_chunk_index_page(
+        &mut self,
+        now: Now,
+        result: Result<ChunkStreams, String>,
+        effects: &mut Effects,
+    ) {
+        let Some(GcCheck { at, term, phase }) = self.take_gc_check(now) else { return };
+        let (chunk, needed) = match phase {
+            GcPhase::FindLiveStream(chunk) => (chunk, None),
+            GcPhase::MeasureUsage(chunk, usage) => (chunk, Some(usage)),
+            GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return,
+        };
+        let Ok(ChunkStreams { streams, has_more }) = result else { return };
+        if !self.state.groups[at].applied.tiered.chunks.contains(chunk.id) {
+            return;
+        }
+        self.work.add(streams.len() as u64);
+        if let Some(needed) = needed {
+            return self.measure_chunk_usage(now, (at, term, chunk), needed, (&streams, has_more), effects);
+        }
+        // Remember the newest stream, which is likely to be deleted last.
+        let live_ref = streams.iter().rfind(|slice| self.needed_from(at, slice.stream, slice.end_seq_num).is_some());
+        if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
+            let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
+            let live_ref = self.tier.garbage.live_refs.entry((at, chunk.id)).or_insert(first);
+            (live_ref.stream, live_ref.end) = (*stream, *end);
+            return;
+        }
+        let group = self.state.groups[at].id;
+        if let Some(last) = streams.last().filter(|_| has_more) {
+            effects.push(Effect::Tier(TierJob::ListStreams(group, chunk, Some(last.stream))));
+            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindLiveStream(chunk) });
+        } else if self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
+            self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk.id] }, None);
+            // The next chunk moves to this position in the list.
+            let next = &mut self.tier.garbage.next;
+            next.1 = next.1.saturating_sub(1);
+        }
+    }
+
+    /// Adds a page of a chunk's index to its usage. After the last page, has the chunk rewritten if that is due.
+    fn measure_chunk_usage(
+        &mut self,
+        now: Now,
+        (at, term, chunk): (usize, u64, Chunk),
+        mut usage: ChunkUsage,
+        (streams, has_more): (&[StreamRange], bool),
+        effects: &mut Effects,
+    ) {
+        for slice in streams {
+            usage.add(slice, self.needed_from(at, slice.stream, slice.end_seq_num));
+        }
+        if let Some(last) = streams.last().filter(|_| has_more) {
+            effects.push(Effect::Tier(TierJob::ListStreams(self.state.groups[at].id, chunk, Some(last.stream))));
+            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::MeasureUsage(chunk, usage) });
+            return;
+        }
+        let live_ref = self.tier.garbage.live_refs.get_mut(&(at, chunk.id));
+        if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(now, &chunk, &usage)) {
+            self.tier.compaction.queue_rewrite(at, chunk, usage.into_live_starts());
+        }
+    }
+
+    /// Handles the listing of a group's objects in the bucket.
+    pub(super) fn on_bucket_listed(&mut self, now: Now, result: Result<Listing, String>, effects: &mut Effects) {
+        let Some(GcCheck { at, term, phase: GcPhase::ListObjects }) = self.take_gc_check(now) else { return };
+        let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return };
+        // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
+        let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
+        orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
+        // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
+        let Group { leader_state: lead, applied: agreed, .. } = &self.state.groups[at];
+        let has_all = lead.as_ref().is_some_and(|lead| lead.write_through.start_index() <= agreed.tiered.up_to);
+        let is_hot = self.space.current().is_some_and(|current| self.tables.has_unflushed_entries(current));
+        if !has_all && (is_hot || self.tier.uploaded_through < self.tables.indexed_through()) {
+            return;
+        }
+        self.check_listing(now, (at, term), (orphans, Vec::new()), effects);
+    }
+
+    /// Checks one page of a listing against the chunk list. After the last page, proposes the entry that confirms
+    /// leadership before the orphans are deleted.
+    fn check_listing(
+        &mut self,
+        now: Now,
+        (at, term): (usize, u64),
+        (mut unchecked, mut orphans): (Vec<ChunkId>, Vec<ChunkId>),
+        effects: &mut Effects,
+    ) {
+        let mut page = unchecked.split_off(unchecked.len().saturating_sub(LISTING_PAGE));
+        self.retain_orphans(at, &mut page);
+        orphans.append(&mut page);
+        if !unchecked.is_empty() && orphans.len() < ORPHANS_MAX {
+            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
+            return;
+        }
+        if orphans.is_empty() || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
+            return;
+        }
+        // Another node may have become the leader and uploaded some of these objects.
+        let index = self.state.groups[at].next_index();
+        self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
+        self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
+    }
+
+    /// Retains only the objects that are neither in the chunk list nor otherwise in use.
+    fn retain_orphans(&self, at: usize, objects: &mut Vec<ChunkId>) {
+        let chunks = &self.state.groups[at].applied.tiered.chunks;
+        let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
+        let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
+        let in_flight = self.tier.in_flight_chunks(at).chain(self.tier.compaction.in_flight_chunk(at));
+        let dropped = self.tier.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
+        let known = in_flight.chain(self.tier.write_through.objects(at)).chain(dropped);
+        let known: BTreeSet<_> = known.collect();
+        objects.retain(|id| !is_listed(*id) && !known.contains(id));
+    }
+
+    /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has
+    /// an up-to-date chunk list.
+    fn drop_orphans(&mut self, now: Now) {
+        if let Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.tier.garbage.check
+            && self.leads_in(*at, *term)
+            && self.state.groups[*at].applied_index < *index
+        {
+            return;
+        }
+        let Some(GcCheck { at, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) = self.take_gc_check(now)
+        else {
+            return;
+        };
+        self.retain_orphans(at, &mut orphans);
+        orphans.truncate(ORPHANS_MAX);
+        self.tier.garbage.drop_objects(at, index, orphans);
+    }
+
+    /// Deletes the objects that were dropped before the start of a completed catalog.
+    fn delete_dropped(&mut self, effects: &mut Effects) {
+        let Self { tier, state, stats, .. } = self;
+        let catalogs = &tier.catalogs;
+        for (at, _, chunks) in tier.garbage.dropped.extract_if(.., |(at, index, _)| catalogs.index(*at) >= *index) {
+            // Otherwise the current leader finds them as orphans.
+            if state.groups[at].leader_state.is_some() && !chunks.is_empty() {
+                stats.tier_deleted_total += chunks.len() as u64;
+                effects.push(Effect::Tier(TierJob::Delete(state.groups[at].id, chunks)));
+            }
+        }
+    }
+
+    /// Handles the removal of chunks from a group's list. The leader deletes the objects; any that it misses are later
+    /// found as orphans.
+    pub(crate) fn on_chunks_dropped(&mut self, group: GroupId, chunks: &[ChunkId], effects: &mut Effects) {
+        if !self.config.has_tier || chunks.is_empty() {
+            return;
+        }
+        effects.push(Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Remove(chunks.to_vec()))));
+        let at = self.state.group_index(group).expect("applied entries belong to a group of this shard");
+        for chunk in chunks {
+            self.tier.garbage.live_refs.remove(&(at, *chunk));
+        }
+        if self.state.groups[at].leader_state.is_some() {
+            let (index, term) = (self.state.groups[at].applied_index, self.state.groups[at].replica.term());
+            // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
+            // which is deleted only after an operator has confirmed the restore.
+            let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
+            self.tier.garbage.drop_objects(at, index, written_since.collect());
+        }
+    }
+}
+
+/// The delay of the first round after startup, when the shard is busy with other work.
+const FIRST_US: u64 = 10_000_000;
+/// The pause between two rounds over all chunks.
+const ROUND_US: u64 = 60_000_000;
+/// The bucket is listed once in this many rounds, because listing is costly and rarely finds anything.
+const LIST_ROUNDS: u32 = 60;
+/// The number of chunks checked in one step. `PAUSE_US` is the pause between steps.
+const CHUNKS_PER_STEP: u32 = 256;
+const PAUSE_US: u64 = 20_000;
+/// Objects of a listing that are checked in one step.
+const LISTING_PAGE: usize = 4096;
+/// The maximum number of orphans deleted at once.
+const ORPHANS_MAX: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::ShardConfig;
+    use crate::shard::test_harness::{MemoryDisk, Rig, config};
+
+    #[test]
+    fn a_long_listing_is_checked_in_pages_and_only_its_orphans_are_deleted() {
+        let config = ShardConfig { has_tier: true, ..config() };
+        let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
+        let (at, group) = (1, GroupId(1));
+        let listing: Vec<_> = (0..20_000).map(|number| ChunkId { term: 0, number }).collect();
+        listing.iter().for_each(|id| rig.disk.tier.put(group, *id, Vec::new()));
+        let is_orphan = |id: &ChunkId| id.number.is_multiple_of(3000);
+        let chunk =
+            |id: &ChunkId| Chunk { id: *id, bytes: 0, frames_bytes: u32::MAX, tail_bytes: 0, arrived_s: (0, 0) };
+        rig.shard.state.groups[at].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
+        // The synthetic chunks cannot be opened, so the round skips them.
+        rig.shard.tier.garbage.next = (usize::MAX, 0);
+        rig.shard.tier.garbage.at_us = rig.now.mono_us;
+        let term = rig.shard.state.groups[at].replica.term();
+        rig.shard.check_listing(rig.now, (at, term), (listing.clone(), Vec::new()), &mut Effects::default());
+        assert!(matches!(rig.shard.tier.garbage.check, Some(GcCheck { phase: GcPhase::FindOrphans(..), .. })));
+        rig.settle();
+        rig.advance_time(8_000);
+        assert!(rig.disk.tier.chunk_ids(group).eq(listing.into_iter().filter(|id| !is_orphan(id))));
+    }
+}

@@ -1,0 +1,9 @@
+//! Request routing and reply ordering for the shards of the Standard and Express storage classes (ADR 0031).
+//!
+//! The logic is sans-I/O. Workers, the driver and the simulator execute its decisions.
+
+mod in_flight;
+mod routing;
+
+pub use self::in_flight::{ClassResponse, InFlightRequests};
+pub use self::routing::{ClassRouter, RoutingStep};

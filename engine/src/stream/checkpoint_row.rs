@@ -1,0 +1,146 @@
+//! The encoding of a stream's row in a checkpoint (docs/reference/formats.md).
+//!
+//! ```text
+//! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
+//!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
+//!        | [80 lease] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
+//! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
+//!        | frames_bytes u32 | frames u32
+//! cold   first segment u64 | last segment u64 | metered_bytes u64 | arrived_s u32
+//! ```
+
+use model::config::StreamConfig;
+use model::planted_bugs::{Mutation, planted};
+use model::{BasinId, FencingToken, Position, StreamId, StreamName};
+
+use crate::format::codec::{Malformed, Reader, Writer};
+use crate::format::lsn::{Lsn, SegmentNo};
+use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
+use crate::stream::lease::Lease;
+use crate::stream::op::{get_cipher, get_stream_config, put_cipher, put_stream_config};
+use crate::stream::state::{Lifecycle, Stream};
+
+/// Writes a row.
+pub(crate) fn put_row(w: &mut Writer, stream: &Stream) {
+    put_row_with(w, stream, &stream.index);
+}
+
+/// Writes a row without its index, for use in another log where this log's positions are meaningless.
+pub(crate) fn put_row_without_index(w: &mut Writer, stream: &Stream) {
+    put_row_with(w, stream, &StreamIndex::default());
+}
+
+fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
+    w.u64(stream.id.0).u64(stream.basin.0).bytes(stream.name.as_str().as_bytes()).u64(stream.created_ms);
+    w.option_u64(stream.request_key);
+    w.u64(if stream.lifecycle == Lifecycle::Deleting && !Mutation::DeletionNotInCheckpoint.is_on() {
+        stream.deleted_ms.max(1)
+    } else {
+        0
+    });
+    let trim_point = planted!(stream.trim_point, TrimNotInCheckpoint => 0);
+    w.u64(stream.tail.seq_num).u64(stream.tail.timestamp).u64(trim_point);
+    let token = stream.token.as_ref().filter(|_| !Mutation::FenceNotInCheckpoint.is_on());
+    let written_s = planted!(stream.written_s, AgeNotInCheckpoint => 0);
+    w.bytes(token.map_or("", FencingToken::as_str).as_bytes()).u32(written_s);
+    if let Some(lease) = stream.lease.as_ref().filter(|_| !Mutation::LeaseNotInCheckpoint.is_on()) {
+        w.u8(HAS_LEASE);
+        lease.encode(w);
+    }
+    put_cipher(w, stream.cipher.filter(|_| !Mutation::CipherNotInCheckpoint.is_on()));
+    put_stream_config(w, &stream.config.to_config());
+    w.u32(u32::try_from(index.entries().len()).expect("an index is bounded by memory"));
+    for entry in index.entries() {
+        w.u64(entry.first_seq_num).u64(entry.first_timestamp).u64(entry.lsn.0);
+        let metered_bytes = planted!(entry.metered_bytes, StorageNotInCheckpoint => 0);
+        w.u32(entry.span_bytes).u32(entry.last_arrived_s).u32(metered_bytes);
+        w.u32(entry.frames_bytes).u32(entry.frames_count);
+    }
+    w.u8(u8::from(index.cold().is_some()));
+    if let Some(ColdSummary { first, last, metered_bytes, arrived_s }) = index.cold() {
+        let metered_bytes = planted!(*metered_bytes, StorageNotInCheckpoint => 0);
+        w.u64(first.0).u64(last.0).u64(metered_bytes).u32(*arrived_s);
+    }
+}
+
+/// The version of the row layout, which determines the fields of its index entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RowLayout {
+    /// Entries have a position and an arrival time.
+    Basic,
+    /// Entries also have metered bytes.
+    WithMeteredBytes,
+    /// Entries also have the size and count of their frames, and the row has a cold summary.
+    WithFrameCounts,
+}
+
+/// Decodes a row in the current or an older layout.
+pub(crate) fn get_row(r: &mut Reader<'_>, layout: RowLayout) -> Result<Stream, Malformed> {
+    let (id, basin) = (StreamId(r.u64()?), BasinId(r.u64()?));
+    let name = StreamName::try_from(r.str()?).map_err(|_| Malformed)?;
+    let created_ms = r.u64()?;
+    let request_key = r.option_u64()?;
+    let deleted_ms = r.u64()?;
+    let tail = Position { seq_num: r.u64()?, timestamp: r.u64()? };
+    let trim_point = r.u64()?;
+    let token = FencingToken::try_from(r.str()?).map_err(|_| Malformed)?;
+    let token = (!token.as_str().is_empty()).then_some(token);
+    let written_s = r.u32()?;
+    // A row without a lease has the cipher here, which never equals the marker.
+    let mut lease = None;
+    if r.rest().first() == Some(&HAS_LEASE) {
+        r.u8()?;
+        lease = Some(Box::new(Lease::decode(r)?));
+    }
+    let cipher = get_cipher(r)?;
+    let config = get_stream_config(r)?.resolve(&StreamConfig::default());
+    let mut index = Vec::new();
+    for _ in 0..r.u32()? {
+        let (first_seq_num, first_timestamp, lsn) = (r.u64()?, r.u64()?, Lsn(r.u64()?));
+        let (span_bytes, last_arrived_s) = (r.u32()?, r.u32()?);
+        let metered_bytes = if layout >= RowLayout::WithMeteredBytes { r.u32()? } else { 0 };
+        let (frames_bytes, frames_count) =
+            if layout >= RowLayout::WithFrameCounts { (r.u32()?, r.u32()?) } else { (span_bytes, 1) };
+        index.push(IndexEntry {
+            first_seq_num,
+            first_timestamp,
+            lsn,
+            span_bytes,
+            frames_bytes,
+            frames_count,
+            last_arrived_s,
+            metered_bytes,
+        });
+    }
+    let has_cold = layout >= RowLayout::WithFrameCounts && r.u8()? != 0;
+    let cold = if has_cold {
+        let (first, last) = (SegmentNo(r.u64()?), SegmentNo(r.u64()?));
+        Some(ColdSummary { first, last, metered_bytes: r.u64()?, arrived_s: r.u32()? })
+    } else {
+        None
+    };
+    let index = StreamIndex::try_from_parts(index, cold).ok_or(Malformed)?;
+    let mut stream = Stream::new(id, basin, name, config.into(), created_ms);
+    stream.lifecycle = if deleted_ms == 0 { Lifecycle::Active } else { Lifecycle::Deleting };
+    (stream.request_key, stream.deleted_ms, stream.cipher) = (request_key, deleted_ms, cipher);
+    (stream.tail, stream.trim_point, stream.token) = (tail, trim_point, token);
+    stream.written_s = written_s;
+    stream.lease = lease;
+    stream.index = index;
+    Ok(stream)
+}
+
+/// The marker byte that precedes a lease, at the position of the cipher.
+const HAS_LEASE: u8 = 0x80;
+
+/// Encodes and decodes a stream's row.
+#[cfg(test)]
+pub(crate) fn round_trip_row(stream: &Stream) -> Stream {
+    let mut w = Writer::new();
+    put_row(&mut w, stream);
+    let bytes = w.finish();
+    let mut r = Reader::new(&bytes);
+    let read = get_row(&mut r, RowLayout::WithFrameCounts).expect("the row was just encoded");
+    assert!(r.is_empty());
+    read
+}

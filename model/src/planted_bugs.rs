@@ -1,0 +1,321 @@
+//! Planted bugs for mutation testing of the simulator.
+//!
+//! Each bug is a single condition in the code that it breaks, and the simulator must detect every one. See
+//! docs/verification.md.
+//!
+//! Only the `mutations` feature can enable a bug, and no server binary is built with that feature. Without it,
+//! [`Mutation::is_on`] is a constant and the compiler removes the bugs.
+
+/// Evaluates the correct expression, or the faulty one if the planted bug is enabled: `planted!(right, Bug => wrong)`.
+#[macro_export]
+macro_rules! planted {
+    ($right:expr, $bug:ident => $wrong:expr) => {
+        if $crate::planted_bugs::Mutation::$bug.is_on() { $wrong } else { $right }
+    };
+}
+pub use planted;
+
+macro_rules! mutations {
+    ($($variant:ident, $name:literal, $file:literal, $bug:literal;)*) => {
+        /// A planted bug.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Mutation {
+            $(#[doc = $bug] $variant,)*
+        }
+
+        #[cfg(feature = "mutations")]
+        impl Mutation {
+            /// All planted bugs.
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
+            /// Returns the name used on the command line.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// Returns the path of the file that contains the bug, relative to the repository root.
+            #[must_use]
+            pub const fn file(self) -> &'static str {
+                match self { $(Self::$variant => $file,)* }
+            }
+
+            /// Returns true if only a multi-node cluster reveals the bug.
+            #[must_use]
+            pub const fn needs_cluster(self) -> bool {
+                matches!(
+                    self,
+                    Self::FollowerAcksEarly
+                        | Self::VoteNotPersisted
+                        | Self::TableBeforeApplied
+                        | Self::SnapshotNotCheckpointed
+                        | Self::SnapshotRowReapplied
+                        | Self::DeposedLeaderReads
+                        | Self::ReplacementVotesEarly
+                        | Self::CorruptReplicaVotes
+                        | Self::SessionOutlivesLeader
+                        | Self::LeaseEndsWithLeader
+                        | Self::TokenPublishedOnLeaderOnly
+                        | Self::ReadBeforeQuorum
+                        | Self::EarlyAckIgnoredByReads
+                        | Self::ForwardedAppendFailedEarly
+                        | Self::OtherTermAccepted
+                        | Self::FollowerFillsLog
+                        | Self::ZombieChunkCounted
+                        | Self::StaleListTrusted
+                )
+            }
+
+            /// Returns true if the bug requires a tier.
+            #[must_use]
+            pub const fn needs_tier(self) -> bool {
+                matches!(
+                    self,
+                    Self::RecycledBeforeStored
+                        | Self::ChunkOmitsFrame
+                        | Self::AckBeforeWriteThrough
+                        | Self::ZombieChunkCounted
+                        | Self::StaleListTrusted
+                        | Self::MergeDropsLast
+                        | Self::ExpiredFromTier
+                        | Self::OwnCreateNotRecognized
+                        | Self::ZoneCountedTwice
+                )
+            }
+
+            /// Returns true if the bug requires storage-class shards.
+            #[must_use]
+            pub const fn needs_class_shards(self) -> bool {
+                matches!(
+                    self,
+                    Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
+                )
+            }
+
+            /// Returns whether only a lasting fault under load reveals it.
+            #[must_use]
+            pub const fn needs_lasting_fault(self) -> bool {
+                matches!(
+                    self,
+                    Self::BucketHealthIgnored
+                        | Self::LinkHealthIgnored
+                        | Self::RivalLeadersStay
+                        | Self::OneWayLinkTrusted
+                        | Self::BalancingIgnoresHealth
+                        | Self::SharedOutageMovesLeaders
+                )
+            }
+
+            /// Returns true if the restore scenario is the one that detects it.
+            #[must_use]
+            pub const fn needs_restore(self) -> bool {
+                matches!(
+                    self,
+                    Self::UploadGapTakenForTrim
+                        | Self::FailedUploadSkipped
+                        | Self::GroupListingTrusted
+                        | Self::ChunkListingTrusted
+                        | Self::MissingCatalogIgnored
+                        | Self::AbandonedChunksRestored
+                        | Self::UnadoptedChunksDeleted
+                )
+            }
+
+            /// Returns a one-sentence description of the bug.
+            #[must_use]
+            pub const fn bug(self) -> &'static str {
+                match self { $(Self::$variant => $bug,)* }
+            }
+        }
+    };
+}
+
+mutations! {
+    AckBeforeDurable, "ack-before-durable", "engine/src/shard/write/stage.rs", "An append is acknowledged when its extent is submitted to the device, before it is durable";
+    AckNonContiguous, "ack-non-contiguous", "engine/src/log/writer.rs", "An extent is acknowledged while an earlier extent is still in flight";
+    DurableLsnAhead, "durable-lsn-ahead", "engine/src/log/writer.rs", "An extent header marks earlier extents as durable while they are still in flight";
+    DurableLsnBehind, "durable-lsn-behind", "engine/src/log/writer.rs", "Extent headers never mark earlier extents as durable";
+    IdleExtentMissing, "idle-extent-missing", "engine/src/shard/timer.rs", "No idle extent follows the last append, so corruption of that append looks like a torn write";
+    EarlyAckIgnoredByReads, "early-ack-ignored-by-reads", "engine/src/shard/raft/early_ack.rs", "A leader replies from its applied state although it has already acknowledged later appends";
+    RepliesOneExtentEarly, "replies-one-extent-early", "engine/src/shard/state/group.rs", "Held replies are released one extent too early";
+    SeqNumMismatchEarly, "seq-num-mismatch-early", "engine/src/shard/write/append.rs", "A `match_seq_num` mismatch is reported before the state that causes it is durable";
+    TokenMismatchEarly, "token-mismatch-early", "engine/src/shard/write/append.rs", "A fencing token mismatch is reported before the fence that causes it is durable";
+    ConfigReturnedEarly, "config-returned-early", "engine/src/shard/control.rs", "A configuration is returned before it is durable";
+    CreateRepeatedEarly, "create-repeated-early", "engine/src/shard/control.rs", "A retried create is acknowledged before the original is durable";
+    DeleteRepeatedEarly, "delete-repeated-early", "engine/src/shard/control.rs", "A retried delete is acknowledged before the original is durable";
+    ReplyTwice, "reply-twice", "engine/src/shard/state/group.rs", "A held reply is sent twice";
+    ReadUncommitted, "read-uncommitted", "engine/src/shard/read.rs", "A read returns records that are not yet durable";
+    TailUncommitted, "tail-uncommitted", "engine/src/shard/read.rs", "Check-tail returns a tail that is not yet durable";
+    TrimGraceSkipped, "trim-grace-skipped", "engine/src/shard/write/commit.rs", "A trim removes records that active readers have not yet received";
+    ReadCrcSkipped, "read-crc-skipped", "engine/src/read/frame_iter.rs", "Records read from the device are served without a CRC check";
+    FrameHeaderCrcSkipped, "frame-header-crc-skipped", "engine/src/format/frame.rs", "A frame header is used without a CRC check";
+    ReadHoleServed, "read-hole-served", "engine/src/read/collect.rs", "A read silently skips records that are missing from the fetched log range (found by seed 1)";
+    TrimmedServed, "trimmed-served", "engine/src/shard/read.rs", "A read returns trimmed records that are still in the log";
+    UntilIgnored, "until-ignored", "engine/src/read/collect.rs", "A read ignores its `until` bound when whole frames fit";
+    CountIgnored, "count-ignored", "engine/src/read/collect.rs", "A read exceeds its record limit when whole frames fit";
+    TimestampEntryLate, "timestamp-entry-late", "engine/src/stream/index.rs", "A read by timestamp starts one index entry too late";
+    FollowerNotWoken, "follower-not-woken", "engine/src/shard/read/tailing.rs", "Only the first of the readers waiting on a stream is woken";
+    FollowNotCancelled, "follow-not-cancelled", "engine/src/shard/read/tailing.rs", "A cancelled follow request stays registered";
+    CancelledFetchReplied, "cancelled-fetch-replied", "engine/src/shard/read.rs", "A follow request that is cancelled during its fetch still gets a reply (found by seed 9)";
+    ReadersNotClosed, "readers-not-closed", "engine/src/shard/write/commit.rs", "Readers of a deleted stream are left waiting";
+    SeqNumAgainstCommitted, "seq-num-against-committed", "engine/src/stream/admit.rs", "`match_seq_num` is checked against the durable tail instead of the pending tail";
+    FenceOnceDurable, "fence-once-durable", "engine/src/stream/admit.rs", "A fence takes effect only after it is durable";
+    SeqNumReused, "seq-num-reused", "engine/src/shard/write/append.rs", "A rejected append releases the sequence numbers of in-flight appends for reuse";
+    TimestampsDecrease, "timestamps-decrease", "engine/src/stream/admit.rs", "Timestamps within a batch may decrease";
+    TimestampsUncapped, "timestamps-uncapped", "engine/src/stream/admit.rs", "Future timestamps are accepted on streams that should cap them";
+    SessionNotPoisoned, "session-not-poisoned", "engine/src/shard/write/append.rs", "A session continues after one of its inputs has failed";
+    DeferredOvertaken, "deferred-overtaken", "engine/src/shard.rs", "An append that fits overtakes appends that are waiting for space";
+    SessionEndOvertakes, "session-end-overtakes", "engine/src/shard.rs", "The end of a session overtakes its appends that are waiting for space";
+    PendingStreamExposedByDelete, "pending-stream-exposed-by-delete", "engine/src/stream/pending.rs", "A stream that is deleted while its creation is pending becomes visible (found by seed 45)";
+    DeletedStreamReappears, "deleted-stream-reappears", "engine/src/stream/pending.rs", "Dropping a basin makes a deleted stream visible again (found by seed 45)";
+    CreateInDroppingBasin, "create-in-dropping-basin", "engine/src/shard/state.rs", "A stream is created in a basin whose drop is pending";
+    DropLeavesAStream, "drop-leaves-a-stream", "engine/src/stream/catalog.rs", "Dropping a basin leaves one of its streams behind";
+    DropInOneStep, "drop-in-one-step", "engine/src/shard/control.rs", "All streams of a dropped basin are removed in a single, unbounded step";
+    EmptyAgeFromCreation, "empty-age-from-creation", "engine/src/stream/state.rs", "Delete-on-empty measures age from the creation of a stream instead of its last write";
+    EmptyThoughInFlight, "empty-though-in-flight", "engine/src/stream/pending.rs", "Delete-on-empty ignores an in-flight append";
+    StaleDeadlineDeletes, "stale-deadline-deletes", "engine/src/shard/timer.rs", "A stale deadline is not rechecked and deletes the stream that now occupies the catalog slot";
+    DeadlineNotCleared, "deadline-not-cleared", "engine/src/stream/catalog.rs", "The deadline of a deleted stream stays attached to its catalog slot";
+    ExpiresEarly, "expires-early", "engine/src/stream/state.rs", "Records expire one second too early";
+    ClockBackExpires, "clock-back-expires", "engine/src/stream/index.rs", "A backward jump of the wall clock makes records expire early (found by seed 8)";
+    NeverExpires, "never-expires", "engine/src/shard/state.rs", "Expiry is not rescheduled after a client trim changes the deadline";
+    TrimTooFar, "trim-too-far", "engine/src/stream/state.rs", "A trim removes one record too many";
+    RecycledIndexed, "recycled-indexed", "engine/src/log/segments.rs", "A segment is recycled while an index entry still points into it";
+    ReplayFromTooSoon, "replay-from-too-soon", "engine/src/shard/recovery/checkpoint.rs", "Segments are freed when a checkpoint starts instead of when it is durable";
+    ReleasedTwice, "released-twice", "engine/src/shard/write/commit.rs", "A removed index entry is released twice";
+    IndexEntryLost, "index-entry-lost", "engine/src/stream/index.rs", "The first frame of a stream in a new segment gets no index entry";
+    TableOmitsLastRow, "table-omits-last-row", "engine/src/shard/index/tables.rs", "The table of a segment omits its last row";
+    LivenessScanMissesRow, "liveness-scan-misses-row", "engine/src/shard/index/tables/liveness.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
+    TableTooSoon, "table-too-soon", "engine/src/shard/index/tables.rs", "A table is built for a segment that the log may still append to after a crash";
+    RelocatedFramesNotSearched, "relocated-frames-not-searched", "engine/src/shard/index/tables/liveness.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
+    AckBeforeWriteThrough, "ack-before-write-through", "engine/src/shard/tier/write_through.rs", "Appends to Standard streams are acknowledged before they reach the tier";
+    ZombieChunkCounted, "zombie-chunk-counted", "engine/src/shard/tier.rs", "A leader that was deposed during a chunk upload still counts the chunk as stored";
+    StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/gc.rs", "Orphans are identified from a chunk list that omits the newest chunk";
+    MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/compaction.rs", "A merged chunk omits the last of the chunks that it replaces";
+    ExpiredFromTier, "expired-from-tier", "engine/src/shard/index/retention.rs", "Expired records are served from the tier";
+    OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
+    ZoneCountedTwice, "zone-counted-twice", "tiering/src/conditional_put.rs", "A bucket that holds both objects of an append counts as two of the three zones";
+    RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log releases records that have not been uploaded to the tier";
+    ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/chunk_writer.rs", "A chunk omits the first frame of a row";
+    FailedSegmentUsed, "failed-segment-used", "engine/src/log/segments.rs", "A segment that could not be created is written to";
+    FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/segments.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";
+    SegmentsUnbounded, "segments-unbounded", "engine/src/log/segments.rs", "The number of segments exceeds its limit";
+    InFlightUnbounded, "in-flight-unbounded", "engine/src/log/writer.rs", "The number of in-flight extents exceeds its limit";
+    ReadersUnbounded, "readers-unbounded", "engine/src/shard/read/tailing.rs", "The number of waiting readers exceeds its limit";
+    ReplayedNotSynced, "replayed-not-synced", "engine/src/shard/recovery/recover.rs", "Replayed entries are served as durable before they are synced";
+    HardStateNotWritten, "hard-state-not-written", "engine/src/shard/write/stage.rs", "A group's new term is not written to the log";
+    HardStateForgotten, "hard-state-forgotten", "engine/src/shard/recovery/replay.rs", "Recovery resets the term to 0";
+    HardStateNotInCheckpoint, "hard-state-not-in-checkpoint", "engine/src/shard/recovery/checkpoint.rs", "A checkpoint omits the terms of its groups";
+    ReplayTooLate, "replay-too-late", "engine/src/log/writer.rs", "A checkpoint sets its replay start after the in-flight extents";
+    TrimNotInCheckpoint, "trim-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits trim points";
+    FenceNotInCheckpoint, "fence-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits fencing tokens";
+    AgeNotInCheckpoint, "age-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the time of a stream's last write";
+    StorageNotInCheckpoint, "storage-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits storage usage";
+    DeletionNotInCheckpoint, "deletion-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits deletions";
+    GenerationNotInCheckpoint, "generation-not-in-checkpoint", "engine/src/shard/recovery/checkpoint.rs", "A checkpoint omits which incarnations have been allocated";
+    RowLostBetweenPieces, "row-lost-between-pieces", "engine/src/shard/recovery/checkpoint.rs", "A checkpoint skips a row at the boundary between two pieces";
+    StopWithoutCheckpoint, "stop-without-checkpoint", "engine/src/shard/recovery/checkpoint.rs", "A clean shutdown writes no checkpoint";
+    CheckpointGenerationsMixed, "checkpoint-generations-mixed", "engine/src/shard/recovery/recover.rs", "Recovery combines the header of one checkpoint with the rows of another";
+    CheckpointInOnePiece, "checkpoint-in-one-piece", "engine/src/shard/recovery/checkpoint.rs", "All rows of a group are checkpointed in a single, unbounded step";
+    CheckpointDurableAhead, "checkpoint-durable-ahead", "engine/src/shard/recovery/checkpoint.rs", "A checkpoint marks in-flight extents as durable";
+    PayloadCrcSkipped, "payload-crc-skipped", "engine/src/format/extent.rs", "Recovery accepts frames without checking their payload CRC";
+    ChainNotChecked, "chain-not-checked", "engine/src/log/recovery.rs", "Recovery accepts an extent that does not chain to its predecessor";
+    EpochNotIncremented, "epoch-not-incremented", "engine/src/log/recovery.rs", "A restart does not increment the epoch, so stale extents look like new ones";
+    CorruptionTruncated, "corruption-truncated", "engine/src/log/recovery.rs", "Recovery truncates the log at a corrupt extent instead of failing";
+    CheckpointDurableIgnored, "checkpoint-durable-ignored", "engine/src/log/recovery.rs", "Recovery ignores the durable position recorded in the checkpoint";
+    LookAheadShort, "look-ahead-short", "engine/src/log/recovery.rs", "Recovery looks for evidence of corruption only directly after the end of the log";
+    ForeignGroupsAccepted, "foreign-groups-accepted", "engine/src/shard/recovery/replay.rs", "Recovery accepts a log written with a different shard count (found by seed 1)";
+    DropBeforeDurable, "drop-before-durable", "engine/src/shard/control.rs", "The streams of a basin are removed before its deletion is durable (found by code review)";
+    OldOperationsReplayed, "old-operations-replayed", "engine/src/shard/recovery/replay.rs", "An operation is replayed on a row that already includes it";
+    DeletedStreamFailsReplay, "deleted-stream-fails-replay", "engine/src/shard/recovery/replay.rs", "Recovery fails on an operation for a stream that was deleted before its row was checkpointed";
+    OpenedEarly, "opened-early", "engine/src/shard/write/append.rs", "A session is opened on a stream before the stream's creation is durable";
+    LeaseAckedEarly, "lease-acked-early", "engine/src/shard/control/lease.rs", "A lease grant or renewal is acknowledged before it is durable";
+    LeaseHeldEarly, "lease-held-early", "engine/src/shard/control/lease.rs", "A lease request is rejected because of another lease that is not yet durable";
+    LeaseWithoutItsFence, "lease-without-its-fence", "engine/src/shard/control/lease.rs", "A lease is granted without a fence, so the previous holder's token stays valid";
+    LeaseGrantedTwice, "lease-granted-twice", "engine/src/shard/control/lease.rs", "A lease is granted while another client holds it";
+    LeaseNeverExpires, "lease-never-expires", "engine/src/stream/lease.rs", "Lease expiry is not checked";
+    LeaseNotExtended, "lease-not-extended", "engine/src/stream/lease.rs", "A renewal does not extend the expiry time of the lease";
+    LeaseExpiresOnRestart, "lease-expires-on-restart", "engine/src/stream/lease.rs", "Leases are treated as expired after a restart";
+    LeaseWithoutGrace, "lease-without-grace", "engine/src/stream/lease.rs", "A lease whose timer is restarted gets no grace period";
+    LeaseTokenNotChecked, "lease-token-not-checked", "engine/src/shard/control/lease.rs", "A lease can be renewed or released with any token";
+    LeaseRenewalUnwritten, "lease-renewal-unwritten", "engine/src/shard/control/lease.rs", "A renewal with a new duration is logged with the old duration";
+    LeaseOutlivesFenceOnDisk, "lease-outlives-fence-on-disk", "engine/src/stream/state.rs", "A fence by another client ends a lease only until the next restart";
+    LeaseEndedBySameFence, "lease-ended-by-same-fence", "engine/src/stream/pending.rs", "Setting the same fencing token again ends a lease";
+    LeaseNotInCheckpoint, "lease-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits leases";
+    LeaseGenerationReused, "lease-generation-reused", "engine/src/shard/control/lease.rs", "A new lease reuses the generation of the previous lease";
+    TokenAckedEarly, "token-acked-early", "engine/src/shard/control/tokens.rs", "Issuing or revoking an access token is acknowledged before it is durable";
+    TokenPublishedEarly, "token-published-early", "engine/src/shard/control/tokens.rs", "Workers see an access token before it is durable";
+    TokenConflictEarly, "token-conflict-early", "engine/src/shard/control/tokens.rs", "An access token ID is reported as taken before the token is durable";
+    TokenReplaced, "token-replaced", "engine/src/shard/control/tokens.rs", "Issuing a token with an existing ID replaces the existing token";
+    TokenOutlivesExpiry, "token-outlives-expiry", "engine/src/shard/control/tokens.rs", "The ID of an expired access token cannot be reused";
+    TokenNotInCheckpoint, "token-not-in-checkpoint", "engine/src/shard/recovery/checkpoint.rs", "A checkpoint omits access tokens";
+    SuffixCommittedByRecovery, "suffix-committed-by-recovery", "engine/src/shard/recovery/replay.rs", "Recovery applies entries that are not known to be committed";
+    DeadFrameServed, "dead-frame-served", "engine/src/shard/state.rs", "An index entry covers frames whose Raft entry was overwritten by a later leader";
+    FollowerAcksEarly, "follower-acks-early", "engine/src/shard/raft/replicate.rs", "A follower acknowledges entries before they are durable";
+    VoteNotPersisted, "vote-not-persisted", "engine/src/shard/raft/replicate.rs", "A replica grants a vote without persisting it";
+    TableBeforeApplied, "table-before-applied", "engine/src/shard/raft/replicate.rs", "The table of a segment is built while the segment has unapplied entries (found by seed 3)";
+    SnapshotNotCheckpointed, "snapshot-not-checkpointed", "engine/src/shard/raft/snapshot.rs", "A replica resumes replication from a snapshot that is not yet in a checkpoint";
+    SnapshotRowReapplied, "snapshot-row-reapplied", "engine/src/shard/raft/snapshot.rs", "Entries are applied to a snapshot row that already includes them";
+    ReplacementVotesEarly, "replacement-votes-early", "engine/src/shard/recovery/recover.rs", "A replacement node votes before it has caught up with the node that it replaces";
+    CorruptReplicaVotes, "corrupt-replica-votes", "engine/src/shard/recovery/replay.rs", "A node with a corrupt log votes and counts toward quorums as if its log were complete";
+    RemovedNodeNotFenced, "removed-node-not-fenced", "replication/src/configuration.rs", "A node accepts every member of its active configuration, as in version 0.2.0";
+    ConfigurationsNotCompared, "configurations-not-compared", "replication/src/configuration.rs", "A removed node is fenced, but votes are counted across conflicting configurations";
+    HeartbeatCommitClamped, "heartbeat-commit-clamped", "replication/src/replica/heartbeat.rs", "A follower clamps a heartbeat's commit index to its log, as in version 0.2.0";
+    DeposedLeaderReads, "deposed-leader-reads", "engine/src/shard/raft/read_index.rs", "A leader serves reads without confirming its leadership (ReadIndex)";
+    SessionOutlivesLeader, "session-outlives-leader", "engine/src/shard/raft/replicate.rs", "A session continues on a node that lost and then regained leadership";
+    LeaseEndsWithLeader, "lease-ends-with-leader", "engine/src/shard/state/group.rs", "Leases are treated as expired after a leader change";
+    TokenPublishedOnLeaderOnly, "token-published-on-leader-only", "engine/src/shard/write/commit.rs", "Workers on follower nodes do not see changes to access tokens";
+    ForwardedAppendFailedEarly, "forwarded-append-failed-early", "engine/src/shard/raft/forwarded_appends.rs", "An append forwarded to a lost leader is reported as failed before a new leader has decided its outcome";
+    OtherTermAccepted, "other-term-accepted", "engine/src/shard/raft/replicate.rs", "A leader accepts a request that was addressed to the leader of another term";
+    FollowerFillsLog, "follower-fills-log", "engine/src/shard/raft/disk_pressure.rs", "A follower accepts frames until its log has no space for any write";
+    BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/raft/health.rs", "A node that cannot reach its bucket keeps its groups";
+    LinkHealthIgnored, "link-health-ignored", "engine/src/shard/raft/health.rs", "Both ends of a broken link keep their groups";
+    RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/raft/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
+    OneWayLinkTrusted, "one-way-link-trusted", "engine/src/shard/raft/health/links.rs", "A link counts as healthy if messages arrive, although none leave";
+    BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/raft/health.rs", "A group returns to its preferred node although that node is unhealthy";
+    SharedOutageMovesLeaders, "shared-outage-moves-leaders", "engine/src/shard/raft/health.rs", "The first node to notice a shared bucket outage transfers its groups";
+    ReadBeforeQuorum, "read-before-quorum", "engine/src/shard/read.rs", "A read returns records that no quorum has persisted";
+    UploadGapTakenForTrim, "upload-gap-taken-for-trim", "engine/src/shard/recovery/restore/adopt.rs", "Restore treats the gap of an unfinished upload as a trim (version 0.2.0)";
+    FailedUploadSkipped, "failed-upload-skipped", "engine/src/log/tier_job.rs", "Chunks after a failed upload are added to the chunk list";
+    GroupListingTrusted, "group-listing-trusted", "tiering/src/inventory.rs", "Restore skips groups that a listing omits (version 0.2.0)";
+    ChunkListingTrusted, "chunk-listing-trusted", "tiering/src/inventory.rs", "Restore treats chunks that a listing omits as lost (version 0.2.0)";
+    MissingCatalogIgnored, "missing-catalog-ignored", "tiering/src/inventory.rs", "Restore does not report a group without a catalog (version 0.2.0)";
+    AbandonedChunksRestored, "abandoned-chunks-restored", "tiering/src/inventory.rs", "A second restore uses chunks that the first one abandoned";
+    UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/gc.rs", "A restored server deletes chunks that it did not adopt (version 0.2.0)";
+    CipherIgnored, "cipher-ignored", "engine/src/shard/write/append.rs", "A batch is accepted although it is not encrypted with the stream's cipher";
+    CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the ciphers of streams";
+    FencedOwnerReplies, "fenced-owner-replies", "engine/src/storage_class/in_flight.rs", "The owner of a class shard replies without confirming its ownership with the journal";
+    SessionOutlivesOwner, "session-outlives-owner", "engine/src/storage_class/in_flight.rs", "A session continues on a node that lost a class shard, with some of the session's inputs, and regained it";
+    ClaimReleasedEarly, "claim-released-early", "engine/src/storage_class/routing.rs", "A claim is deleted while its stream can still be created";
+    HintOutlivesStream, "hint-outlives-stream", "engine/src/storage_class/routing.rs", "A worker reports a stream that a class is deleting although a new stream has the same name (found by seed 1)";
+    CreateTokenReused, "create-token-reused", "engine/src/shard/control/claims.rs", "A create token can be used to create a second stream";
+}
+
+#[cfg(feature = "mutations")]
+std::thread_local! {
+    static ENABLED: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
+}
+
+/// Enables one bug for all shards on this thread, or disables all bugs. Call this between runs.
+#[cfg(feature = "mutations")]
+pub fn choose(mutation: Option<Mutation>) {
+    ENABLED.set(mutation);
+}
+
+impl Mutation {
+    /// Returns true if this bug is enabled.
+    #[cfg(feature = "mutations")]
+    #[inline]
+    #[must_use]
+    pub fn is_on(self) -> bool {
+        ENABLED.get() == Some(self)
+    }
+
+    /// Returns false, because bugs cannot be enabled without the `mutations` feature.
+    #[cfg(not(feature = "mutations"))]
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_on(self) -> bool {
+        let _ = self;
+        false
+    }
+}

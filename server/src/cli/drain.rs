@@ -1,0 +1,181 @@
+//! `millrace drain`: shuts a running server down gracefully, and waits until it has exited.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use engine::driver::{DirectoryUser, directory_user, is_owner};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+use crate::cli::serve::{EXIT_SETTINGS, exit_with_error};
+
+/// Exit status if no server is running.
+const EXIT_NOT_RUNNING: u8 = 3;
+/// Interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Arguments of `millrace drain`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DrainArgs {
+    /// Data directory of the server to stop
+    #[arg(long, env = "MILLRACE_DATA", default_value = "./millrace-data")]
+    data: PathBuf,
+    /// Process ID of the server to stop, as an alternative to --data
+    #[arg(long, conflicts_with = "data")]
+    pid: Option<u32>,
+    /// Maximum time to wait, in seconds or with the suffix s, m or h. A server needs about 20 s if its clients do not
+    /// disconnect by themselves
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
+    wait: Duration,
+}
+
+/// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
+#[must_use]
+pub(crate) fn drain(args: &DrainArgs) -> ExitCode {
+    let process = match args.pid {
+        Some(process) => process,
+        None => match directory_user(&args.data) {
+            Ok(DirectoryUser::Process(process)) => process,
+            Ok(DirectoryUser::UnknownProcess) => {
+                let dir = args.data.display();
+                let message = format!(
+                    "{dir} is locked by a process that is not visible from here. Run this command on the server's \
+                 machine or in its container"
+                );
+                return exit_with_error(EXIT_SETTINGS, &message);
+            }
+            Ok(DirectoryUser::Unused | DirectoryUser::UncleanShutdown(_)) => {
+                return exit_with_error(
+                    EXIT_NOT_RUNNING,
+                    &format!("no server is using {}: nothing to drain", args.data.display()),
+                );
+            }
+            Err(error) => {
+                return exit_with_error(
+                    EXIT_SETTINGS,
+                    &format!("{} is not a data directory: {error}", args.data.display()),
+                );
+            }
+        },
+    };
+    let server = match send_sigterm(args, process) {
+        Ok(Some(server)) => server,
+        Ok(None) => {
+            let message =
+                format!("process {process} is not a Millrace server: it holds no data directory. No signal was sent");
+            return exit_with_error(EXIT_SETTINGS, &message);
+        }
+        Err(error) if error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => {
+            return exit_with_error(EXIT_NOT_RUNNING, &format!("process {process} does not exist: nothing to drain"));
+        }
+        Err(error) => {
+            return exit_with_error(EXIT_SETTINGS, &format!("cannot send SIGTERM to process {process}: {error}"));
+        }
+    };
+    println!("draining process {process}");
+    match wait_for_exit(&server, args.wait) {
+        Ok(true) => report_exit(args, process),
+        Ok(false) => {
+            let seconds = args.wait.as_secs();
+            exit_with_error(
+                1,
+                &format!(
+                    "process {process} is still running after {seconds} s. Send it a second SIGTERM to stop it \
+             immediately"
+                ),
+            )
+        }
+        Err(error) => exit_with_error(1, &format!("cannot wait for process {process}: {error}")),
+    }
+}
+
+/// Sends SIGTERM through a pidfd, which is safe against PID reuse. Returns `None` if the process is not the server.
+fn send_sigterm(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
+    let pid = i32::try_from(process).ok().and_then(Pid::from_raw).ok_or(Errno::SRCH)?;
+    let server = pidfd_open(pid, PidfdFlags::empty())?;
+    // Check after opening the pidfd, which from then on refers to this one process.
+    let is_server = match args.pid {
+        Some(_) => is_owner(process, None)?,
+        None => directory_user(&args.data)? == DirectoryUser::Process(process),
+    };
+    if is_server {
+        pidfd_send_signal(&server, Signal::TERM)?;
+    }
+    Ok(is_server.then_some(server))
+}
+
+/// Parses a duration such as `90`, `90s`, `2m` or `1h`.
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let unit = match text[split..].trim().to_ascii_lowercase().as_str() {
+        "" | "s" | "sec" | "seconds" => 1,
+        "m" | "min" | "minutes" => 60,
+        "h" | "hours" => 3600,
+        _ => 0,
+    };
+    let seconds = text[..split].parse::<u64>().ok().and_then(|count| count.checked_mul(unit));
+    seconds.filter(|_| unit > 0).map(Duration::from_secs).ok_or_else(|| {
+        "expected a whole number of seconds, or a whole number with the suffix s, m or h, such as 90s".to_owned()
+    })
+}
+
+/// Waits for the process to exit. Returns false on timeout.
+fn wait_for_exit(server: &OwnedFd, timeout: Duration) -> Result<bool, Errno> {
+    let started = Instant::now();
+    loop {
+        let remaining = timeout.saturating_sub(started.elapsed());
+        let poll_timeout = Timespec::try_from(remaining.min(PROGRESS_INTERVAL)).map_err(|_| Errno::INVAL)?;
+        match poll(&mut [PollFd::new(server, PollFlags::IN)], Some(&poll_timeout)) {
+            Ok(0) if remaining.is_zero() => return Ok(false),
+            Ok(0) => println!("still draining after {} s", started.elapsed().as_secs()),
+            Ok(_) => return Ok(true),
+            Err(Errno::INTR) => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn report_exit(args: &DrainArgs, process: u32) -> ExitCode {
+    if args.pid.is_some() {
+        println!("process {process} has exited; check its log to see whether the shutdown was clean");
+        return ExitCode::SUCCESS;
+    }
+    match directory_user(&args.data) {
+        Ok(DirectoryUser::UncleanShutdown(last)) if last == process => {
+            exit_with_error(1, &format!("process {process} has exited, but not cleanly; see its log for the reason"))
+        }
+        // A new server may already have started.
+        Ok(
+            DirectoryUser::Unused
+            | DirectoryUser::UncleanShutdown(_)
+            | DirectoryUser::Process(_)
+            | DirectoryUser::UnknownProcess,
+        ) => {
+            println!("process {process} has exited cleanly; all accepted writes are durable");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            exit_with_error(1, &format!("cannot check the shutdown state of {}: {error}", args.data.display()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_with_units() {
+        for (text, seconds) in [("0", 0), ("60", 60), ("90s", 90), ("2m", 120), ("1 h", 3600), ("3 Min", 180)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "s", "-1", "1.5s", "5 days", "99999999999999999999"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
+}

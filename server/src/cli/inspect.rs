@@ -1,0 +1,129 @@
+//! `millrace inspect`: prints the contents of a data directory and checks whether it can be recovered.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use engine::driver::{Inspection, StartError, count, inspect_directory};
+use engine::shard::{SegmentReport, ShardReport};
+
+use crate::cli::serve::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
+use crate::peers::membership::Membership;
+
+/// Arguments of `millrace inspect`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct InspectArgs {
+    /// Data directory to inspect. It must not be in use by a server
+    dir: PathBuf,
+    /// List every extent (one group commit in the log)
+    #[arg(long)]
+    extents: bool,
+    /// List every stream with its range of sequence numbers
+    #[arg(long)]
+    streams: bool,
+}
+
+/// Prints the contents of a data directory. Fails if a server could not start on it.
+#[must_use]
+pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
+    let nodes = match Membership::load(&args.dir) {
+        Ok(cluster) => cluster.map_or_else(Vec::new, |cluster| cluster.ids().collect()),
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
+    };
+    let inspection = match inspect_directory(&args.dir, &nodes) {
+        Ok(inspection) => inspection,
+        Err(error @ StartError::InUse { .. }) => return exit_with_error(EXIT_IN_USE, &error.to_string()),
+        Err(error @ (StartError::NewerFormat { .. } | StartError::Corrupt { .. })) => {
+            return exit_with_error(EXIT_CORRUPT, &error.to_string());
+        }
+        Err(error) => return exit_with_error(EXIT_SETTINGS, &error.to_string()),
+    };
+    print_summary(&inspection);
+    let basins: BTreeMap<u64, &str> =
+        inspection.shards.iter().flat_map(|s| &s.basins).map(|b| (b.id, b.name.as_str())).collect();
+    let mut is_recoverable = true;
+    for shard in &inspection.shards {
+        is_recoverable &= print_shard(shard, args);
+        if args.streams {
+            print_streams(shard, &basins);
+        }
+    }
+    if is_recoverable { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn print_summary(inspection: &Inspection) {
+    let recorded = &inspection.superblock;
+    println!(
+        "data directory {:032x}: {}, {}, segments of {} MiB",
+        recorded.directory_id,
+        count(recorded.placement.shards_count.into(), "shard"),
+        count(recorded.placement.groups_count.into(), "group"),
+        recorded.segment_bytes >> 20
+    );
+}
+
+fn print_shard(report: &ShardReport, args: &InspectArgs) -> bool {
+    println!("shard {}", report.shard.0);
+    match report.checkpoint_bytes {
+        Some(bytes) => println!("  checkpoint of {bytes} bytes"),
+        None => println!("  no checkpoint yet: the whole log is replayed"),
+    }
+    for segment in &report.segments {
+        print_segment(segment, args.extents);
+    }
+    match &report.recovery {
+        Ok(recovered) => {
+            println!(
+                "  recovery would replay {} ({} KiB), truncate {}, and find {} and {}",
+                count(recovered.extents_count, "extent"),
+                recovered.replayed_bytes >> 10,
+                count(recovered.torn_count, "torn extent"),
+                count(report.basins.len() as u64, "basin"),
+                count(report.streams.len() as u64, "stream")
+            );
+            true
+        }
+        Err(error) => {
+            println!("  recovery would FAIL: {error}");
+            false
+        }
+    }
+}
+
+fn print_segment(report: &SegmentReport, list_extents: bool) {
+    let corrupt_count = report.extents.iter().filter(|e| !e.is_intact).count();
+    let bytes: usize = report.extents.iter().map(|e| e.header.extent_bytes()).sum();
+    let state = match (report.format, corrupt_count) {
+        (None, _) => "header is corrupt or belongs to another log".to_owned(),
+        (Some(format), 0) => format!("format {format}, checksums valid"),
+        (Some(format), corrupt_count) => {
+            format!("format {format}, {} CORRUPT or torn", count(corrupt_count as u64, "extent"))
+        }
+    };
+    let extents = count(report.extents.len() as u64, "extent");
+    println!("  {:016x}.seg  {extents}, {} KiB, {state}", report.segment.0, bytes >> 10);
+    if !list_extents {
+        return;
+    }
+    for extent in &report.extents {
+        let header = &extent.header;
+        println!(
+            "    extent at offset {}: lsn {}, {} bytes, {} frames, epoch {}, durable before {}, {}",
+            extent.offset,
+            header.lsn.0,
+            header.extent_bytes(),
+            header.frames_count,
+            header.epoch,
+            header.durable_lsn.0,
+            if extent.is_intact { "valid" } else { "CORRUPT or torn" }
+        );
+    }
+}
+
+fn print_streams(report: &ShardReport, basins: &BTreeMap<u64, &str>) {
+    for stream in &report.streams {
+        let basin = basins.get(&stream.basin_id).copied().unwrap_or("(deleted basin)");
+        let deleting = if stream.is_deleting { ", being deleted" } else { "" };
+        println!("  stream {basin} {:?}: records {}..{}{deleting}", stream.name, stream.trim_point, stream.tail);
+    }
+}

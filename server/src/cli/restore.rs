@@ -1,0 +1,251 @@
+//! `millrace restore`: disaster recovery. Rebuilds a data directory from the tier after all disks are lost.
+
+mod report;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::value_parser;
+use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_directory};
+use engine::format::catalog;
+use engine::shard::{SKIPPED_MAX, TieredGroup};
+use model::GroupId;
+use model::config::MeteredClass;
+use tiering::bucket::Bucket;
+use tiering::inventory::load;
+use tiering::journal::JOURNALS;
+use tiering::{ChunkId, Sink as _, create};
+
+use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::cli::tier::open_tier;
+use crate::size::ByteSize;
+use crate::tier::listing::{
+    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, failure_message,
+    for_each_concurrently, verify_chunk, verify_journals,
+};
+use crate::tier::{TierClaim, open_express};
+
+/// Arguments of `millrace restore`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RestoreArgs {
+    /// URL of the tier to restore from, as given to `millrace serve --tier`
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Data directory to create. It must not exist yet
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Comma-separated URLs of the Express buckets, as given to `millrace serve --tier-express`
+    #[arg(long, value_name = "URLS", default_value = "")]
+    from_express: String,
+    /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
+    #[arg(long, conflicts_with = "from_express")]
+    without_express: bool,
+    /// Number of shards in the new data directory. 0 means half the number of cores
+    #[arg(long, default_value_t = 0)]
+    shards: u16,
+    /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
+    #[arg(long, value_name = "SIZE")]
+    segment_bytes: Option<ByteSize>,
+    /// Restore even if a server wrote to the tier very recently. That server must never be started again
+    #[arg(long)]
+    force: bool,
+    /// Number of sequence numbers that each stream skips after its restored records. To avoid reusing numbers that
+    /// clients have seen, choose more than any stream can have received since its last upload
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
+    skip_seq_nums: u32,
+    /// List every stream that has lost records
+    #[arg(long)]
+    streams: bool,
+    /// Skip the verification of checksums, which reads all records. Records are still verified when a client reads
+    /// them, and by `millrace tier verify`
+    #[arg(long)]
+    no_verify: bool,
+}
+
+/// Creates the data directory, and reports the recovery point.
+#[must_use]
+pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
+    let (bucket, runtime) = match open_tier(&args.from) {
+        Ok(opened) => opened,
+        Err(status) => return status,
+    };
+    let express = match open_express(&args.from_express) {
+        Ok(express) => express,
+        Err(error) => return exit_with_error(EXIT_SETTINGS, &error),
+    };
+    if let Err(error) = check_has_no_log(&args.data) {
+        return exit_with_start_error(&error);
+    }
+    let classes = match runtime.block_on(class_groups(&bucket)) {
+        Ok(classes) => classes,
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
+    };
+    if classes.iter().any(|id| id.class() == MeteredClass::Express) && express.is_empty() && !args.without_express {
+        let error = "this tier has Express streams: pass their buckets with --from-express, or pass --without-express \
+                   if those buckets are lost";
+        return exit_with_error(EXIT_SETTINGS, error);
+    }
+    let loaded = runtime.block_on(async {
+        if !args.force {
+            check_not_in_use(&bucket).await?;
+        }
+        let owner = bucket.owner().await.map_err(failure_message)?;
+        copy_express_objects(&bucket, &express, args.force).await?;
+        load(&BucketStore(&bucket), catalog::summarize).await.map_err(failure_message).map(|groups| (groups, owner))
+    });
+    let (groups, owner) = match loaded {
+        Ok(loaded) => loaded,
+        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
+    };
+    let chunks = groups.iter().flat_map(|group| group.chunks.iter().map(|(chunk, _)| (group.id, chunk.id)));
+    let chunks: Vec<_> = chunks.collect();
+    let mut config = NodeConfig::new(args.data.clone());
+    config.shards = (args.shards > 0).then_some(args.shards);
+    let recorded_bytes = || groups.iter().find_map(|group| group.summary(catalog::summarize)?.segment_bytes);
+    match args.segment_bytes.map(|size| size.0).or_else(recorded_bytes) {
+        Some(bytes) => config.segment_bytes = bytes,
+        None => println!(
+            "the tier does not record a segment size: using {} MiB; --segment-bytes selects another",
+            config.segment_bytes >> 20
+        ),
+    }
+    let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
+    let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
+    config.groups_count = u32::try_from(groups.len() - 1).ok();
+    let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
+        Ok(streams) => streams,
+        Err(error) => return exit_with_start_error(&error),
+    };
+    // This lets the restored node take over the tier when it starts.
+    if let Some((_, owner)) = owner
+        && let Err(error) = TierClaim::record_predecessor(&args.data, &owner)
+    {
+        return exit_with_error(
+            EXIT_SYSTEM,
+            &format!("cannot record the tier's previous owner in the data directory: {error}"),
+        );
+    }
+    println!(
+        "restored {} and {} from the tier into {}",
+        count(streams.len() as u64, "stream"),
+        count(chunks.len() as u64, "chunk"),
+        args.data.display()
+    );
+    report::print_recovery_point(&streams, &catalog_ages);
+    report::print_streams(&streams, args.streams);
+    if args.skip_seq_nums > 0 {
+        println!(
+            "each stream skips {} after its last known record",
+            count(args.skip_seq_nums.into(), "sequence number")
+        );
+    }
+    let shards_count = GroupId::shards_count(classes.clone());
+    if args.without_express {
+        println!("Express streams are unavailable until `millrace tier rebuild` has given them a new journal");
+    } else if shards_count > 0 {
+        println!("streams of the classes Standard and Express continue from their journals");
+    }
+    let express_flag =
+        if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
+    let shards_flag = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
+    println!(
+        "start the server with `millrace serve --data {} --tier {}{express_flag}{shards_flag}`",
+        args.data.display(),
+        args.from
+    );
+    println!(
+        "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
+        args.from
+    );
+    losses.iter().for_each(|loss| eprintln!("{loss}"));
+    let verified = runtime.block_on(async {
+        let mut lost_count = losses.len();
+        let mut chunks = chunks;
+        for id in classes {
+            let group = GroupListing::read(&bucket, id).await?;
+            // The journal is the authority for a class, and its next owner writes a new catalog.
+            lost_count += if group.catalog.is_some() { group.report_missing() } else { 0 };
+            chunks.extend(group.objects.iter().map(|(chunk, _)| (id, *chunk)));
+        }
+        if !args.no_verify {
+            verify(&bucket, &express, chunks).await?;
+        }
+        match lost_count {
+            0 if streams.iter().any(|stream| stream.lost > 0) => {
+                Err("the restore is incomplete: no chunk contains some records that a catalog lists".to_owned())
+            }
+            0 => Ok(()),
+            _ => Err(format!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
+        }
+    });
+    match verified {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error}. The data directory can still be started")),
+    }
+}
+
+/// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.
+async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
+    println!("verifying all records; the restore is complete, and this step is safe to interrupt");
+    if verify_journals(bucket).await?.1 > 0 {
+        return Err(
+            "a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`"
+                .to_owned(),
+        );
+    }
+    for zone in express {
+        // Corruption is printed, and an unreachable bucket is not fatal, because the other zones have the same data.
+        let _ = verify_journals(zone).await;
+    }
+    let read = |(group, id)| {
+        let bucket = Arc::clone(bucket);
+        async move { verify_chunk(&bucket, group, id).await }
+    };
+    match for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await? {
+        (_, 0) => println!("all records verified"),
+        (_, lost) => {
+            return Err(format!(
+                "verification failed for {}; reads of the affected records will fail",
+                count(lost as u64, "chunk")
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn exit_with_start_error(error: &StartError) -> ExitCode {
+    let is_usage_error = matches!(error, StartError::Directory { .. } | StartError::Settings(_));
+    exit_with_error(if is_usage_error { EXIT_SETTINGS } else { EXIT_SYSTEM }, &error.to_string())
+}
+
+/// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.
+///
+/// Any two of the three buckets together have every acknowledged record.
+async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> Result<(), String> {
+    let (mut reachable_count, mut last_error) = (0, String::new());
+    for bucket in express {
+        match bucket.list_all().await {
+            Ok(mut names) => {
+                if !is_forced {
+                    check_not_in_use(bucket).await?;
+                }
+                reachable_count += 1;
+                names.retain(|name| !name.starts_with("probe/") && !name.starts_with(JOURNALS));
+                let copy = |name: String| {
+                    let (bucket, tier) = (bucket.clone(), Arc::clone(tier));
+                    async move { create(tier.as_ref(), &name, bucket.get_object(&name).await?).await }
+                };
+                for_each_concurrently(names, CHUNK_READ_CONCURRENCY, copy).await?;
+            }
+            Err(failure) => last_error = failure.to_string(),
+        }
+    }
+    if 2 * reachable_count > express.len() || express.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
+            "too few Express buckets are reachable, and some records may exist only in the others: {last_error}"
+        ))
+    }
+}

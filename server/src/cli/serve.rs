@@ -1,0 +1,656 @@
+//! `millrace serve`: validates the settings, starts the shards and workers, prints the banner, and shuts down
+//! gracefully on a signal.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use engine::driver::{Driver, Node, NodeConfig, StartError};
+use model::config::MeteredClass;
+use tokio::sync::watch;
+use tracing_subscriber::EnvFilter;
+
+use crate::auth::Authenticator;
+use crate::certificates::{CertificateWatcher, Certificates};
+use crate::cli::sizing;
+use crate::cluster::{Cluster, ClusterMode};
+use crate::health::Health;
+use crate::peers::mtls::PeerCertificates;
+use crate::peers::traffic::{self, Traffic};
+use crate::settings::listen_address::bind;
+use crate::settings::{DriverChoice, LoadedSettings, Settings, StorageClass};
+use crate::shard_client::router::Router;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
+use crate::telemetry::metrics::{self, WorkerMetrics};
+use crate::telemetry::tier_health::TierHealth;
+use crate::telemetry::{log, process};
+use crate::tier::{self, Tier};
+use crate::usage::UsageAggregator;
+use crate::worker::reload::Reloader;
+use crate::worker::signals::Signals;
+use crate::worker::startup::init_file::InitFile;
+use crate::worker::startup::listener::StartupListener;
+use crate::worker::startup::ready::{StartupBarrier, StartupOutcome, StartupTasks, wait_for_startup};
+use crate::worker::startup::root_token::{self, RootTokenOutcome};
+use crate::worker::startup::root_token_output::RootTokenOutput;
+use crate::worker::tls::Tls;
+use crate::worker::{self, WorkerConfig};
+use crate::{rate_limit, version};
+
+/// Exit status for invalid or unsafe settings.
+pub(crate) const EXIT_SETTINGS: u8 = 2;
+/// Exit status if stored data is corrupt or unreadable.
+pub(crate) const EXIT_CORRUPT: u8 = 65;
+/// Exit status if the listen address cannot be bound.
+pub(crate) const EXIT_ADDRESS: u8 = 69;
+/// Exit status if the data directory or another system resource cannot be used.
+pub(crate) const EXIT_SYSTEM: u8 = 73;
+/// Exit status if another process has locked the data directory.
+pub(crate) const EXIT_IN_USE: u8 = 75;
+
+/// Time that sessions get to close by themselves during shutdown.
+const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Time that connected clients get to send another request and learn of the shutdown, so that a busy client does not
+/// lose its connection first.
+const CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Time that the remaining sessions get to finish after the server has ended them.
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that accepted writes get to become durable.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which the workers are polled during shutdown.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Serves until SIGTERM or SIGINT.
+#[must_use]
+pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
+    if loaded.print_config {
+        loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
+        log::print(loaded.resolved.iter().map(|line| format!("{line}\n")).collect());
+        return ExitCode::SUCCESS;
+    }
+    process::record_start_time();
+    let settings = &loaded.settings;
+    // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
+    let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } = match ValidatedInputs::load(settings) {
+        Ok(checked) => checked,
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+    };
+    if loaded.check_config {
+        loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
+        log::print("the settings are valid\n".to_owned());
+        return ExitCode::SUCCESS;
+    }
+    process::set_process_name();
+    process::disable_huge_pages();
+    let descriptors = DescriptorLimit::raise();
+    if let Err(reason) = log::start(filter, settings.log_format) {
+        return exit_with_error(EXIT_SYSTEM, &reason);
+    }
+    if let Err(reason) = descriptors.check(settings.fronts) {
+        return exit_with_error(EXIT_SYSTEM, &reason);
+    }
+    let signals = match Signals::listen() {
+        Ok(signals) => signals,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot install signal handlers: {error}")),
+    };
+    log_start(loaded);
+    #[cfg(feature = "faults")]
+    if let Err(reason) = install_fault_plan() {
+        return exit_with_error(EXIT_SETTINGS, &reason);
+    }
+    let (address, listeners) = match bind(*settings.listen, settings.fronts) {
+        Ok(bound) => bound,
+        Err(error) => {
+            return exit_with_error(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
+        }
+    };
+    let startup = match start_startup_listener(&listeners, tls.as_ref(), settings) {
+        Ok(startup) => startup,
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
+    };
+    let settings = &match with_peer_address(settings, &startup) {
+        Ok(resolved) => resolved,
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+    };
+    let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
+    config.shards_default = loaded.shards_count;
+    let tier_health = Arc::new(TierHealth::default());
+    let tier = match Tier::open(settings, &tier_health) {
+        Ok(tier) => tier,
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+    };
+    let mut certificates = CertificateWatcher::default();
+    if let Some(peer_tls) = peer_tls
+        && let Err(reason) = certificates.add(peer_tls)
+    {
+        return exit_with_error(EXIT_SYSTEM, &reason);
+    }
+    startup.set_stage("waiting to join a cluster");
+    // A new cluster node serves no requests until it has joined its cluster.
+    let mode = match ClusterMode::resolve(settings, &mut config, tier_health.bucket_identity().as_deref()) {
+        Ok(mode) => mode,
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
+    };
+    startup.set_stage("opening the data directory and the tier");
+    if let Some(tier) = tier {
+        let claim = match mode.tier_claim(&config) {
+            Ok(claim) => claim,
+            Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
+        };
+        match tier.start_service(settings, claim, mode.cluster.is_none()) {
+            Ok((handle, journals)) => (config.tier, config.journals) = (Some(handle), Some(journals)),
+            Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+        }
+    }
+    startup.set_stage("recovering the log");
+    let started_at = Instant::now();
+    let node = match start_node(config, mode.cluster.as_ref()) {
+        Ok(node) => Arc::new(node),
+        Err(error) => return exit_with_error(start_error_status(&error), &start_error_message(&error)),
+    };
+    log_recovery(&node, started_at.elapsed(), mode.cluster.is_some());
+    let tls = match tls.map_or_else(|| Tls::load_self_signed(settings), |tls| Ok(Some(tls))) {
+        Ok(tls) => tls,
+        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
+    };
+    if let Some(tls) = &tls
+        && let Err(reason) = certificates.add(tls.certificates())
+    {
+        return exit_with_error(EXIT_SYSTEM, &reason);
+    }
+    let fitted = fit_to_descriptor_limit(settings, descriptors, &node);
+    let settings = &fitted.settings;
+    let aggregator = match UsageAggregator::start(&settings.data) {
+        Ok(aggregator) => aggregator,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start the usage metering thread: {error}")),
+    };
+    let root = settings.root_token.get().map(root_token::from_settings);
+    if mode.cluster.is_some() {
+        node.tokens().require_lease();
+    }
+    let authenticator = Authenticator::new(node.tokens(), settings.requires_tokens(), root);
+    startup.set_stage("storing the root token and applying the init file, which needs a quorum in a cluster");
+    let startup_tasks =
+        StartupTasks { init, root_token_output, previous_root_token_file: RootTokenOutput::default_file(settings) };
+    let (ready, prepared) = StartupBarrier::for_workers(listeners.len(), startup_tasks, startup);
+    let shared = SharedComponents {
+        authenticator: &authenticator,
+        aggregator: &aggregator,
+        tls: tls.as_ref(),
+        certificates: &certificates,
+        cluster: mode.cluster.as_ref(),
+        tier_health,
+    };
+    let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
+    let shutdown = signals.serve(move || reload.run());
+    let (control, workers) = match start_workers(settings, &node, &shared, listeners.into_iter().zip(ready)) {
+        Ok(started) => started,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start a worker: {error}")),
+    };
+    let failure = match wait_for_startup(&shutdown, &prepared) {
+        None => None,
+        Some(Ok(outcome)) => {
+            print_banner(&fitted, &node, address, &shared, &outcome);
+            tracing::info!(%address, tls = tls.is_some(), "listening");
+            shutdown.recv().err().map(|error| format!("cannot wait for signals: {error}"))
+        }
+        Some(Err(reason)) => Some(reason),
+    };
+    if let Some(reason) = failure {
+        let status = exit_with_error(EXIT_SYSTEM, &reason);
+        if let Some(node) = stop_workers(control, workers, aggregator, node) {
+            node.stop();
+        }
+        return status;
+    }
+    let clean = drain(&node, &control);
+    match stop_workers(control, workers, aggregator, node) {
+        Some(node) if clean => {
+            if let Err(error) = node.shut_down() {
+                tracing::warn!(%error, "failed to record the clean shutdown");
+            }
+        }
+        Some(node) => node.stop(),
+        None => {}
+    }
+    if clean {
+        tracing::info!("stopped; all accepted writes are durable");
+    } else {
+        tracing::error!("stopped before all accepted writes were durable");
+    }
+    log::flush();
+    if process::is_restart_requested() {
+        return exit_with_error(
+            EXIT_SYSTEM,
+            &format!("failed to restart: {}. Start the server manually", process::exec_self()),
+        );
+    }
+    if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Starts the server that responds to health checks until the workers take over.
+fn start_startup_listener(
+    listeners: &[std::net::TcpListener],
+    tls: Option<&Tls>,
+    settings: &Settings,
+) -> Result<StartupListener, String> {
+    let acceptor = Tls::self_signed_for_startup(settings)?.or_else(|| tls.map(Tls::acceptor));
+    StartupListener::start(listeners, acceptor, settings)
+        .map_err(|error| format!("cannot serve health checks during startup: {error}"))
+}
+
+/// Waits until the host name in `peer-listen` resolves, then repeats the checks, some of which depend on the address.
+fn with_peer_address(settings: &Settings, startup: &StartupListener) -> Result<Settings, String> {
+    let mut settings = settings.clone();
+    if !settings.peer_listen.is_resolved() {
+        startup.set_stage("resolving the host name in --peer-listen");
+        settings.peer_listen.resolve(true)?;
+        settings.check()?;
+    }
+    startup.set_stage("checking the tier");
+    Ok(settings)
+}
+
+/// The validated contents of the files and filters that the settings refer to.
+struct ValidatedInputs {
+    filter: EnvFilter,
+    init: Option<InitFile>,
+    /// `None` without TLS, and with a self-signed certificate.
+    tls: Option<Tls>,
+    peer_tls: Option<Arc<Certificates<PeerCertificates>>>,
+    root_token_output: RootTokenOutput,
+}
+
+impl ValidatedInputs {
+    fn load(settings: &Settings) -> Result<Self, String> {
+        settings.check()?;
+        let root_token_output = RootTokenOutput::from_settings(settings);
+        root_token_output.check()?;
+        let filter = log::parse_filter(&settings.log)?;
+        let peer_tls = PeerCertificates::load([&settings.peer_cert, &settings.peer_key, &settings.peer_ca])?;
+        Ok(Self {
+            filter,
+            init: InitFile::load(&settings.init_file)?,
+            tls: Tls::load(settings)?,
+            peer_tls,
+            root_token_output,
+        })
+    }
+}
+
+/// The settings, with `connections_max` lowered to fit the file descriptor limit.
+struct FittedSettings {
+    settings: Settings,
+    /// The banner line about the connection capacity.
+    description: String,
+}
+
+fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, node: &Node) -> FittedSettings {
+    let report = node.report();
+    let shards = report.placement.shards_count;
+    let users = DescriptorUsers { workers: settings.fronts, shards, segments_max: report.segments_max };
+    let requested = settings.connections_max;
+    let description = descriptors.describe(requested, users);
+    if descriptors.limits_connections(requested, users) {
+        tracing::warn!(detail = %description, "file descriptor limit is too low for connections-max");
+    }
+    let connections_max = descriptors.connections_max(requested, users);
+    FittedSettings { settings: Settings { connections_max, ..settings.clone() }, description }
+}
+
+/// Stops the workers and then the usage aggregator, and returns the node.
+///
+/// The workers stop first because they use both the aggregator and the node. The shards that they host stop with them.
+fn stop_workers(
+    control: ShutdownControl,
+    workers: WorkerThreads,
+    aggregator: UsageAggregator,
+    node: Arc<Node>,
+) -> Option<Node> {
+    drop(control);
+    for worker in workers {
+        match worker.join() {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "worker failed"),
+            Err(_) => tracing::error!("worker panicked"),
+        }
+    }
+    aggregator.stop();
+    // `None` if a metrics scrape holds the node right now. The node then ends with the process.
+    Arc::into_inner(node)
+}
+
+/// Reports a fatal error, and returns `status` as the exit code.
+pub(crate) fn exit_with_error(status: u8, reason: &str) -> ExitCode {
+    log::report_fatal(status, reason);
+    ExitCode::from(status)
+}
+
+/// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
+fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
+    let started = Node::start(config.clone());
+    let (Err(StartError::Recovery { error, .. }), Some(cluster)) = (&started, cluster) else { return started };
+    if !error.is_skippable {
+        return started;
+    }
+    match cluster.accept_log_corruption(&mut config) {
+        Ok(true) => Node::start(config),
+        Ok(false) => started,
+        Err(source) => {
+            let (what, path) = ("write the corruption marker in".to_owned(), config.dir);
+            Err(StartError::Io { operation: what, path, source })
+        }
+    }
+}
+
+/// Returns an unrelated file in a directory that is not a data directory yet, which suggests a mistyped path.
+///
+/// Keys and certificates are ignored, because an operator may put them there in advance.
+fn unrelated_file(data: &Path) -> Option<String> {
+    let names = std::fs::read_dir(data).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names: Vec<String> = names.filter(|name| !name.starts_with('.') && name != "lost+found").collect();
+    let is_data_directory = names.iter().any(|name| name.starts_with("millrace.") || name == "log");
+    let is_secret = |name: &String| [".pem", ".crt", ".key"].iter().any(|extension| name.ends_with(extension));
+    names.into_iter().filter(|name| !is_data_directory && !is_secret(name)).min()
+}
+
+/// Logs the version and any warnings about the settings.
+fn log_start(loaded: &LoadedSettings) {
+    let (version, commit, pid) = (version::VERSION, version::COMMIT, std::process::id());
+    let settings = loaded.file.as_ref().map_or("none".into(), |file| file.path().to_string_lossy());
+    let data = loaded.settings.data.display();
+    tracing::info!(version, commit, pid, %settings, %data, "millrace starting");
+    for warning in &loaded.warnings {
+        tracing::warn!(%warning, "check the settings");
+    }
+    let parent = loaded.settings.data.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists());
+    if let Some(parent) = parent {
+        let parent = parent.display();
+        tracing::warn!(
+            %data,
+            parent = %parent,
+            "creating a data directory whose parent does not exist; check that the intended disk is mounted"
+        );
+    }
+    if let Some(name) = unrelated_file(&loaded.settings.data) {
+        tracing::warn!(
+            %data,
+            file = %name,
+            "creating a data directory in a directory that holds other files; check the path"
+        );
+    }
+}
+
+/// Logs the result of recovery.
+fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
+    let recovered = &node.report().recovered;
+    let streams: u64 = recovered.iter().map(|shard| shard.streams_count).sum();
+    let replayed_bytes: u64 = recovered.iter().map(|shard| shard.replayed_bytes).sum();
+    let extents: u64 = recovered.iter().map(|shard| shard.extents_count).sum();
+    let (shards, milliseconds) = (recovered.len(), u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
+    tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
+    for (shard, lost) in recovered
+        .iter()
+        .enumerate()
+        .filter_map(|(shard, recovery)| Some((shard, recovery.discarded_corruption.as_ref()?)))
+    {
+        if is_cluster_member {
+            tracing::warn!(shard, detail = %lost, "log is partly corrupt; recovering the lost part from other nodes");
+        } else {
+            tracing::warn!(shard, detail = %lost, "DATA LOST: corrupt log truncated because of --accept-data-loss");
+        }
+    }
+}
+
+/// Installs the fault plan in `MILLRACE_FAULTS`, and warns that this binary is for tests only.
+#[cfg(feature = "faults")]
+fn install_fault_plan() -> Result<(), String> {
+    let plan = std::env::var("MILLRACE_FAULTS").unwrap_or_default();
+    engine::driver::faults::install(&plan)?;
+    tracing::warn!(%plan, "fault injection is enabled; this binary is for tests only");
+    Ok(())
+}
+
+fn node_config(settings: &Settings) -> NodeConfig {
+    let shards = (settings.shards > 0).then_some(settings.shards);
+    let mut config = sizing::engine_config(settings);
+    config.driver = match settings.driver {
+        DriverChoice::Auto => Driver::Auto,
+        DriverChoice::Inline => Driver::Inline,
+        DriverChoice::Glommio => Driver::Glommio,
+        DriverChoice::Threads => Driver::Threads,
+    };
+    config.shards = shards;
+    config.pin_threads = settings.pin_threads;
+    config.segment_bytes = settings.segment_bytes.0;
+    config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
+    config.tier_flush_us = settings.tier_flush_secs * 1_000_000;
+    config.has_express = !settings.tier_express.is_empty();
+    config.default_class = match settings.storage_class {
+        StorageClass::Native => MeteredClass::Native,
+        StorageClass::Standard => MeteredClass::Standard,
+        StorageClass::Express => MeteredClass::Express,
+    };
+    config.limits.readers_max = settings.readers_max;
+    config.limits.basins_max = settings.basins_max;
+    config.limits.streams_max = settings.streams_max;
+    config
+}
+
+const fn start_error_status(error: &StartError) -> u8 {
+    match error {
+        StartError::Settings(_) | StartError::Driver(_) => EXIT_SETTINGS,
+        StartError::InUse { .. } => EXIT_IN_USE,
+        StartError::Directory { .. } | StartError::Io { .. } => EXIT_SYSTEM,
+        StartError::Recovery { .. }
+        | StartError::Unreadable { .. }
+        | StartError::NewerFormat { .. }
+        | StartError::Corrupt { .. } => EXIT_CORRUPT,
+    }
+}
+
+fn start_error_message(error: &StartError) -> String {
+    match error {
+        StartError::InUse { .. } => {
+            format!(
+                "{error}. Only one server may use a data directory: stop the other server, or choose another \
+                 directory with --data"
+            )
+        }
+        StartError::Recovery { .. } => {
+            format!("{error}\nmillrace: the server does not start on corrupt data. Nothing on the disk was changed")
+        }
+        StartError::Settings(_)
+        | StartError::Driver(_)
+        | StartError::Directory { .. }
+        | StartError::NewerFormat { .. }
+        | StartError::Corrupt { .. }
+        | StartError::Io { .. }
+        | StartError::Unreadable { .. } => error.to_string(),
+    }
+}
+
+type WorkerThreads = Vec<JoinHandle<std::io::Result<()>>>;
+
+/// The components that all workers share, apart from the node.
+struct SharedComponents<'a> {
+    authenticator: &'a Authenticator,
+    aggregator: &'a UsageAggregator,
+    tls: Option<&'a Tls>,
+    certificates: &'a CertificateWatcher,
+    cluster: Option<&'a Cluster>,
+    tier_health: Arc<TierHealth>,
+}
+
+struct ShutdownControl {
+    sender: watch::Sender<ShutdownPhase>,
+    metrics: Vec<Arc<WorkerMetrics>>,
+}
+
+fn start_workers(
+    settings: &Settings,
+    node: &Arc<Node>,
+    shared: &SharedComponents<'_>,
+    listeners: impl ExactSizeIterator<Item = (std::net::TcpListener, StartupBarrier)>,
+) -> std::io::Result<(ShutdownControl, WorkerThreads)> {
+    let metrics: Vec<Arc<WorkerMetrics>> = (0..listeners.len()).map(|_| Arc::default()).collect();
+    let (sender, receiver) = watch::channel(ShutdownPhase::Serving);
+    let recovery_time = node.report().recovery_duration;
+    let contexts = match (shared.cluster, node.leaders()) {
+        (Some(cluster), Some(leaders)) => cluster.worker_contexts(settings.fronts, &leaders)?,
+        (Some(_), None) | (None, _) => Vec::new(),
+    };
+    let traffic: Vec<Arc<Traffic>> = contexts.iter().map(|context| Arc::clone(&context.peers.traffic)).collect();
+    let peers = contexts.first().map(|context| context.peers.clone());
+    let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone());
+    let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
+        let (health, metrics) = (health.clone(), metrics.clone());
+        Arc::new(move || {
+            let workers: Vec<&WorkerMetrics> = metrics.iter().map(|m| &**m).collect();
+            let mut page = metrics::render(&workers, (&health.shards(), &health.classes()), recovery_time);
+            health.render(&mut page);
+            traffic::render(&mut page, &traffic);
+            health.certificates.render(&mut page);
+            if let Some(peers) = &peers {
+                peers.clocks.render(&mut page);
+                peers.connectivity.render(&mut page);
+                page += &metrics::render_replication(&peers.leaders.replication_statuses());
+            }
+            page
+        })
+    };
+    let limits =
+        rate_limit::SharedLimits::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
+    let mut contexts = contexts.into_iter();
+    let mut workers = Vec::new();
+    for ((index, (listener, ready)), metrics) in (0..).zip(listeners).zip(&metrics) {
+        let worker_config = WorkerConfig {
+            listener,
+            tls: shared.tls.cloned(),
+            port: node.take_worker_port(index),
+            shards: node.take_hosted_shards(index),
+            router: Router::new(node.basins(), node.routes()),
+            authenticator: shared.authenticator.clone(),
+            cluster: contexts.next(),
+            ready,
+            limits: limits.clone(),
+            metrics: Arc::clone(metrics),
+            totals: shared.aggregator.totals(),
+            usage_client: shared.aggregator.client(),
+            render_metrics: Arc::clone(&scrape),
+            health: health.clone(),
+            phase: receiver.clone(),
+        };
+        let settings = settings.clone();
+        let thread = std::thread::Builder::new().name(format!("front-{index}"));
+        workers.push(thread.spawn(move || worker::run(worker_config, &settings))?);
+    }
+    Ok((ShutdownControl { sender, metrics }, workers))
+}
+
+/// Prints the effective configuration and the client environment variables to stdout.
+fn print_banner(
+    fitted: &FittedSettings,
+    node: &Node,
+    address: std::net::SocketAddr,
+    shared: &SharedComponents<'_>,
+    outcome: &StartupOutcome,
+) {
+    let settings = &fitted.settings;
+    let mut out = String::new();
+    macro_rules! outln {
+        ($($args:tt)*) => { writeln!(out, $($args)*).unwrap_or_default() };
+    }
+    outln!("millrace {}", version::FULL);
+    outln!("{}", node.report());
+    outln!("workers: {}, each with up to {} of memory for client buffers", settings.fronts, settings.front_bytes_max);
+    let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);
+    if tier_bytes > 0 {
+        outln!("tier: {}, with up to {} MiB of memory", settings.tier, tier_bytes >> 20);
+    }
+    outln!(
+        "total memory: up to {} MiB, plus up to 48 KiB per connection",
+        sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
+    );
+    outln!("{}", fitted.description);
+    let scheme = if shared.tls.is_some() { "https" } else { "http" };
+    outln!("listening on {scheme}://{address}");
+    if let Some(cluster) = shared.cluster {
+        outln!("{}", cluster.describe());
+    }
+    if let (Some(tls), true) = (shared.tls, settings.tls_self) {
+        outln!("clients must trust {}", tls.cert_path().display());
+    }
+    let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
+    for (scope, limits) in rate_limit::SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {
+        outln!("limits per {}: {limits}", scope.as_str());
+    }
+    outln!("access tokens: {}", if shared.authenticator.is_required() { "required" } else { "not required" });
+    match &outcome.root {
+        RootTokenOutcome::Revoked => {
+            outln!("the previously generated root token was revoked, because the settings specify another one")
+        }
+        RootTokenOutcome::NotRevoked(why) => {
+            outln!("the previously generated root token is no longer accepted, but could not be revoked: {why}")
+        }
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) => {}
+    }
+    let host =
+        if address.ip().is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() };
+    outln!("export S2_ACCOUNT_ENDPOINT={scheme}://{host}");
+    outln!("export S2_BASIN_ENDPOINT={scheme}://{host}");
+    if let Some(applied) = &outcome.init_summary {
+        outln!("{applied}");
+    }
+    match &outcome.root {
+        RootTokenOutcome::Generated(generated) => out += &generated.banner_lines(),
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Revoked | RootTokenOutcome::NotRevoked(_)
+            if shared.authenticator.is_required() =>
+        {
+            outln!("export S2_ACCESS_TOKEN=  # the root token, or one issued with it")
+        }
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Revoked | RootTokenOutcome::NotRevoked(_) => {
+            outln!("export S2_ACCESS_TOKEN=any")
+        }
+    }
+    log::print(out);
+}
+
+/// Gives sessions time to close, ends the remaining ones, and waits for all accepted writes to become durable.
+///
+/// Returns false if that times out.
+fn drain(node: &Node, control: &ShutdownControl) -> bool {
+    let is_any = |gauge: fn(&WorkerMetrics) -> u64| control.metrics.iter().any(|m| gauge(m) > 0);
+    let steps = [
+        (ShutdownPhase::Draining, CONNECTION_GRACE_PERIOD, SESSION_GRACE_PERIOD),
+        (ShutdownPhase::Ending, Duration::ZERO, SESSION_END_TIMEOUT),
+    ];
+    for (phase, connection_grace, timeout) in steps {
+        control.sender.send_replace(phase);
+        let started_at = Instant::now();
+        // Give the workers a moment to see the new phase before counting their open requests.
+        std::thread::sleep(POLL_INTERVAL);
+        let open: u64 = control.metrics.iter().map(|metrics| metrics.requests_open.get()).sum();
+        if open > 0 {
+            tracing::info!(open, timeout_secs = timeout.as_secs(), "waiting for open requests and sessions to end");
+        }
+        while (is_any(|m| m.requests_open.get()) && started_at.elapsed() < timeout)
+            || (is_any(|m| m.connections.get()) && started_at.elapsed() < connection_grace)
+        {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    let clean = node.drain(DRAIN_TIMEOUT);
+    if !clean {
+        tracing::warn!(
+            timeout_secs = DRAIN_TIMEOUT.as_secs(),
+            "timed out waiting for accepted writes to become durable"
+        );
+    }
+    control.sender.send_replace(ShutdownPhase::Closing);
+    clean
+}

@@ -1,0 +1,297 @@
+//! Defaults that depend on the machine: the numbers of workers and shards, and the memory settings.
+//!
+//! The server uses every available core, unless its worst-case memory would then exceed three quarters of the limit.
+//! The last quarter is for stream metadata. Workers come first, then shards, and the workers' buffers get the rest.
+//! Settings that the operator has made are never changed. See ADR 0042.
+
+use std::path::Path;
+
+use engine::driver::{MemoryBudget, NodeConfig};
+
+use crate::cli::memory_limit;
+use crate::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
+use crate::size::ByteSize;
+use crate::telemetry::fd_limit::DescriptorLimit;
+use crate::{cluster, tier};
+
+/// Replaces the settings that are 0 with defaults for this machine.
+///
+/// # Errors
+/// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
+/// operator.
+pub(crate) fn apply(mut loaded: LoadedSettings) -> Result<LoadedSettings, String> {
+    let machine = Machine::detect(&loaded.settings);
+    let plan = Plan::choose(&loaded.settings, &machine);
+    if !loaded.print_config {
+        check_minimum(&plan.settings, &machine)?;
+    }
+    if plan.bytes() > machine.memory_bytes {
+        loaded.warnings.push(format!(
+            "the settings allow {} MiB of memory, but the limit is {} MiB, so the process may be killed under \
+             load. Lower worker-bytes-max, cache-bytes-max, index-bytes-max or workers, or raise the limit",
+            plan.bytes() / MIB,
+            machine.memory_bytes / MIB
+        ));
+    }
+    (loaded.settings, loaded.shards_count) = (plan.settings, plan.shards_count);
+    loaded.record_effective_values();
+    Ok(loaded)
+}
+
+/// Returns an engine configuration with the data directory and the settings that determine the engine's memory.
+#[must_use]
+pub(crate) fn engine_config(settings: &Settings) -> NodeConfig {
+    let mut config = NodeConfig::new(settings.data.clone());
+    config.workers = settings.fronts;
+    config.cache_bytes_max = settings.cache_bytes_max.as_usize();
+    config.index_bytes_max = settings.index_bytes_max.as_usize();
+    config.outstanding_max = usize::from(settings.fronts) * (settings.readers_max + REQUESTS_MAX);
+    config
+}
+
+/// Returns the worst-case memory of the process in bytes, without stream metadata and connections.
+#[must_use]
+pub(crate) fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget) -> u64 {
+    let workers_bytes = settings.front_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.fronts));
+    workers_bytes.saturating_add(engine.total_bytes() + tier::bytes_max(settings, shards_count) + PROGRAM_BYTES)
+}
+
+/// The resources that are available to this process.
+#[derive(Debug, Clone, Copy)]
+struct Machine {
+    cores: u16,
+    memory_bytes: u64,
+    /// Disk space for the logs of all shards.
+    log_bytes: u64,
+    /// Shard count of the data directory, if it exists.
+    recorded_shards: Option<u16>,
+}
+
+impl Machine {
+    fn detect(settings: &Settings) -> Self {
+        // This respects the affinity mask and the cgroup's CPU quota.
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+        Self {
+            cores: to_count(cores.min(DescriptorLimit::threads_max()).min(WORKERS_MAX)),
+            memory_bytes: or_default(settings.memory_bytes_max, memory_limit::machine_bytes()).0,
+            log_bytes: or_default(settings.log_bytes_max, free_bytes(&settings.data) / 2).0,
+            recorded_shards: recorded_shards_count(&settings.data).filter(|count| *count > 0),
+        }
+    }
+}
+
+/// Settings without zeros, and the number of shards.
+#[derive(Debug)]
+struct Plan {
+    settings: Settings,
+    shards_count: u16,
+}
+
+impl Plan {
+    fn choose(given: &Settings, machine: &Machine) -> Self {
+        let budget_bytes = machine.memory_bytes - machine.memory_bytes / STREAMS_SHARE;
+        let fits = |workers, shards| Self::new(given, machine, workers, shards).bytes() <= budget_bytes;
+        let cores = match given.driver {
+            DriverChoice::Auto | DriverChoice::Inline => machine.cores,
+            // Shards have threads of their own, and take the other half.
+            DriverChoice::Glommio | DriverChoice::Threads => machine.cores.div_ceil(2),
+        };
+        let fixed_shards = Some(given.shards).filter(|count| *count > 0).or(machine.recorded_shards);
+        let shards_max = shards_max(given, machine).min(cores);
+        // Workers leave memory for half as many shards.
+        let workers_fit = |workers: u16| fits(workers, fixed_shards.unwrap_or(workers.div_ceil(2).min(shards_max)));
+        // Shards take far more memory than workers, so little is saved by running existing shards on fewer workers.
+        let workers_min = machine.recorded_shards.unwrap_or(1).min(cores);
+        let workers = if given.fronts > 0 { given.fronts } else { largest(cores, workers_fit).max(workers_min) };
+        let shards = fixed_shards.unwrap_or_else(|| largest(shards_max.min(workers), |shards| fits(workers, shards)));
+        let mut plan = Self::new(given, machine, workers, shards);
+        if given.front_bytes_max.0 == 0 {
+            plan.settings.front_bytes_max = ByteSize(0);
+            let share = budget_bytes.saturating_sub(plan.bytes()) / WORKER_OVERHEAD / u64::from(workers);
+            plan.settings.front_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
+        }
+        plan
+    }
+
+    fn new(given: &Settings, machine: &Machine, workers: u16, shards_count: u16) -> Self {
+        let memory_bytes = machine.memory_bytes;
+        let affordable = |bytes: u64| bytes.min(memory_bytes / 16);
+        let cache_bytes = (memory_bytes / 32).min(CACHE_BYTES_MAX).max(affordable(CACHE_BYTES_WANTED));
+        let index_bytes_min = affordable(SHARD_INDEX_BYTES_WANTED * u64::from(shards_count));
+        let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_bytes_min);
+        let streams = usize::try_from(memory_bytes / STREAMS_SHARE / STREAM_BYTES).unwrap_or(usize::MAX);
+        let settings = Settings {
+            fronts: workers,
+            memory_bytes_max: ByteSize(memory_bytes),
+            cache_bytes_max: or_default(given.cache_bytes_max, whole_mib(cache_bytes)),
+            index_bytes_max: or_default(given.index_bytes_max, whole_mib(index_bytes)),
+            front_bytes_max: or_default(given.front_bytes_max, WORKER_BYTES_WANTED),
+            streams_max: if given.streams_max > 0 { given.streams_max } else { streams },
+            ..given.clone()
+        };
+        Self { settings, shards_count }
+    }
+
+    /// See [`total_bytes`].
+    fn bytes(&self) -> u64 {
+        let Self { settings, shards_count } = self;
+        let class_shards = (settings.storage_classes().len() - 1) * usize::from(settings.class_shards);
+        let is_replicated = settings.peer_listen.get().is_some();
+        let engine = engine_config(settings).estimate_memory(*shards_count, class_shards, is_replicated);
+        total_bytes(settings, *shards_count, engine)
+    }
+}
+
+/// Fails if the defaults for one worker, with its smallest buffers, exceed the memory limit.
+///
+/// An existing data directory always passes: its shard count cannot be lowered, and its data must stay available.
+fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
+    if machine.recorded_shards.is_some() {
+        return Ok(());
+    }
+    let unset = ByteSize(0);
+    let smallest = Settings {
+        cache_bytes_max: unset,
+        index_bytes_max: unset,
+        front_bytes_max: WORKER_BYTES_MIN,
+        ..settings.clone()
+    };
+    let needed_bytes = Plan::new(&smallest, machine, 1, settings.shards.max(1)).bytes();
+    if needed_bytes <= machine.memory_bytes {
+        return Ok(());
+    }
+    Err(format!(
+        "not enough memory: the limit is {} MiB, and this server may need {} MiB with one worker and the smallest \
+         buffers. Raise the memory limit. To start anyway, at the risk of being killed under load, set \
+         --memory-bytes-max to more than the limit",
+        machine.memory_bytes / MIB,
+        needed_bytes.div_ceil(MIB)
+    ))
+}
+
+/// Returns how many shards the log space and the groups allow in a new data directory.
+fn shards_max(settings: &Settings, machine: &Machine) -> u16 {
+    let by_log = machine.log_bytes / settings.segment_bytes.0.max(1) / SHARD_SEGMENTS_MIN;
+    let by_groups = if settings.peer_listen.get().is_some() { cluster::GROUPS_COUNT.into() } else { SHARDS_MAX };
+    to_count(by_log.min(by_groups))
+}
+
+/// Returns the free space of the file system that holds `path`, or will hold it.
+fn free_bytes(path: &Path) -> u64 {
+    let space = path.ancestors().chain([Path::new(".")]).find_map(|dir| rustix::fs::statvfs(dir).ok());
+    space.map_or(0, |space| space.f_bavail * space.f_frsize)
+}
+
+/// Returns the largest count up to `max` that fits, or 1.
+fn largest(max: u16, fits: impl Fn(u16) -> bool) -> u16 {
+    (2..=max).rev().find(|count| fits(*count)).unwrap_or(1)
+}
+
+fn to_count(number: u64) -> u16 {
+    u16::try_from(number).unwrap_or(u16::MAX).max(1)
+}
+
+const fn or_default(given: ByteSize, default_bytes: u64) -> ByteSize {
+    if given.0 > 0 { given } else { ByteSize(default_bytes) }
+}
+
+const fn whole_mib(bytes: u64) -> u64 {
+    bytes / MIB * MIB
+}
+
+const MIB: u64 = 1 << 20;
+/// The engine's limit.
+const WORKERS_MAX: u64 = 256;
+/// A single node has eight groups per shard. If it grows into a cluster, they must fit on a peer with one shard.
+const SHARDS_MAX: u64 = 64;
+/// A stream can use only its own shard's log, and each log keeps a few segments in reserve.
+const SHARD_SEGMENTS_MIN: u64 = 16;
+/// Requests of one worker that may be open at one shard, beside its waiting readers.
+const REQUESTS_MAX: usize = 4096;
+/// The program itself, its threads and what the allocator retains, approximately.
+const PROGRAM_BYTES: u64 = 64 * MIB;
+/// A worker can exceed `worker-bytes-max` until it has evicted clients. It stays within this multiple.
+const WORKER_OVERHEAD: u64 = 2;
+/// A worker or shard is added only if every worker keeps this much.
+const WORKER_BYTES_WANTED: u64 = 64 * MIB;
+const WORKER_BYTES_MAX: u64 = 512 * MIB;
+const CACHE_BYTES_WANTED: u64 = 64 * MIB;
+const CACHE_BYTES_MAX: u64 = 4096 * MIB;
+/// The index of a segment in which every frame has an entry.
+const SHARD_INDEX_BYTES_WANTED: u64 = 64 * MIB;
+const INDEX_BYTES_MAX: u64 = 1024 * MIB;
+/// Stream metadata may take the memory limit divided by this.
+const STREAMS_SHARE: u64 = 4;
+/// Memory of an idle stream, with its name (docs/performance.md).
+const STREAM_BYTES: u64 = 512;
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::*;
+    use crate::settings::ServeArgs;
+
+    const GIB: u64 = 1024 * MIB;
+    const LARGE: Machine = Machine { cores: 16, memory_bytes: 64 * GIB, log_bytes: 1024 * GIB, recorded_shards: None };
+
+    fn plan(arguments: &[&str], machine: Machine) -> Plan {
+        let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
+        let arguments = ServeArgs::from_arg_matches(&command.get_matches_from(arguments)).unwrap();
+        Plan::choose(&arguments.load().unwrap().settings, &machine)
+    }
+
+    /// Returns the numbers of workers and shards.
+    fn counts(arguments: &[&str], machine: Machine) -> (u16, u16) {
+        let plan = plan(arguments, machine);
+        (plan.settings.fronts, plan.shards_count)
+    }
+
+    #[test]
+    fn every_core_runs_one_thread() {
+        assert_eq!(counts(&[], LARGE), (16, 16));
+        assert_eq!(counts(&[], Machine { cores: 1, ..LARGE }), (1, 1));
+        assert_eq!(counts(&["--driver", "threads"], LARGE), (8, 8));
+        assert_eq!(plan(&[], LARGE).settings.front_bytes_max, ByteSize(512 * MIB));
+    }
+
+    #[test]
+    fn explicit_and_recorded_counts_are_kept() {
+        assert_eq!(counts(&["--fronts", "3"], LARGE), (3, 3));
+        assert_eq!(counts(&["--shards", "40"], LARGE), (16, 40));
+        assert_eq!(counts(&[], Machine { recorded_shards: Some(2), ..LARGE }), (16, 2));
+    }
+
+    #[test]
+    fn too_many_shards_are_refused_only_before_the_directory_exists() {
+        let arguments = ["--tier", "file:/tier", "--shards", "8"];
+        let new = Machine { memory_bytes: 2 * GIB, ..LARGE };
+        assert!(check_minimum(&plan(&arguments, new).settings, &new).is_err());
+        let existing = Machine { recorded_shards: Some(8), ..new };
+        assert!(check_minimum(&plan(&arguments, existing).settings, &existing).is_ok());
+        assert_eq!(counts(&arguments, existing), (8, 8));
+    }
+
+    #[test]
+    fn log_space_and_cluster_groups_limit_the_shards() {
+        assert_eq!(counts(&[], Machine { log_bytes: 7 * GIB, ..LARGE }), (16, 3));
+        assert_eq!(counts(&[], Machine { log_bytes: GIB / 2, ..LARGE }), (16, 1));
+        let huge = Machine { cores: 96, memory_bytes: 768 * GIB, ..LARGE };
+        assert_eq!(counts(&[], huge), (96, 64));
+        assert_eq!(counts(&["--peer-listen", "127.0.0.1:1"], huge), (96, 30));
+    }
+
+    #[test]
+    fn defaults_fit_the_memory_limit_or_the_start_is_refused() {
+        let (cluster, tier) = (["--peer-listen", "127.0.0.1:1"], ["--tier", "file:/tier"]);
+        for (arguments, smallest_mib) in [(&[][..], 256), (&cluster[..], 256), (&tier[..], 2048)] {
+            for memory_mib in (6..16).map(|power| 1 << power) {
+                let machine = Machine { memory_bytes: memory_mib * MIB, ..LARGE };
+                let plan = plan(arguments, machine);
+                let starts = check_minimum(&plan.settings, &machine).is_ok();
+                assert_eq!(starts, memory_mib >= smallest_mib, "{arguments:?} with {memory_mib} MiB");
+                assert_eq!(starts, plan.bytes() <= machine.memory_bytes, "{arguments:?} with {memory_mib} MiB");
+            }
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! `millrace verify`: a black-box linearizability check of a running server, in the style of Jepsen.
+//!
+//! Concurrent clients use the public API and record every response. The checker in `sim::history` then validates the
+//! history. It uses nothing from the server except these responses.
+//!
+//! The server may be killed and restarted during a run. Clients reconnect, and a request without a response is recorded
+//! with an unknown outcome.
+
+mod client;
+mod clients;
+mod outcome;
+mod plan;
+mod report;
+mod wire;
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::rc::Rc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use benches::Endpoint;
+use clients::VerifyWorkload;
+use sim::history::{History, write_jsonl};
+use wire::{VerifyClient, VerifyTarget};
+
+use crate::cli::serve::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+
+/// The flags of `verify`.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct VerifyArgs {
+    /// URL of the server to verify
+    #[arg(long, default_value = "http://127.0.0.1:8080")]
+    endpoint: String,
+    /// PEM file with the server's certificate or its CA, for an `https://` endpoint
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Duration of the workload, e.g. `60s` or `5m`; a final read follows
+    #[arg(long, default_value = "60s", value_parser = benches::parse_duration)]
+    duration: Duration,
+    /// Concurrent clients, each with one request at a time
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    clients: u64,
+    /// Number of streams that the clients share
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    streams: u64,
+    /// Existing basin to create the streams in; by default a new basin is created
+    #[arg(long)]
+    basin: Option<String>,
+    /// Access token, sent as `authorization: Bearer …`
+    #[arg(long, env = "S2_ACCESS_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Seed for the clients' operations; it does not fix their timing or interleaving. By default a seed is chosen and
+    /// printed
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Stop early after this many operations. The history is held in memory, at a few hundred bytes per operation
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    operations_max: u64,
+    /// Write the history in the format of S2's checker, s2-porcupine. With several streams, writes one FILE.<stream>
+    /// each
+    #[arg(long, value_name = "FILE")]
+    history: Option<PathBuf>,
+    /// Keep the streams after the run. They are always kept after a violation
+    #[arg(long)]
+    keep: bool,
+}
+
+/// The resolved configuration of a run.
+#[derive(Debug)]
+struct VerifySettings {
+    target: Rc<VerifyTarget>,
+    /// True if this run creates the basin and deletes it afterwards.
+    owns_basin: bool,
+    streams: Vec<String>,
+    seed: u64,
+    args: VerifyArgs,
+}
+
+impl VerifySettings {
+    fn resolve(args: VerifyArgs) -> Result<Self, String> {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let run = format!("verify-{:x}-{:x}", since_epoch.as_secs(), std::process::id());
+        let token = args.token.clone().filter(|token| !token.is_empty());
+        if token.as_ref().is_some_and(|token| !token.bytes().all(|b| b.is_ascii_graphic())) {
+            return Err("the access token must contain only visible ASCII characters".to_owned());
+        }
+        let basin = args.basin.clone().unwrap_or_else(|| run.clone());
+        if model::BasinName::try_from(basin.as_str()).is_err() {
+            return Err(format!("`{basin}` is not a valid basin name"));
+        }
+        let seed = args.seed.unwrap_or_else(|| since_epoch.as_secs() ^ u64::from(since_epoch.subsec_nanos()) << 20);
+        Ok(Self {
+            target: Rc::new(VerifyTarget {
+                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref())?,
+                basin,
+                token,
+            }),
+            owns_basin: args.basin.is_none(),
+            streams: (0..args.streams).map(|number| format!("{run}-{number}")).collect(),
+            seed,
+            args,
+        })
+    }
+}
+
+/// Runs the verification and prints the report.
+///
+/// Exit status: 0 if the history is consistent, 1 if not, 2 for invalid settings, 3 if the server was unreachable at
+/// the start or end or rejected the setup, and 73 if the history cannot be written.
+#[must_use]
+pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
+    let settings = match VerifySettings::resolve(args) {
+        Ok(settings) => settings,
+        Err(reason) => return exit_with_error(EXIT_SETTINGS, &reason),
+    };
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start a runtime: {error}")),
+    };
+    tokio::task::LocalSet::new().block_on(&runtime, run(settings))
+}
+
+async fn run(settings: VerifySettings) -> ExitCode {
+    let mut client = VerifyClient::new(Rc::clone(&settings.target));
+    if let Err(reason) = prepare(&settings, &mut client).await {
+        return exit_with_error(EXIT_SERVER, &format!("cannot set up the run on {}: {reason}", settings.args.endpoint));
+    }
+    println!(
+        "verifying {} for {:?}: {} clients on {} streams of basin {}, seed {}",
+        settings.args.endpoint,
+        settings.args.duration,
+        settings.args.clients,
+        settings.streams.len(),
+        settings.target.basin,
+        settings.seed
+    );
+    let started = Instant::now();
+    let workload = VerifyWorkload::new(&settings.streams, settings.args.operations_max);
+    workload.run(&settings.target, settings.args.clients, settings.seed, settings.args.duration).await;
+    let final_read = workload.read_everything(&settings.target, settings.args.clients).await;
+
+    let elapsed = started.elapsed();
+    let (history, observations) = workload.finish();
+    if let Some(path) = &settings.args.history
+        && let Err(error) = write_history(&history, path)
+    {
+        return exit_with_error(EXIT_SYSTEM, &format!("cannot write {}: {error}", path.display()));
+    }
+    let verdict = history.check();
+    print!("{}", report::report(&history, &observations, &verdict, elapsed));
+    if verdict.is_err() || !observations.violations.is_empty() {
+        println!("the streams are kept for inspection in basin {}", settings.target.basin);
+        return ExitCode::FAILURE;
+    }
+    if let Err(reason) = final_read {
+        return exit_with_error(
+            EXIT_SERVER,
+            &format!("the final read failed, so the verification is incomplete: {reason}"),
+        );
+    }
+    if !settings.args.keep {
+        clean_up(&settings, &mut client).await;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Creates the basin and the streams.
+async fn prepare(settings: &VerifySettings, client: &mut VerifyClient) -> Result<(), String> {
+    let deadline = Instant::now() + CONNECT_TIME_MAX;
+    if settings.owns_basin {
+        let body = serde_json::json!({ "basin": settings.target.basin }).to_string();
+        // Accept 409, because an earlier attempt may have succeeded and lost its response.
+        control_request(client, "POST", "/v1/basins", &body, &[200, 201, 409], deadline).await?;
+    }
+    for stream in &settings.streams {
+        let path = format!("/v1/streams/{stream}");
+        control_request(client, "PUT", &path, STREAM_CONFIG, &[200, 201], deadline).await?;
+    }
+    Ok(())
+}
+
+async fn clean_up(settings: &VerifySettings, client: &mut VerifyClient) {
+    let deadline = Instant::now() + CONNECT_TIME_MAX;
+    for stream in &settings.streams {
+        if let Err(reason) =
+            control_request(client, "DELETE", &format!("/v1/streams/{stream}"), "", &[202, 404], deadline).await
+        {
+            eprintln!("millrace verify: cannot delete stream {stream}: {reason}");
+        }
+    }
+    if settings.owns_basin {
+        let path = format!("/v1/basins/{}", settings.target.basin);
+        if let Err(reason) = control_request(client, "DELETE", &path, "", &[202, 404], deadline).await {
+            eprintln!("millrace verify: cannot delete basin {}: {reason}", settings.target.basin);
+        }
+    }
+}
+
+/// Retries a control-plane request until it returns one of the `expected` statuses or the deadline passes. Stops early
+/// on a permanent error.
+async fn control_request(
+    client: &mut VerifyClient,
+    method: &str,
+    path: &str,
+    body: &str,
+    expected: &[u16],
+    deadline: Instant,
+) -> Result<(), String> {
+    loop {
+        let reason = match client.request(method, path, "application/json", body.as_bytes()).await {
+            Ok((status, _)) if expected.contains(&status) => return Ok(()),
+            Ok((status, body)) => {
+                let reason = format!("{method} {path}: status {status}: {}", String::from_utf8_lossy(&body));
+                let is_final = (400..500).contains(&status) && ![408, 409, 429].contains(&status);
+                if is_final {
+                    return Err(reason);
+                }
+                reason
+            }
+            Err(error) => error.to_string(),
+        };
+        if Instant::now() >= deadline {
+            return Err(reason);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn write_history(history: &History, path: &Path) -> std::io::Result<()> {
+    let is_single_stream = history.streams().count() == 1;
+    for (stream, history) in history.streams() {
+        let mut name = path.as_os_str().to_owned();
+        if !is_single_stream {
+            name.push(".");
+            name.push(stream);
+        }
+        let mut file = BufWriter::new(File::create(PathBuf::from(name))?);
+        write_jsonl(history, &mut file)?;
+        file.flush()?;
+    }
+    Ok(())
+}
+
+/// A retention of seven days, so that no record expires during a run, regardless of the basin's default.
+const STREAM_CONFIG: &str = r#"{"retention_policy":{"age":604800}}"#;
+
+/// Time for which the server may be unreachable during setup and cleanup.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Exit status if the server is unreachable or rejects the setup.
+const EXIT_SERVER: u8 = 3;

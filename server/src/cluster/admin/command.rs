@@ -1,0 +1,160 @@
+//! The `millrace cluster` subcommands: arguments and dispatch.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+
+use crate::cluster::admin::init::init;
+use crate::cluster::admin::leadership::{drain, move_leader};
+use crate::cluster::admin::replace::replace;
+use crate::cluster::admin::resize::{add, remove};
+use crate::cluster::admin::status::{StatusArgs, status};
+use crate::cluster::node_address::NodeAddress;
+use crate::peers::mtls::PeerCertificates;
+
+/// Arguments of `millrace cluster`.
+#[derive(Debug, Args)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    command: Command,
+    /// PEM certificate chain to present to nodes that run with --peer-ca
+    #[arg(long, global = true, env = "MILLRACE_PEER_CERT", value_name = "FILE", help_heading = "TLS")]
+    peer_cert: Option<PathBuf>,
+    /// PEM private key for --peer-cert
+    #[arg(long, global = true, env = "MILLRACE_PEER_KEY", value_name = "FILE", help_heading = "TLS")]
+    peer_key: Option<PathBuf>,
+    /// PEM certificates of the authorities that sign node certificates
+    #[arg(long, global = true, env = "MILLRACE_PEER_CA", value_name = "FILE", help_heading = "TLS")]
+    peer_ca: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a cluster from nodes that were started with `millrace serve --peer-listen`
+    ///
+    /// At most one node may already have data. That node keeps serving, and the others become voters once they have
+    /// replicated its data. Safe to rerun if interrupted.
+    Init {
+        /// Peer addresses of the three or five nodes, as the other nodes reach them. Prefix each address with the join
+        /// code that the node prints, unless the node listens on loopback
+        #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
+        nodes: Vec<NodeAddress>,
+        /// Encrypt peer connections even if all nodes are on this machine
+        #[arg(long)]
+        encrypt: bool,
+    },
+    /// Replace a permanently lost node with a new one
+    ///
+    /// Run this command on the machine of a surviving node. All surviving nodes must be up, and they restart one at a
+    /// time. Safe to rerun if interrupted.
+    Replace {
+        /// Data directory of a surviving node on this machine
+        #[arg(long, value_name = "DIRECTORY")]
+        data: PathBuf,
+        /// ID or address of the lost node, as shown by `millrace cluster status`
+        lost: String,
+        /// ID or address of another permanently lost node, which cannot take part in the change. Replace it next
+        #[arg(long, value_name = "NODE")]
+        also_lost: Vec<String>,
+        /// Peer address of the new node, prefixed with the join code that it prints
+        #[arg(value_name = "[CODE@]ADDRESS:PORT")]
+        successor: NodeAddress,
+    },
+    /// Add nodes to a running cluster, for example to grow from three to five
+    ///
+    /// The new nodes join as learners and become voters once they have caught up. Run this command on the machine of an
+    /// existing node. All existing nodes must be up, and they restart one at a time. Safe to rerun if interrupted.
+    Add {
+        /// Data directory of a cluster member on this machine
+        #[arg(long, value_name = "DIRECTORY")]
+        data: PathBuf,
+        /// Peer addresses of the new nodes, each prefixed with the join code that the node prints
+        #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
+        nodes: Vec<NodeAddress>,
+    },
+    /// Permanently remove a node from the cluster, whether it is up or down
+    ///
+    /// Run this command on the machine of another node. All remaining nodes must be up, and they restart one at a time.
+    /// Safe to rerun if interrupted.
+    Remove {
+        /// Data directory of a remaining node on this machine
+        #[arg(long, value_name = "DIRECTORY")]
+        data: PathBuf,
+        /// ID or address of the node to remove, as shown by `millrace cluster status`
+        node: String,
+        /// ID or address of another permanently lost node, which cannot take part in the change. Replace or remove it
+        /// next
+        #[arg(long, value_name = "NODE")]
+        also_lost: Vec<String>,
+    },
+    /// Transfer all leadership away from a node, so that it can stop without disruption
+    ///
+    /// The node forwards its clients' requests to the new leaders. It stays drained until it restarts or you pass
+    /// --undo.
+    Drain {
+        /// Data directory of any cluster member on this machine
+        #[arg(long, value_name = "DIRECTORY")]
+        data: PathBuf,
+        /// ID or address of the node to drain, as shown by `millrace cluster status`
+        node: String,
+        /// Undo the drain, so that the node can lead groups again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Transfer the leadership of one group to a node, and pin it there for ten minutes
+    ///
+    /// After ten minutes, automatic placement resumes and leadership follows the group's clients.
+    MoveLeader {
+        /// Data directory of any cluster member on this machine
+        #[arg(long, value_name = "DIRECTORY")]
+        data: PathBuf,
+        /// Group number, as shown by `millrace cluster status` with --groups or --stream
+        group: u32,
+        /// ID or address of the new leader
+        node: String,
+    },
+    /// Show the health of the cluster, its nodes and the groups that they lead
+    ///
+    /// The output begins with HEALTHY, DEGRADED or UNAVAILABLE. The exit status is 0 if the cluster is healthy, 1 if it
+    /// is not, and 2 if the status could not be determined.
+    Status(StatusArgs),
+}
+
+/// Runs a `millrace cluster` subcommand and prints its result.
+#[must_use]
+pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
+    let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));
+    if let Err(message) = PeerCertificates::load(files) {
+        return report_failure(&message);
+    }
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return report_failure(&error.to_string()),
+    };
+    let result = runtime.block_on(async {
+        match &args.command {
+            Command::Init { nodes, encrypt } => init(nodes, *encrypt).await.map(|text| (text, true)),
+            Command::Replace { data, lost, also_lost, successor } => {
+                replace(data, (lost, also_lost), successor).await.map(|text| (text, true))
+            }
+            Command::Add { data, nodes } => add(data, nodes).await.map(|text| (text, true)),
+            Command::Remove { data, node, also_lost } => remove(data, (node, also_lost)).await.map(|text| (text, true)),
+            Command::Drain { data, node, undo } => drain(data, node, *undo).await.map(|text| (text, true)),
+            Command::MoveLeader { data, group, node } => move_leader(data, *group, node).await.map(|text| (text, true)),
+            Command::Status(args) => status(args).await,
+        }
+    });
+    match result {
+        Ok((text, is_healthy)) => {
+            println!("{text}");
+            if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        }
+        Err(message) => report_failure(&message),
+    }
+}
+
+fn report_failure(message: &str) -> ExitCode {
+    eprintln!("millrace cluster: {message}");
+    ExitCode::from(2)
+}

@@ -1,0 +1,108 @@
+//! The check that all nodes of a cluster use the same tier.
+//!
+//! A node evicts local records once any node has uploaded them. If that node used a different bucket, the records could
+//! no longer be read.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::cluster::PeerServer;
+use crate::cluster::admin::survey::survey_nodes;
+use crate::peers::handshake::NodeStatus;
+use crate::peers::membership::NodeId;
+use crate::telemetry::tier_health::TierMismatch;
+
+/// Compares the tiers of all nodes periodically. A mismatch is logged and reported as a health condition, and different
+/// buckets stop this node's uploads.
+///
+/// Also confirms this node's bucket once a majority of the nodes know their tiers and none has a different bucket. Each
+/// node publishes its bucket's identity before it compares, so at most one of two connected nodes with different
+/// buckets confirms its own.
+pub(crate) async fn compare_tiers_periodically(server: Rc<PeerServer>) {
+    let (nodes, tier_health) = (&server.peers.membership.nodes, server.health.tier());
+    let (mut pause, mut is_confirmed) = (RETRY_MIN, false);
+    loop {
+        // A node cannot always connect to its own address.
+        let own = server.node_status();
+        let surveyed = survey_nodes(nodes).await;
+        let statuses =
+            surveyed.iter().filter_map(|node| if node.member.id == own.id { Some(&own) } else { node.status.as_ref() });
+        let mismatch = find_tier_mismatch(statuses.clone());
+        if tier_health.set_mismatch(mismatch.clone())
+            && let Some(TierMismatch { text, .. }) = mismatch
+        {
+            tracing::error!(reason = %text, "tier configuration differs between nodes");
+        }
+        let has_majority = 2 * statuses.filter(|status| status.tier.is_some()).count() > nodes.len();
+        if own.tier.is_some() && has_majority && !tier_health.has_bucket_mismatch() {
+            tier_health.confirm_bucket();
+            is_confirmed = true;
+        }
+        tokio::time::sleep(if is_confirmed { CHECK_INTERVAL } else { pause }).await;
+        pause = RETRY_MAX.min(2 * pause);
+    }
+}
+
+/// Checks that `nodes` use the same tier, which they must do to form a cluster.
+///
+/// # Errors
+///
+/// A message for the operator, if the tiers differ.
+pub(crate) fn require_same_tier<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Result<(), String> {
+    find_tier_mismatch(nodes.into_iter()).map_or(Ok(()), |mismatch| Err(mismatch.text))
+}
+
+/// Returns the first mismatch between the tiers of `nodes`. Ignores nodes that have not identified their bucket yet.
+pub(crate) fn find_tier_mismatch<'a>(nodes: impl Iterator<Item = &'a NodeStatus>) -> Option<TierMismatch> {
+    let known: Vec<(NodeId, &str)> = nodes.filter_map(|status| Some((status.id, status.tier.as_deref()?))).collect();
+    let differs = |from: &str| known.iter().find(|(_, location)| !location.is_empty() && *location != from);
+    let (first, location) = differs("")?;
+    if let Some((second, _)) = differs(location) {
+        let text = format!(
+            "nodes {first} and {second} use different tier buckets, so neither can read the other's uploads. \
+             Set the same `--tier` on both"
+        );
+        return Some(TierMismatch { text, are_different_buckets: true });
+    }
+    let (without, _) = known.iter().find(|(_, location)| location.is_empty())?;
+    let text = format!(
+        "node {without} has no tier but other nodes do, so its log will fill up and block all appends. Set the \
+         same `--tier` on all nodes"
+    );
+    Some(TierMismatch { text, are_different_buckets: false })
+}
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Backoff between comparisons until the bucket is confirmed.
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::identity::Fingerprint;
+
+    #[test]
+    fn tier_mismatch_names_the_nodes() {
+        let key = Fingerprint::of(&b"a certificate".as_slice().into());
+        let status = |id, tier: Option<&str>| NodeStatus {
+            tier: tier.map(str::to_owned),
+            ..NodeStatus::new(NodeId(id), key, 1)
+        };
+        let compare = |nodes: &[NodeStatus]| {
+            find_tier_mismatch(nodes.iter()).map(|mismatch| (mismatch.text, mismatch.are_different_buckets))
+        };
+        assert_eq!(compare(&[status(1, Some("a")), status(2, None), status(3, Some("a"))]), None);
+        assert!(
+            compare(&[status(1, Some("a")), status(2, Some("")), status(3, Some("a"))]).is_some_and(
+                |(message, are_different)| message.contains("0000000000000002 has no tier") && !are_different
+            )
+        );
+        for second_tier in [None, Some("")] {
+            assert!(
+                compare(&[status(1, Some("a")), status(2, second_tier), status(3, Some("b"))])
+                    .is_some_and(|(message, are_different)| message.contains("different tier buckets") && are_different)
+            );
+        }
+    }
+}

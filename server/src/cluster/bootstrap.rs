@@ -1,0 +1,210 @@
+//! Cluster bootstrap: a node listens on its peer address until `millrace cluster init`, `add` or `replace` admits it.
+//!
+//! A node with an empty data directory does nothing else in the meantime. A node that has data serves standalone.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use engine::driver::Superblock;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+
+use super::join::AutoJoin;
+use super::peer_server::ACCEPT_RETRY_DELAY;
+use super::tier_owner::check_tier_owner;
+use super::unauthenticated::UnauthenticatedConnections;
+use crate::peers::channel;
+use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use crate::peers::identity::{Identity, JoinCode};
+use crate::peers::membership::{MarkerFile, Membership, NodeId};
+use crate::peers::mtls::PeerCertificates;
+use crate::settings::Settings;
+use crate::settings::listen_address::bind;
+use crate::telemetry::log;
+
+/// A node that has bound its peer address and waits to join a cluster.
+pub(super) struct Bootstrap {
+    state: BootstrapState,
+    address: SocketAddr,
+    listener: std::net::TcpListener,
+}
+
+struct BootstrapState {
+    status: NodeStatus,
+    shards_count: u16,
+    data: PathBuf,
+    /// The value of `--tier`.
+    tier_url: String,
+    identity: Arc<Identity>,
+    /// The code that a join request must present. `None` if the node listens on loopback and has no join secret.
+    code: Option<JoinCode>,
+}
+
+impl Bootstrap {
+    /// Binds the peer address and prints the instructions for creating the cluster.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the address cannot be bound.
+    pub(super) fn new(
+        address: SocketAddr,
+        (directory, identity): (&Superblock, &Arc<Identity>),
+        (settings, tier): (&Settings, Option<&str>),
+        has_data: bool,
+    ) -> Result<Self, String> {
+        let Settings { data, zone, .. } = settings;
+        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
+        let (id, key) = (NodeId(directory.replica_id().0), identity.fingerprint());
+        let (zone, tier) = (zone.to_owned(), tier.map(str::to_owned));
+        let join = AutoJoin::from_settings(settings)?;
+        let secret = join.as_ref().and_then(|join| join.secret.as_ref());
+        let proof = secret.map(|secret| secret.proof(key));
+        let status =
+            NodeStatus { has_data, proof, zone, tier, ..NodeStatus::new(id, key, directory.placement.groups_count) };
+        let code = match secret {
+            Some(secret) => Some(secret.code(key)),
+            None if address.ip().is_loopback() => None,
+            None => Some(JoinCode::new(key).map_err(failed)?),
+        };
+        // A default shard count is reduced to fit the cluster's groups, so only an explicit one can be too high.
+        let shards_count = settings.shards;
+        let (data, tier_url) = (data.clone(), settings.tier.clone());
+        let state = BootstrapState { status, shards_count, data, tier_url, identity: Arc::clone(identity), code };
+        let (address, mut listeners) = bind(address, 1).map_err(failed)?;
+        let listener = listeners.pop().expect("one listener was requested");
+        tracing::info!(%address, node = %id, "waiting to join a cluster");
+        let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
+        if let Some(join) = join {
+            join.spawn(id).map_err(failed)?;
+            log::print(format!(
+                "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` \
+                 or `replace` instead, pass {code}{address}\n"
+            ));
+            return Ok(Self { state, address, listener });
+        }
+        let text = if has_data {
+            format!(
+                "is serving standalone and waiting on {address} to join a cluster. Start the other nodes with empty \
+             data directories, then run:"
+            )
+        } else {
+            format!("is waiting on {address} to join a cluster. Start the other nodes, then run:")
+        };
+        log::print(format!(
+            "node {id} {text}\nmillrace cluster init {code}{address} …\nto join an existing cluster, use \
+             `millrace cluster add` or `replace`\n"
+        ));
+        Ok(Self { state, address, listener })
+    }
+
+    /// Blocks until the node has joined a cluster, and returns the recorded membership.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the runtime or the listener cannot be set up.
+    pub(super) fn wait_for_membership(self) -> Result<Membership, String> {
+        let Self { state, address, listener } = self;
+        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let (joined, mut membership) = mpsc::channel(1);
+        let state = Arc::new(state);
+        runtime.block_on(async {
+            let listener = TcpListener::from_std(listener).map_err(failed)?;
+            let unauthenticated = UnauthenticatedConnections::default();
+            loop {
+                tokio::select! {
+                    Some(membership) = membership.recv() => return Ok(membership),
+                    accepted = listener.accept() => match accepted {
+                        Ok((stream, _)) => {
+                            let task = tokio::spawn(handle_connection(Arc::clone(&state), stream, joined.clone()));
+                            unauthenticated.register(unauthenticated.next_id(), task.abort_handle());
+                        }
+                        Err(error) => {
+                            tracing::warn!(%error, "failed to accept a peer connection; retrying");
+                            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                        }
+                    },
+                }
+            }
+        })
+    }
+}
+
+impl BootstrapState {
+    /// Returns the reason for rejecting a join request, if there is one.
+    fn rejection_reason(&self, membership: &Membership, code: Option<&str>) -> Option<String> {
+        let Self { status, shards_count, code: expected_code, .. } = self;
+        if expected_code.is_some_and(|expected_code| !code.is_some_and(|code| expected_code.matches(code))) {
+            return Some(format!(
+                "the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {} printed at start-up",
+                status.id
+            ));
+        }
+        let Some(me) = membership.member(status.id.into()).filter(|me| me.key == status.key) else {
+            return Some(format!("this is node {}, which is not in the proposed membership", status.id));
+        };
+        if let Some(Err(reason)) = PeerCertificates::active().map(|certified| certified.verify_address(&me.address)) {
+            return Some(format!("the node's --peer-cert is not valid for that address: {reason}"));
+        }
+        if status.has_data && membership.origin.is_none_or(|origin| origin.node != status.id) {
+            return Some(
+                "the node has data that the cluster would not replicate. Run `millrace cluster init` with the \
+                 same version as the node"
+                    .to_owned(),
+            );
+        }
+        let groups = membership.origin.map_or(status.groups_count, |origin| origin.groups_count);
+        (groups < u32::from(*shards_count)).then(|| {
+            format!(
+                "the node has {shards_count} shards, but the cluster has only {groups} groups. Start it with \
+                 `--shards {groups}` or fewer and an empty data directory"
+            )
+        })
+    }
+}
+
+async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined: mpsc::Sender<Membership>) {
+    let handshake = async {
+        let (mut stream, _) = channel::accept(stream, &state.identity).await?;
+        match receive_handshake(&mut stream).await? {
+            HandshakeRequest::Status => {
+                send_handshake(&mut stream, &HandshakeResponse::Node(Box::new(state.status.clone()))).await
+            }
+            HandshakeRequest::Join { membership, code } => {
+                // If two join requests arrive concurrently, the first one wins.
+                let permit = joined.try_reserve();
+                let busy_reason = permit.is_err().then(|| "the node is already joining a cluster".to_owned());
+                if let Some(reason) = busy_reason.or_else(|| state.rejection_reason(&membership, code.as_deref())) {
+                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
+                }
+                if let Err(reason) = check_tier_owner(&state.tier_url, &membership).await {
+                    return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
+                }
+                if state.status.has_data {
+                    MarkerFile::origin(&state.data).create()?;
+                } else if membership.changes > 0 && !membership.learners().any(|id| id == state.status.id.into()) {
+                    MarkerFile::replacement(&state.data).create()?;
+                }
+                membership.record(&state.data)?;
+                // If this response is lost, a retry finds the node serving as a member.
+                let responded = send_handshake(&mut stream, &HandshakeResponse::Joined).await;
+                permit.into_iter().for_each(|permit| permit.send(membership.clone()));
+                responded
+            }
+            HandshakeRequest::Connect { .. }
+            | HandshakeRequest::RecordMembership { .. }
+            | HandshakeRequest::Restart
+            | HandshakeRequest::Drain { .. }
+            | HandshakeRequest::TransferLeadership { .. }
+            | HandshakeRequest::UsageQuery => {
+                let reason = "the node has not joined a cluster yet".to_owned();
+                send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await
+            }
+        }
+    };
+    if let Err(error) = handshake.await {
+        tracing::info!(%error, "handshake failed on the peer port");
+    }
+}

@@ -1,0 +1,193 @@
+//! Node addresses as `millrace cluster` takes them (`[CODE@]ADDRESS:PORT`), and the status and join requests to them.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::str::FromStr;
+
+use tokio::runtime::Builder;
+
+use crate::peers::channel;
+use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use crate::peers::identity::{Fingerprint, JoinCode};
+use crate::peers::membership::{Member, Membership};
+
+/// A peer address from the command line, with the node's join code if one was given.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeAddress {
+    pub(super) code: Option<JoinCode>,
+    pub(super) address: String,
+}
+
+impl FromStr for NodeAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (code, address) = match text.split_once('@') {
+            Some((code, address)) => (Some(code.parse()?), address),
+            None => (None, text),
+        };
+        Ok(Self { code, address: address.to_owned() })
+    }
+}
+
+impl NodeAddress {
+    /// Returns whether this is a loopback address.
+    pub(super) fn is_local(&self) -> bool {
+        let host = self.address.rsplit_once(':').map_or("", |(host, _)| host);
+        host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+
+    /// Returns the membership entry for the node at this address.
+    pub(super) fn to_member(&self, status: &NodeStatus) -> Member {
+        Member { id: status.id, address: self.address.clone(), key: status.key, is_learner: false }
+    }
+}
+
+/// The reason why a node's status could not be fetched. The messages are for the operator.
+#[derive(Debug)]
+pub(super) enum StatusError {
+    /// No node responds at the address, or a different node does.
+    Unreachable(String),
+    /// Certificate verification failed. The node may still vote and lead over connections that were opened earlier.
+    CertificateRejected(String),
+}
+
+impl From<StatusError> for String {
+    fn from((StatusError::Unreachable(reason) | StatusError::CertificateRejected(reason)): StatusError) -> Self {
+        reason
+    }
+}
+
+/// Sends a request to any node at `address`. Returns the response and the fingerprint of the node's key.
+async fn send_request(address: &str, hello: &HandshakeRequest) -> io::Result<(HandshakeResponse, Fingerprint)> {
+    let (mut stream, peer_key) = channel::open(address, None).await?;
+    send_handshake(&mut stream, hello).await?;
+    Ok((receive_handshake(&mut stream).await?, peer_key))
+}
+
+/// Fetches the status of the node at `address`.
+///
+/// # Errors
+///
+/// If no node responds there, or certificate verification fails.
+pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
+    let unreachable = |reason| Err(StatusError::Unreachable(reason));
+    if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+        return unreachable(format!(
+            "address `{address}` has no port. Use the node's --peer-listen address, for example {address}:7070"
+        ));
+    }
+    match send_request(address, &HandshakeRequest::Status).await {
+        Ok((HandshakeResponse::Node(status), key)) if status.key == key => Ok(*status),
+        Ok(_) => unreachable(format!("the node at {address} sent an invalid status response")),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() => {
+            Err(StatusError::CertificateRejected(error.to_string()))
+        }
+        Err(error) => unreachable(format!(
+            "cannot reach a node at {address}: {error}. Check that the node runs with --peer-listen, and that \
+             this is its peer address rather than its client address"
+        )),
+    }
+}
+
+/// Fetches the status of a member, and verifies its ID and key.
+///
+/// # Errors
+///
+/// If the member is unreachable, or a different node responds at its address.
+pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, StatusError> {
+    let status = fetch_status(&member.address).await?;
+    if (status.id, status.key) == (member.id, member.key) {
+        Ok(status)
+    } else {
+        Err(StatusError::Unreachable(format!("the node at {} is not node {}", member.address, member.id)))
+    }
+}
+
+/// Returns whether a member is running.
+///
+/// # Errors
+///
+/// A message for the operator, if a certificate error prevents the check.
+pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
+    match fetch_member_status(member).await {
+        Ok(_) => Ok(true),
+        Err(StatusError::Unreachable(_)) => Ok(false),
+        Err(StatusError::CertificateRejected(reason)) => Err(format!("node {} may be running: {reason}", member.id)),
+    }
+}
+
+/// Checks that no other process runs as this node. Two processes with one identity would break Raft's guarantees.
+///
+/// # Errors
+///
+/// A message for the operator, if this node already responds at its member address.
+pub(super) fn ensure_not_running(me: &Member, data: &Path) -> Result<(), String> {
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
+    match runtime.block_on(is_up(me)) {
+        Ok(true) => Err(format!(
+            "node {} is already running at {}. {} is its data directory or a copy of it, and only one process \
+             may ever run as this node. Stop the other process first",
+            me.id,
+            me.address,
+            data.display()
+        )),
+        Err(reason) => Err(reason),
+        Ok(false) => Ok(()),
+    }
+}
+
+/// Returns whether connections to `member_address` can arrive at `listen_address`.
+///
+/// Host names and other networks get the benefit of the doubt, because their routing is unknown here.
+pub(super) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> bool {
+    member_address.parse::<SocketAddr>().map_or(true, |member_address| {
+        let is_same = member_address.ip() == listen_address.ip() || listen_address.ip().is_unspecified();
+        member_address.port() == listen_address.port() && (is_same || !member_address.ip().is_loopback())
+    })
+}
+
+/// Fetches the status of the node at an address, and checks that the join code belongs to that node.
+///
+/// # Errors
+///
+/// A message for the operator, if the node is unreachable or the code does not match its key.
+pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> Result<NodeStatus, String> {
+    let status = fetch_status(address).await?;
+    if code.is_some_and(|code| !code.belongs_to(status.key)) {
+        return Err(format!(
+            "the join code does not match the node at {address}. Check the code and the address; if both are \
+         correct, the connection may be intercepted"
+        ));
+    }
+    Ok(status)
+}
+
+/// Admits a waiting node to a cluster. The join code is sent only to the node whose key it matches.
+///
+/// # Errors
+///
+/// A message for the operator, if the node rejects the request or is unreachable.
+pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership) -> Result<(), String> {
+    let NodeAddress { code, address } = target;
+    let request = async {
+        let mut stream = channel::open_to(address, status.key, None).await?;
+        let code = code.map(|code| code.to_string());
+        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code }).await?;
+        receive_handshake(&mut stream).await
+    };
+    match request.await {
+        Ok(HandshakeResponse::Joined) => Ok(()),
+        Ok(HandshakeResponse::Rejected { reason }) => {
+            Err(format!("node {} at {address} rejected the join request: {reason}", status.id))
+        }
+        Ok(
+            HandshakeResponse::Node(_)
+            | HandshakeResponse::Connected { .. }
+            | HandshakeResponse::StaleDirectory { .. }
+            | HandshakeResponse::Done,
+        ) => Err(format!("the node at {address} sent an unexpected response")),
+        Err(error) => Err(format!("no response from {address}: {error}. Run this command again")),
+    }
+}

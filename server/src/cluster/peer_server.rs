@@ -1,0 +1,460 @@
+//! The peer server, which handles the connections that other nodes and `millrace cluster` open.
+//!
+//! Raft messages are delivered to the shards. Forwarded requests are served by this node's shards and are never
+//! forwarded a second time.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::event::{Append, LeadershipCommand, Op, Reply, SessionId};
+use engine::peer_codec::PeerFrame;
+use engine::shard::GroupsStatus;
+use model::{Failure, GroupId, Rejected, ShardId, Unavailable};
+use replication::{PeerRejection, ReplicaId};
+use tokio::io::AsyncRead;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::AbortHandle;
+
+use super::unauthenticated::UnauthenticatedConnections;
+use crate::health::Health;
+use crate::peers::Peers;
+use crate::peers::channel::{self, Caller, Channel};
+use crate::peers::clock_sync::ClockReading;
+use crate::peers::forward::relative_times;
+use crate::peers::handshake::{
+    ConnectionKind, HandshakeRequest, HandshakeResponse, LedGroup, NodeStatus, ProtocolVersions, receive_handshake,
+    send_handshake,
+};
+use crate::peers::inbox::Inbox;
+use crate::peers::keepalive::Keepalive;
+use crate::peers::membership::{MarkerFile, Member, NodeId};
+use crate::peers::outbox::Outbox;
+use crate::shard_client::ShardClient;
+use crate::shard_client::router::Router;
+use crate::telemetry::process;
+use crate::usage::aggregator::LocalUsageClient;
+use crate::usage::cluster;
+use crate::version;
+
+/// One worker's server for incoming peer connections.
+pub(crate) struct PeerServer {
+    pub(super) peers: Peers,
+    store: ShardClient,
+    router: Router,
+    unauthenticated: UnauthenticatedConnections,
+    pub(super) health: Health,
+    /// Source of this node's usage counts.
+    usage: LocalUsageClient,
+}
+
+/// The forwarded follows and append sessions that are still open on one connection.
+#[derive(Default)]
+struct OpenRequests {
+    follows: RefCell<BTreeMap<u64, AbortHandle>>,
+    /// Maps the peer's session IDs to the local shard and session.
+    sessions: RefCell<BTreeMap<SessionId, (ShardId, SessionId)>>,
+}
+
+impl PeerServer {
+    /// Creates a server that passes requests to the shards through `store`.
+    #[must_use]
+    pub(crate) fn new(
+        peers: Peers,
+        store: ShardClient,
+        router: Router,
+        health: Health,
+        usage: LocalUsageClient,
+    ) -> Self {
+        Self { peers, store, router, unauthenticated: UnauthenticatedConnections::default(), health, usage }
+    }
+
+    /// Returns whether this node leads all groups and every other replica is at most [`CAUGHT_UP_LAG_ENTRIES`] behind.
+    pub(super) fn followers_are_caught_up(&self) -> bool {
+        self.leads_all() && self.lag_entries().is_some_and(|lag| lag <= CAUGHT_UP_LAG_ENTRIES)
+    }
+
+    /// Returns whether this node leads all groups.
+    pub(super) fn leads_all(&self) -> bool {
+        self.leading_count() == self.peers.leaders.groups().count() as u64
+    }
+
+    fn leading_count(&self) -> u64 {
+        self.health.shards().iter().map(|shard| shard.groups.leading_count).sum()
+    }
+
+    /// See [`About::lag_entries`].
+    fn lag_entries(&self) -> Option<u64> {
+        let lag = |groups: GroupsStatus| (groups.unreachable_count == 0).then_some(groups.lag_entries_max);
+        self.health.shards().iter().try_fold(0, |max, shard| Some(lag(shard.groups)?.max(max)))
+    }
+
+    /// Waits until this node votes in all groups again, and then removes the markers that made it non-voting.
+    pub(crate) async fn clear_markers_when_caught_up(self: Rc<Self>, markers: Vec<MarkerFile>) {
+        while self.non_voting_count() > 0 {
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+        match markers.iter().try_for_each(MarkerFile::remove) {
+            Ok(()) => tracing::info!("node caught up; voting re-enabled"),
+            Err(error) => tracing::warn!(%error, "node caught up, but removing its recovery marker failed"),
+        }
+    }
+
+    /// Accepts peer connections until the worker stops.
+    pub(crate) async fn accept(self: Rc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, peer)) => {
+                    let (server, connection_id) = (Rc::clone(&self), self.unauthenticated.next_id());
+                    let task = tokio::task::spawn_local(async move {
+                        if let Err(error) = server.serve(connection_id, stream).await {
+                            tracing::info!(%peer, %error, "incoming peer connection closed");
+                        }
+                        server.unauthenticated.unregister(connection_id);
+                    });
+                    self.unauthenticated.register(connection_id, task.abort_handle());
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a peer connection; retrying");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(&self, connection_id: u64, stream: TcpStream) -> io::Result<()> {
+        let (mut stream, caller) = channel::accept(stream, &self.peers.identity).await?;
+        match receive_handshake(&mut stream).await? {
+            HandshakeRequest::Status => {
+                send_handshake(&mut stream, &HandshakeResponse::Node(Box::new(self.node_status()))).await
+            }
+            HandshakeRequest::Join { .. } => {
+                let reason = "the node already belongs to a cluster".to_owned();
+                send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await
+            }
+            HandshakeRequest::RecordMembership { membership } => {
+                let recorded = self
+                    .require_member(caller)
+                    .and_then(|()| self.peers.reconfiguration.record_next(&self.peers.membership, &membership));
+                let responded = send_handshake(&mut stream, &HandshakeResponse::from(recorded)).await;
+                if self.is_removed() {
+                    // The restart finds that this node is not a member, and exits with that message.
+                    tracing::info!("node was removed from the cluster; stopping");
+                    process::request_restart()?;
+                }
+                responded
+            }
+            HandshakeRequest::Restart => {
+                let result = self.require_member(caller).and_then(|()| {
+                    // A removed node only has to exit, so its certificates need not be valid.
+                    if !self.is_removed() {
+                        self.health.certificates.check_restart()?;
+                    }
+                    tracing::info!("restarting at the request of a cluster member");
+                    process::request_restart().map_err(|error| error.to_string())
+                });
+                send_handshake(&mut stream, &HandshakeResponse::from(result)).await
+            }
+            HandshakeRequest::Drain { is_drained: is_resting } => {
+                let commands = self.router.shards().map(|shard| (shard, LeadershipCommand::Drain(is_resting)));
+                let result = self.send_leadership_commands(caller, commands.collect()).await;
+                send_handshake(&mut stream, &HandshakeResponse::from(result)).await
+            }
+            HandshakeRequest::TransferLeadership { group, to } => {
+                let command = LeadershipCommand::Transfer(GroupId(group), to.into());
+                let shard = self.router.try_shard(GroupId(group));
+                let result = self
+                    .send_leadership_commands(caller, shard.map(|shard| (shard, command)).into_iter().collect())
+                    .await;
+                send_handshake(&mut stream, &HandshakeResponse::from(result)).await
+            }
+            HandshakeRequest::UsageQuery => {
+                let allowed = self.require_member(caller);
+                let is_allowed = allowed.is_ok();
+                send_handshake(&mut stream, &HandshakeResponse::from(allowed)).await?;
+                if is_allowed {
+                    self.unauthenticated.unregister(connection_id);
+                    cluster::serve_peer_query(&self.usage, &mut stream).await?;
+                }
+                Ok(())
+            }
+            HandshakeRequest::Connect { lane, cluster, from, to, protocol, version, incarnations, configurations } => {
+                let Peers { me, membership, .. } = &self.peers;
+                let negotiated = ProtocolVersions::SUPPORTED.negotiate(protocol);
+                let admitted = self.peers.reconfiguration.filter().admit(from.into(), configurations.map(Into::into));
+                let reason = if cluster != membership.cluster {
+                    format!("the node belongs to cluster {}, not to cluster {cluster}", membership.cluster)
+                } else if to.0 != me.0 {
+                    format!(
+                        "this address belongs to node {}, not to node {to}. Check whether a data directory or an \
+                     address was moved",
+                        NodeId(me.0)
+                    )
+                } else if from.0 != me.0 && admitted == Err(PeerRejection::NotMember) {
+                    format!(
+                        "node {from} is not a member of this cluster. A removed or replaced node must be \
+                         stopped; a newly added node will be recognized shortly"
+                    )
+                } else if from.0 == me.0 || !self.is_from(caller, from) {
+                    format!("the caller did not authenticate as node {from} of this cluster")
+                } else if let Err(PeerRejection::Conflict { local, peer }) = admitted {
+                    format!(
+                        "conflicting cluster configurations: node {to} has {local} and node {from} has {peer}. Run \
+                         `millrace cluster status`, and finish the interrupted membership change"
+                    )
+                } else if let Some(protocol) = negotiated {
+                    if let Some(incarnations) = incarnations
+                        && let Some(incarnation) = self.peers.check_incarnations(from, &incarnations).await
+                    {
+                        return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
+                    }
+                    let (time, class_shards) = (Some(ClockReading::now()), Some(self.store.class_shards_count()));
+                    send_handshake(&mut stream, &HandshakeResponse::Connected { protocol, time, class_shards }).await?;
+                    self.unauthenticated.unregister(connection_id);
+                    return match lane {
+                        ConnectionKind::Replication => self.serve_replication((from.into(), protocol), stream).await,
+                        ConnectionKind::Forwarding => {
+                            self.serve_forwarded_requests((from.into(), protocol), stream).await
+                        }
+                    };
+                } else {
+                    format!(
+                        "version {version} is incompatible with version {}: upgrade one version at a time",
+                        version::FULL
+                    )
+                };
+                send_handshake(&mut stream, &HandshakeResponse::Rejected { reason: reason.clone() }).await?;
+                Err(io::Error::other(format!("peer rejected: {reason}")))
+            }
+        }
+    }
+
+    /// Sends leadership commands to shards, if the caller is a cluster member.
+    async fn send_leadership_commands(
+        &self,
+        caller: Caller,
+        commands: Vec<(ShardId, LeadershipCommand)>,
+    ) -> Result<(), String> {
+        self.require_member(caller)?;
+        for (shard, command) in commands {
+            let result = self.store.send_local(None, shard, Op::Leadership(command));
+            let reply = result.map_err(|_| "the node is overloaded; run the command again".to_owned())?.await;
+            if !matches!(reply, Reply::Done) {
+                return Err(
+                    "the node does not lead the group, a leadership transfer is in progress, or the target has \
+                     not caught up"
+                        .to_owned(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a caller that did not authenticate with the key of a current member.
+    fn require_member(&self, caller: Caller) -> Result<(), String> {
+        let Peers { membership, reconfiguration: change, .. } = &self.peers;
+        let mut nodes = membership.nodes.iter().filter(|node| change.filter().is_member(node.id.into()));
+        let is_member = nodes.any(|node| caller == Caller::Authenticated(node.key));
+        is_member.then_some(()).ok_or_else(|| "only a cluster member may send this request".to_owned())
+    }
+
+    /// Returns the member with this ID, unless it was removed or replaced.
+    fn member(&self, node: NodeId) -> Option<&Member> {
+        let Peers { membership, reconfiguration: change, .. } = &self.peers;
+        membership.member(node.into()).filter(|member| change.filter().is_member(member.id.into()))
+    }
+
+    /// Whether this node has recorded its own removal.
+    fn is_removed(&self) -> bool {
+        !self.peers.reconfiguration.filter().is_member(self.peers.me)
+    }
+
+    /// Returns whether the caller is authenticated as `node`.
+    fn is_from(&self, caller: Caller, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| match caller {
+            Caller::Authenticated(key) => key == member.key,
+            Caller::Local => !self.peers.membership.is_encrypted,
+            Caller::Anonymous => false,
+        })
+    }
+
+    /// Returns the number of groups in which this node does not vote yet.
+    ///
+    /// Derived from the voting groups, so that a shard that has not started counts as non-voting in all of its groups.
+    fn non_voting_count(&self) -> u64 {
+        let voting: u64 = self.health.shards().iter().map(|shard| shard.groups.voting_count).sum();
+        (self.peers.leaders.groups().count() as u64).saturating_sub(voting)
+    }
+
+    pub(super) fn node_status(&self) -> NodeStatus {
+        let leader = |group| Some((group, NodeId(self.peers.leaders.leader_of(group)?.0)));
+        let groups_count = self.peers.leaders.groups().count() - 1;
+        let groups_count = u32::try_from(groups_count).expect("group IDs have 32 bits");
+        let published = self.peers.leaders.replication_statuses();
+        NodeStatus {
+            cluster: Some((*self.peers.membership).clone()),
+            next_cluster: self.peers.reconfiguration.next().cloned(),
+            zone: self.peers.zone.to_string(),
+            non_voting_count: self
+                .non_voting_count()
+                .max(u64::from(!self.peers.reconfiguration.recovery_markers().is_empty())),
+            leaders: self.peers.leaders.groups().filter_map(leader).map(|(group, leader)| (group.0, leader)).collect(),
+            serving_count: self.leading_count(),
+            lag_entries: self.lag_entries(),
+            is_drained: self.health.shards().iter().any(|shard| shard.groups.is_drained),
+            conditions: self.health.conditions(),
+            not_ready: self.health.readiness.check().err().map(|reason| reason.to_string()),
+            not_ready_secs: self.health.readiness.not_ready_secs(),
+            unreachable: self.peers.connectivity.unreachable(),
+            unreachable_secs: self.peers.connectivity.unreachable_secs(),
+            tier: self.health.tier().bucket_identity(),
+            led_groups: published.iter().flat_map(|shard| &shard.led).map(LedGroup::from).collect(),
+            installing_snapshots: published.iter().filter_map(|shard| Some(shard.installing?.0)).collect(),
+            proof: self.peers.join_proof.clone(),
+            ..NodeStatus::new(NodeId(self.peers.me.0), self.peers.identity.fingerprint(), groups_count)
+        }
+    }
+
+    /// Rejects a node that was removed or replaced after it opened its connection.
+    fn check_still_member(&self, node: ReplicaId) -> io::Result<()> {
+        let is_member = self.peers.reconfiguration.filter().is_member(node);
+        if is_member { Ok(()) } else { Err(io::Error::other("the node was removed or replaced")) }
+    }
+
+    /// Serves a replication connection, on which this end sends only keepalives.
+    async fn serve_replication(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
+        let (read, write) = tokio::io::split(stream);
+        let (keepalive, outbox) = (Keepalive::default(), self.peers.outbox(from));
+        outbox.set_connected(true);
+        tokio::select! {
+            received = self.receive_raft_messages(from, keepalive.watch(read)) => received,
+            written = outbox.write_to(write, None) => written,
+            error = keepalive.run(protocol, &outbox) => Err(error),
+        }
+    }
+
+    /// Delivers a peer's Raft messages to the shards. A full shard queue applies backpressure to the connection.
+    async fn receive_raft_messages(&self, from: ReplicaId, stream: impl AsyncRead + Unpin) -> io::Result<()> {
+        let mut inbox = Inbox::new(stream);
+        while let Some(bytes) = inbox.next().await? {
+            let Ok(PeerFrame::Envelope(envelope)) = PeerFrame::decode(&bytes) else {
+                return Err(undecodable_message());
+            };
+            self.check_still_member(from)?;
+            let parts =
+                envelope.split_by_shard(|group| self.router.try_shard(group)).ok_or_else(undecodable_message)?;
+            for (shard, mut envelope) in parts {
+                while let Err(undelivered) = self.store.deliver(shard, from, envelope) {
+                    envelope = undelivered;
+                    tokio::time::sleep(QUEUE_FULL_DELAY).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Serves the client requests that a peer forwards on this connection.
+    async fn serve_forwarded_requests(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
+        let (read, write) = tokio::io::split(stream);
+        let (responses, open) = (Rc::new(self.peers.outbox(from)), Rc::new(OpenRequests::default()));
+        responses.set_connected(true);
+        let keepalive = Keepalive::default();
+        let receive_requests = async {
+            let mut inbox = Inbox::new(keepalive.watch(read));
+            while let Some(bytes) = inbox.next().await? {
+                self.check_still_member(from)?;
+                match PeerFrame::decode(&bytes) {
+                    Ok(PeerFrame::Request(_, Op::EndSession(session))) => {
+                        let ended = open.sessions.borrow_mut().remove(&session);
+                        ended.into_iter().for_each(|(shard, session)| self.store.end_local_session(shard, session));
+                    }
+                    Ok(PeerFrame::Request(token, op)) => {
+                        self.dispatch_request((from, protocol), (token, op), &responses, &open).await?
+                    }
+                    Ok(PeerFrame::Cancel(token)) => {
+                        open.follows.borrow_mut().remove(&token).iter().for_each(AbortHandle::abort);
+                    }
+                    Ok(PeerFrame::Envelope(_) | PeerFrame::Response(..)) | Err(_) => return Err(undecodable_message()),
+                }
+                responses.wait_for_capacity().await;
+            }
+            Ok(())
+        };
+        let ended = tokio::select! {
+            written = responses.write_to(write, None) => written,
+            result = receive_requests => result,
+            error = keepalive.run(protocol, &responses) => Err(error),
+        };
+        responses.set_connected(false);
+        open.follows.take().into_values().for_each(|follow| follow.abort());
+        let sessions = open.sessions.take().into_values();
+        sessions.for_each(|(shard, session)| self.store.end_local_session(shard, session));
+        ended
+    }
+
+    async fn dispatch_request(
+        &self,
+        (from, protocol): (ReplicaId, u16),
+        (token, mut op): (u64, Op),
+        responses: &Rc<Outbox>,
+        open: &Rc<OpenRequests>,
+    ) -> io::Result<()> {
+        let group = if let Op::AwaitApplied { group, .. } = op { Some(group) } else { op.group() };
+        let shard = group.and_then(|group| self.router.try_shard(group)).ok_or_else(undecodable_message)?;
+        if let Op::Append(Append { session: Some(session), .. }) = &mut op {
+            let mut sessions = open.sessions.borrow_mut();
+            *session = sessions.entry(*session).or_insert_with(|| (shard, self.store.new_session())).1;
+        }
+        let is_follow = matches!(op, Op::Follow(_));
+        let pending = self.store.send_local_when_ready(Some(from), shard, op).await;
+        let (responses, open_requests) = (Rc::clone(responses), Rc::clone(open));
+        let task = tokio::task::spawn_local(async move {
+            let mut reply = pending.await;
+            if let Reply::Appended(appended) = &mut reply {
+                appended.times = relative_times(appended.times);
+            }
+            if is_follow {
+                open_requests.follows.borrow_mut().remove(&token);
+            }
+            responses.enqueue(PeerFrame::Response(token, downgrade_reply(protocol, reply)).encode());
+        });
+        if is_follow {
+            open.follows.borrow_mut().insert(token, task.abort_handle());
+        }
+        Ok(())
+    }
+}
+
+/// Replaces a failure that the peer's protocol version does not define with the closest older one.
+fn downgrade_reply(protocol: u16, reply: Reply) -> Reply {
+    let Reply::Failed(failure) = &reply else { return reply };
+    let downgraded = if protocol < ProtocolVersions::CLASSES && matches!(failure, Failure::Redirect(_)) {
+        Unavailable::NotLeader.into()
+    } else if protocol >= 4 {
+        return reply;
+    } else if let Failure::Rejected(reason @ Rejected::TooManyStreams) = failure {
+        Rejected::Invalid(reason.to_string()).into()
+    } else if matches!(failure, Failure::Unavailable(Unavailable::TierUnreachable)) {
+        Unavailable::Busy { retry_after_ms: 250 }.into()
+    } else if matches!(failure, Failure::Unavailable(Unavailable::TierTimeout)) {
+        Unavailable::LeaderUnreachable.into()
+    } else {
+        return reply;
+    };
+    Reply::Failed(downgraded)
+}
+
+fn undecodable_message() -> io::Error {
+    io::Error::other("the peer sent a message that this version cannot decode")
+}
+
+/// Interval at which a non-voting node checks whether it has caught up.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a failed accept, which gives file descriptors time to be released.
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before delivery to a shard with a full queue is retried.
+const QUEUE_FULL_DELAY: Duration = Duration::from_millis(1);
+/// Number of entries that a replica may lag and still count as caught up. Allows for the entries in flight.
+pub(super) const CAUGHT_UP_LAG_ENTRIES: u64 = 32;

@@ -1,0 +1,152 @@
+//! The start of a gRPC append session, up to the first message, which names the stream.
+//!
+//! The response head is sent before that message arrives, because clients wait for it before they send anything.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use api::grpc::append::{AppendInput, append_request};
+use api::grpc::frame::MessageDecoder;
+use api::grpc::stream_name;
+use api::{ApiError, Code, Compression};
+use engine::event::{BasinInfo, Target};
+use http::HeaderMap;
+use http_body::Body;
+use model::token::{AccessTarget, Operation};
+use model::{Failure, ShardId, Unavailable};
+
+use crate::auth::Access;
+use crate::http::Worker;
+use crate::http::append::{AppendRequestOptions as Conditions, resolve_session_stream};
+use crate::http::append_session::AppendSession;
+use crate::http::append_wire::AppendWire;
+use crate::http::conn::timeouts::ClientConnection;
+use crate::http::memory::{Charge, MemoryCategory};
+use crate::http::request_body::RequestBody;
+use crate::http::session::SessionSlot;
+use crate::rate_limit::SessionPermit;
+use crate::service::encryption::RecordCipher;
+use crate::shutdown_phase::ShutdownPhase;
+
+/// An append session whose stream is not resolved yet.
+pub(crate) struct AppendStart {
+    worker: Rc<Worker>,
+    connection: Rc<ClientConnection>,
+    /// Only the headers that the session needs. The others may be large, and the first message may never arrive.
+    headers: HeaderMap,
+    access: Access,
+    basin: Arc<BasinInfo>,
+    /// `None` once the session has taken ownership.
+    parts: Option<SessionParts>,
+    /// The stream lookup in progress, and the first input with its size in bytes.
+    resolving: Option<(ResolveFuture, (usize, AppendInput))>,
+}
+
+struct SessionParts {
+    slot: SessionSlot,
+    body: RequestBody,
+    decoder: MessageDecoder,
+    /// Memory charge for the partial message in the decoder.
+    buffer_charge: Charge,
+}
+
+type ResolveResult = Result<(SessionPermit, ((ShardId, Target), Option<RecordCipher>)), ApiError>;
+type ResolveFuture = Pin<Box<dyn Future<Output = ResolveResult>>>;
+
+impl AppendStart {
+    /// Creates the initial state, before any of the body is read.
+    #[must_use]
+    pub(crate) fn new(
+        (worker, connection): (&Rc<Worker>, &Rc<ClientConnection>),
+        headers: &HeaderMap,
+        access: &Access,
+        basin: Arc<BasinInfo>,
+        slot: SessionSlot,
+        (body, encoding): (RequestBody, Compression),
+    ) -> Self {
+        let buffer_charge = Charge::new(&connection.budget_client_for(access, Some(basin.id)), MemoryCategory::Inputs);
+        Self {
+            worker: Rc::clone(worker),
+            connection: Rc::clone(connection),
+            headers: Conditions::copy_relevant_headers(headers),
+            access: access.clone(),
+            basin,
+            parts: Some(SessionParts { slot, body, decoder: MessageDecoder::new(encoding), buffer_charge }),
+            resolving: None,
+        }
+    }
+
+    /// Returns the session once the first message has arrived and its stream is resolved. Returns `None` if the request
+    /// ends without a message.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Box<AppendSession>>, ApiError>> {
+        if self.resolving.is_none() {
+            let Some(first) = ready!(self.poll_first(cx))? else { return Poll::Ready(Ok(None)) };
+            self.resolving = Some((self.start_resolve(&first.1)?, first));
+        }
+        let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
+        let (permit, (target, record_cipher)) = ready!(resolving.as_mut().poll(cx))?;
+        let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
+            unreachable!("a session is opened once")
+        };
+        let SessionParts { slot, body, decoder, buffer_charge: _ } = parts;
+        let slot = slot.with_permit(permit);
+        let wire = AppendWire::grpc(decoder, first);
+        let keys = (&self.access, record_cipher);
+        let session = AppendSession::new(&self.worker, &self.connection, slot, target, keys, (body, wire));
+        Poll::Ready(Ok(Some(Box::new(session))))
+    }
+
+    /// Polls for the first message and its size in bytes.
+    fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, AppendInput)>, ApiError>> {
+        let SessionParts { slot, body, decoder, buffer_charge } =
+            self.parts.as_mut().expect("the session has not started yet");
+        slot.on_poll(cx);
+        if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending {
+            return Poll::Ready(Err(Failure::from(Unavailable::Draining).into()));
+        }
+        slot.check_token()?;
+        loop {
+            if let Some(message) = decoder.next_message()? {
+                return Poll::Ready(decode_append_request(message).map(Some));
+            }
+            match ready!(Pin::new(&mut *body).poll_frame(cx)) {
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        decoder.push(data);
+                        buffer_charge.resize(decoder.held_bytes());
+                        buffer_charge.record_progress();
+                    }
+                }
+                None => return Poll::Ready(decoder.finish().map(|()| None)),
+                Some(Err(error)) => {
+                    let message_text = format!("the request body was interrupted: {error}");
+                    return Poll::Ready(Err(ApiError::new(Code::ClientHangup, message_text)));
+                }
+            }
+        }
+    }
+
+    fn start_resolve(&mut self, first: &AppendInput) -> Result<ResolveFuture, ApiError> {
+        let name = stream_name(&first.stream)?;
+        let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
+        let on = AccessTarget { basin: Some(&self.basin.name), stream: Some(&name), token: None };
+        self.access.permit_any(&[Operation::Append, Operation::Trim, Operation::Fence], on)?;
+        self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
+        let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.token_id(), &self.basin.name, &name)?;
+        let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
+        let stream = (Arc::clone(&self.basin), name);
+        Ok(Box::pin(async move {
+            let resolved =
+                resolve_session_stream(&worker, stream, &Conditions::from_headers(&headers, &access)?).await?;
+            Ok((permit, resolved))
+        }))
+    }
+}
+
+fn decode_append_request(message: bytes::Bytes) -> Result<(usize, AppendInput), ApiError> {
+    let bytes = message.len();
+    Ok((bytes, append_request(message)?))
+}

@@ -1,0 +1,108 @@
+//! gRPC call errors, and the encoding of a status in headers or trailers.
+
+use api::ApiError;
+use api::grpc::status::{Status, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use model::Failure;
+
+use super::grpc_response;
+use crate::http::response::HttpResponse;
+use crate::http::response_body::ResponseContent;
+
+/// The error of a failed call.
+#[derive(Debug)]
+pub(crate) struct CallError {
+    /// The status that is sent to the client.
+    pub(crate) status: Status,
+    /// The equivalent HTTP status, for metrics.
+    pub(crate) http_status: u16,
+}
+
+impl From<ApiError> for CallError {
+    fn from(error: ApiError) -> Self {
+        Self { status: Status::from(&error), http_status: error.status() }
+    }
+}
+
+impl From<Failure> for CallError {
+    fn from(failure: Failure) -> Self {
+        ApiError::from(failure).into()
+    }
+}
+
+impl CallError {
+    /// Returns the error for an expired client deadline.
+    #[must_use]
+    pub(crate) fn deadline_exceeded(may_have_happened: bool) -> Self {
+        let message = if may_have_happened {
+            "deadline exceeded; the operation may or may not have been applied"
+        } else {
+            "deadline exceeded; the operation was not applied"
+        };
+        Self { status: Status::new(StatusCode::DeadlineExceeded, "request_timeout", message), http_status: 408 }
+    }
+
+    /// Returns the error for an unknown method.
+    #[must_use]
+    pub(crate) fn no_such_method(path: &str) -> Self {
+        let path: String = path.chars().take(200).collect();
+        let status = Status::new(StatusCode::Unimplemented, "not_implemented", format!("no such method: {path}"));
+        Self { status, http_status: 404 }
+    }
+
+    /// Returns a trailers-only response with the status.
+    #[must_use]
+    pub(crate) fn to_response(&self) -> HttpResponse {
+        let mut response = grpc_response(ResponseContent::Empty);
+        insert_status(&self.status, response.headers_mut());
+        response
+    }
+}
+
+/// Returns the trailers that carry `status`.
+#[must_use]
+pub(crate) fn trailers(status: &Status) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(4);
+    insert_status(status, &mut trailers);
+    trailers
+}
+
+fn insert_status(status: &Status, headers: &mut HeaderMap) {
+    headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
+    if status.code == StatusCode::Ok {
+        return;
+    }
+    let text = |text: String| HeaderValue::try_from(text).expect("percent-encoded or base64");
+    headers.insert(GRPC_MESSAGE, text(status.message_header()));
+    if let Some(details) = status.details_header() {
+        headers.insert(GRPC_STATUS_DETAILS, text(details));
+    }
+    if let Some(ms) = status.retry_after_ms {
+        headers.insert(RETRY_AFTER_MS, ms.into());
+    }
+}
+
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const GRPC_STATUS_DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
+const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
+
+#[cfg(test)]
+mod tests {
+    use api::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_status_is_in_the_trailers() {
+        assert_eq!(trailers(&Status::OK).len(), 1);
+        let error = ApiError { retry_after_ms: Some(7), ..ApiError::new(Code::RateLimited, "later\u{1F4A4}") };
+        let call_error = CallError::from(error);
+        assert_eq!(call_error.http_status, 429);
+        let trailers = trailers(&call_error.status);
+        assert_eq!(trailers["grpc-status"], "8");
+        assert_eq!(trailers["grpc-message"], "later%F0%9F%92%A4");
+        assert_eq!(trailers["retry-after-ms"], "7");
+        assert!(trailers.contains_key("grpc-status-details-bin"));
+    }
+}

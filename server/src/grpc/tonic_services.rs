@@ -1,0 +1,200 @@
+//! Adapter for tonic's stock services: health, which reflects readiness and draining, and reflection (v1 and v1alpha).
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Request, Response};
+use http_body::{Body as _, Frame};
+use tokio::sync::mpsc;
+use tonic::body::Body;
+use tonic::codec::CompressionEncoding::{Gzip, Zstd};
+use tonic::codegen::Service;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use super::anonymous::AnonymousCalls;
+use super::body::{GrpcBody, GrpcBodyState};
+use super::status::CallError;
+use super::tonic_body::TonicBody;
+use super::{grpc_response, rpc};
+use crate::auth::Access;
+use crate::http::Worker;
+use crate::http::conn::timeouts::ClientConnection;
+use crate::http::memory::MemoryCategory;
+use crate::http::request_body::RequestBody;
+use crate::http::response::HttpResponse;
+use crate::http::response_body::ResponseContent as PayloadKind;
+
+/// The tonic services of one worker.
+pub(crate) struct TonicServices {
+    services: Vec<(&'static str, RefCell<BoxedService>)>,
+    reporter: HealthReporter,
+    anonymous_calls: Rc<AnonymousCalls>,
+}
+
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>>>>;
+type BoxedService = Box<dyn FnMut(Request<ChannelBody>) -> ResponseFuture>;
+
+impl TonicServices {
+    /// Creates the services, with the health status `SERVING`.
+    ///
+    /// # Errors
+    /// Fails if the compiled-in descriptors are inconsistent, which is a bug.
+    pub(crate) async fn new() -> Result<Self, tonic_reflection::server::Error> {
+        let builder = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(api::grpc::DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        };
+        let (reporter, health) = tonic_health::server::health_reporter();
+        // A client that enables compression uses it for every service.
+        let health =
+            health.accept_compressed(Gzip).accept_compressed(Zstd).max_decoding_message_size(REQUEST_BYTES_MAX);
+        let v1 = builder().build_v1()?.accept_compressed(Gzip).accept_compressed(Zstd);
+        let v1 = v1.max_decoding_message_size(REQUEST_BYTES_MAX);
+        let v1alpha = builder().build_v1alpha()?.accept_compressed(Gzip).accept_compressed(Zstd);
+        let v1alpha = v1alpha.max_decoding_message_size(REQUEST_BYTES_MAX);
+        let services = vec![
+            ("/grpc.health.v1.Health/", RefCell::new(boxed(health))),
+            ("/grpc.reflection.v1.ServerReflection/", RefCell::new(boxed(v1))),
+            ("/grpc.reflection.v1alpha.ServerReflection/", RefCell::new(boxed(v1alpha))),
+        ];
+        let services = Self { services, reporter, anonymous_calls: Rc::default() };
+        services.report(ServingStatus::Serving).await;
+        Ok(services)
+    }
+
+    /// Sets the status that the health service reports to its clients.
+    pub(crate) async fn set_serving(&self, is_serving: bool) {
+        self.report(if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
+    }
+
+    /// Wakes all open streaming calls.
+    pub(crate) fn wake_all(&self) {
+        self.anonymous_calls.wake_all();
+    }
+
+    async fn report(&self, status: ServingStatus) {
+        self.reporter.set_service_status("", status).await;
+        for service in rpc::SERVICES {
+            self.reporter.set_service_status(service, status).await;
+        }
+    }
+}
+
+fn boxed<S>(mut service: S) -> BoxedService
+where
+    S: Service<Request<ChannelBody>, Response = Response<Body>, Error = Infallible> + 'static,
+    S::Future: 'static,
+{
+    Box::new(move |request| Box::pin(service.call(request)))
+}
+
+/// Handles a call outside the `s2.v1alpha` package. These calls need no access token, because they reveal only
+/// documented information. A streaming call occupies an anonymous call slot.
+///
+/// # Errors
+/// Fails if the method does not exist or no slot is available.
+pub(crate) async fn serve(
+    worker: &Rc<Worker>,
+    services: &TonicServices,
+    connection: &Rc<ClientConnection>,
+    parts: &Parts,
+    body: RequestBody,
+) -> Result<HttpResponse, CallError> {
+    let path = parts.uri.path();
+    let Some((_, service)) = services.services.iter().find(|(prefix, _)| path.starts_with(prefix)) else {
+        return Err(CallError::no_such_method(path));
+    };
+    let is_streaming = !matches!(path, "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/List");
+    let slot = is_streaming.then(|| services.anonymous_calls.acquire_slot(connection.id())).transpose()?;
+    let slot =
+        slot.map(|slot| (slot, connection.budget_client.force_charge(MemoryCategory::Responses, STREAMING_CALL_BYTES)));
+    let response_future = service.borrow_mut()(tonic_request(parts, body));
+    let Ok(tonic_response) = tokio::time::timeout(REQUEST_TIME_MAX, response_future).await else {
+        return Err(CallError::deadline_exceeded(false));
+    };
+    let (tonic_response, body) = tonic_response.unwrap_or_else(|never| match never {}).into_parts();
+    // A trailers-only response has no body.
+    let kind = if body.is_end_stream() {
+        PayloadKind::Empty
+    } else {
+        let tonic_body =
+            TonicBody { body, budget_client: Rc::clone(&connection.budget_client), slot, worker: Rc::clone(worker) };
+        PayloadKind::Framed(Box::pin(GrpcBody::new(GrpcBodyState::Tonic(Box::new(tonic_body)), None, &Access::Open)))
+    };
+    let mut response = grpc_response(kind);
+    *response.headers_mut() = tonic_response.headers;
+    Ok(response)
+}
+
+/// Builds the request for a tonic service. Copies only the relevant headers, because the service may retain the request
+/// for a long time.
+fn tonic_request(parts: &Parts, body: RequestBody) -> Request<ChannelBody> {
+    let mut request = Request::new(ChannelBody::spawn(body));
+    *request.method_mut() = parts.method.clone();
+    *request.version_mut() = parts.version;
+    *request.uri_mut() = parts.uri.path().parse().expect("the path of a URI is a valid URI");
+    let is_relevant = |name: &str| name.starts_with("grpc-") || matches!(name, "content-type" | "te");
+    let headers =
+        parts.headers.iter().filter(|(name, value)| is_relevant(name.as_str()) && value.len() <= VALUE_BYTES_MAX);
+    request.headers_mut().extend(headers.map(|(name, value)| (name.clone(), value.clone())));
+    request
+}
+
+/// A `Send` request body, as tonic requires. A local task feeds it from the non-`Send` body.
+struct ChannelBody(mpsc::Receiver<Bytes>);
+
+impl ChannelBody {
+    fn spawn(mut body: RequestBody) -> Self {
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::task::spawn_local(async move {
+            loop {
+                let frame = tokio::select! {
+                    frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,
+                    () = sender.closed() => return,
+                };
+                // A transport error ends the body early; tonic rejects the truncated message.
+                let Some(Ok(frame)) = frame else { return };
+                if let Ok(data) = frame.into_data()
+                    && sender.send(data).await.is_err()
+                {
+                    return;
+                }
+            }
+        });
+        Self(receiver)
+    }
+}
+
+impl http_body::Body for ChannelBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_recv(cx).map(|data| data.map(|data| Ok(Frame::data(data))))
+    }
+}
+
+impl fmt::Debug for TonicServices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TonicServices").finish_non_exhaustive()
+    }
+}
+
+/// Maximum size of a request message, which only contains a name. Larger messages are rejected.
+const REQUEST_BYTES_MAX: usize = 4096;
+/// Approximate memory of an open streaming call, in bytes.
+const STREAMING_CALL_BYTES: usize = 8 << 10;
+/// Maximum length of a forwarded header value. These headers only contain encodings and timeouts.
+const VALUE_BYTES_MAX: usize = 256;
+/// The call ends if its first message does not arrive within this time.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);

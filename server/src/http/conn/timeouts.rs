@@ -1,0 +1,619 @@
+//! Connection tracking and timeouts, without a timer per connection or request.
+//!
+//! Each connection records the worker's coarse clock (1 s resolution) when it reads and writes. One scan per second
+//! closes the connections that have exceeded a timeout. Sessions may stay idle indefinitely; TCP keepalive detects
+//! their dead clients.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use api::ApiError;
+use model::BasinId;
+use tokio::sync::Notify;
+
+use crate::auth::{Access, TokenCache};
+use crate::http::conn::h2_flood_guard::ReceivedFrames;
+use crate::http::conn::recv_buffer::RecvBuffer;
+use crate::http::conn::send_fairness::SendScheduler;
+use crate::http::memory::eviction::{EvictionCandidate, select_victims};
+use crate::http::memory::{
+    BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
+};
+use crate::shutdown_phase::ShutdownPhase;
+use crate::telemetry::metrics::WorkerMetrics;
+use crate::usage::worker::MeteredMinutes;
+
+/// Timeout for a request head from its first byte, and for the first request from the accept, in seconds. Other traffic
+/// does not extend it.
+const HEAD_SECS_MAX: u32 = 10;
+/// Timeout between two chunks of a unary request body, in seconds.
+const BODY_SECS_MAX: u32 = 30;
+/// Timeout for a client that reads nothing while there is data to send, in seconds.
+pub(crate) const WRITE_SECS_MAX: u32 = 60;
+/// Idle timeout between HTTP/1.1 requests, in seconds. Clients keep idle connections for 90 s.
+const IDLE_SECS_MAX: u32 = 180;
+/// Idle timeout of an HTTP/2 connection without open streams, in seconds. Any byte, even a ping, resets it.
+const IDLE_H2_SECS_MAX: u32 = 600;
+/// Minimum interval between log lines about frame floods, in seconds.
+const FLOOD_LOG_INTERVAL_SECS: u32 = 10;
+/// Minimum interval between log lines about memory evictions, in seconds.
+const EVICTION_LOG_INTERVAL_SECS: u32 = 10;
+/// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
+const FRAMES_PER_POLL_MAX: u32 = 256;
+/// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
+/// Grace period after a request head in which related frames may still arrive.
+const EXPECT_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Silence after the grace period that indicates a client waiting for `100 Continue`. Clients that do not insist on it
+/// send their body after a second.
+const EXPECT_SILENCE: Duration = Duration::from_secs(2);
+
+/// Tracks the connections of a worker and enforces their timeouts.
+pub(crate) struct ConnectionMonitor {
+    seconds: Cell<u32>,
+    next_id: Cell<u64>,
+    connections: RefCell<BTreeMap<u64, Rc<ClientConnection>>>,
+    budget: Rc<WorkerMemoryBudget>,
+    metrics: Arc<WorkerMetrics>,
+    phase: Cell<ShutdownPhase>,
+    all_closed: Notify,
+    /// Schedules the large writes of these connections.
+    pub(crate) send_scheduler: SendScheduler,
+    /// Time of the last log line about a flood.
+    flood_logged_at: Cell<Option<u32>>,
+}
+
+/// The state of one client connection.
+pub(crate) struct ClientConnection {
+    id: u64,
+    peer: Option<SocketAddr>,
+    seconds_at_start: u32,
+    is_h2: Cell<bool>,
+    /// HTTP/2 frames read in the current poll of the connection's task.
+    frames_this_poll: Cell<u32>,
+    /// True once a request has arrived.
+    has_seen_request: Cell<bool>,
+    /// True if the last response reported that the server is draining.
+    pub(crate) sent_draining: Cell<bool>,
+    /// Number of requests whose response is not complete.
+    open_requests: Cell<u32>,
+    /// Number of unary bodies that are being read.
+    bodies: Cell<u32>,
+    last_read: Cell<u32>,
+    /// Number of HTTP/2 socket reads. Wraps around.
+    reads: Cell<u32>,
+    head_since: Cell<Option<u32>>,
+    /// Time since which writes have been blocked.
+    pub(crate) blocked_since: Cell<Option<u32>>,
+    /// True if the connection should close once its open requests are complete.
+    is_draining: Cell<bool>,
+    is_aborted: Cell<bool>,
+    /// The minutes of appends that have been metered for this connection.
+    pub(crate) metered_minutes: MeteredMinutes,
+    waker: RefCell<Option<Waker>>,
+    /// The budget client for memory that belongs to no particular request.
+    pub(crate) budget_client: Rc<BudgetClient>,
+    /// Received data that no handler has read yet.
+    pub(crate) recv_buffer: RecvBuffer,
+    /// Cached budget client of the last request.
+    last_budget_client: RefCell<Rc<BudgetClient>>,
+    /// Cached access token of the last request.
+    pub(crate) token_cache: TokenCache,
+}
+
+impl ConnectionMonitor {
+    /// Creates a monitor without connections.
+    #[must_use]
+    pub(crate) fn new(budget: Rc<WorkerMemoryBudget>, metrics: Arc<WorkerMetrics>) -> Self {
+        Self {
+            budget,
+            seconds: Cell::new(0),
+            next_id: Cell::new(0),
+            connections: RefCell::default(),
+            metrics,
+            phase: Cell::new(ShutdownPhase::Serving),
+            all_closed: Notify::new(),
+            send_scheduler: SendScheduler::new(),
+            flood_logged_at: Cell::new(None),
+        }
+    }
+
+    /// Returns the seconds since the worker started.
+    #[must_use]
+    pub(crate) const fn seconds(&self) -> u32 {
+        self.seconds.get()
+    }
+
+    /// Returns the number of open connections.
+    #[must_use]
+    pub(crate) fn len(&self) -> usize {
+        self.connections.borrow().len()
+    }
+
+    /// Registers a new connection until the returned guard is dropped.
+    pub(crate) fn register(self: &Rc<Self>, peer: SocketAddr) -> ConnectionGuard {
+        let (id, now) = (self.next_id.get(), self.seconds.get());
+        self.next_id.set(id + 1);
+        let connection = ClientConnection::new(id, now, self.budget.connect());
+        let connection = Rc::new(ClientConnection { peer: Some(peer), ..connection });
+        self.connections.borrow_mut().insert(id, Rc::clone(&connection));
+        self.metrics.connections.add(1);
+        self.metrics.connections_total.add(1);
+        ConnectionGuard { monitor: Rc::clone(self), connection }
+    }
+
+    /// Waits until all connections are closed.
+    pub(crate) async fn wait_all_closed(&self) {
+        while self.len() > 0 {
+            self.all_closed.notified().await;
+        }
+    }
+
+    /// Returns the current shutdown phase.
+    #[must_use]
+    pub(crate) const fn phase(&self) -> ShutdownPhase {
+        self.phase.get()
+    }
+
+    /// Sets the shutdown phase and wakes every connection's task.
+    pub(crate) fn enter_phase(&self, phase: ShutdownPhase) {
+        self.phase.set(phase);
+        let connections: Vec<_> = self.connections.borrow().values().cloned().collect();
+        connections.iter().for_each(|c| c.wake());
+    }
+
+    /// Advances the coarse clock and closes timed-out connections, once per second. Calls `on_tick` each time. Never
+    /// returns.
+    pub(crate) async fn run_timeouts(&self, mut on_tick: impl FnMut(u32)) {
+        let mut ticks = tokio::time::interval(Duration::from_secs(1));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let now = self.seconds.get() + 1;
+            self.seconds.set(now);
+            self.budget.tick(now);
+            let stalled: Vec<_> = self.connections.borrow().values().filter(|c| c.is_stalled(now)).cloned().collect();
+            stalled.iter().for_each(|c| self.close_stalled(c));
+            on_tick(now);
+        }
+    }
+
+    /// Closes a timed-out connection. An idle HTTP/2 connection first gets a GOAWAY, so that the client retries any
+    /// request in flight on another connection.
+    fn close_stalled(&self, connection: &ClientConnection) {
+        if connection.is_h2.get() && connection.open_requests.get() == 0 && !connection.is_draining.replace(true) {
+            connection.wake();
+        } else {
+            self.abort_stalled(connection);
+        }
+    }
+
+    /// Closes a timed-out connection immediately.
+    pub(crate) fn abort_stalled(&self, connection: &ClientConnection) {
+        if !connection.is_aborted.replace(true) {
+            self.metrics.connections_stalled_total.add(1);
+            tracing::debug!(
+                connection = connection.id,
+                peer = connection.peer.map(tracing::field::display),
+                age_secs = self.seconds.get() - connection.seconds_at_start,
+                "closed a stalled connection"
+            );
+            connection.wake();
+        }
+    }
+
+    /// Closes a connection that sends more control frames than its requests justify.
+    pub(crate) fn abort_flooding(&self, connection: &ClientConnection) {
+        if connection.is_aborted.replace(true) {
+            return;
+        }
+        self.metrics.connections_flooding_total.add(1);
+        let now = self.seconds.get();
+        if self.flood_logged_at.get().is_none_or(|at| now >= at + FLOOD_LOG_INTERVAL_SECS) {
+            self.flood_logged_at.set(Some(now));
+            tracing::warn!(
+                peer = connection.peer.map(tracing::field::display),
+                open_requests = connection.open_requests.get(),
+                closed_total = self.metrics.connections_flooding_total.get(),
+                "closed a connection that floods HTTP/2 control frames (SETTINGS, PING, RST_STREAM or empty frames)"
+            );
+        }
+        connection.wake();
+    }
+
+    /// Frees memory in full pools by closing the largest connections that wait for their clients. Never returns.
+    pub(crate) async fn run_eviction(&self) {
+        let mut logged_at = None;
+        loop {
+            for pool in self.budget.wait_for_pressure().await {
+                let evicted = self.evict_from_pool(pool);
+                let now = self.seconds.get();
+                if let Some((peer, held_bytes)) = evicted
+                    && logged_at.is_none_or(|at| now >= at + EVICTION_LOG_INTERVAL_SECS)
+                {
+                    logged_at = Some(now);
+                    tracing::warn!(
+                        peer = peer.map(tracing::field::display),
+                        held_bytes,
+                        pool = pool.as_str(),
+                        pool_bytes = self.budget.usage(pool).1,
+                        closed_total = self.metrics.connections_cut_for_memory_total.get(),
+                        "worker memory is full; closed the largest connection with a slow client (see --worker-bytes-max)"
+                    );
+                }
+            }
+            tokio::time::sleep(EVICTION_INTERVAL).await;
+        }
+    }
+
+    /// Runs one eviction pass. Returns the address and the held bytes of the first connection that it closed.
+    fn evict_from_pool(&self, pool: MemoryPool) -> Option<(Option<SocketAddr>, usize)> {
+        let connections = self.connections.borrow();
+        let candidates = connections.values().filter(|connection| !connection.is_aborted.get());
+        let candidates = candidates
+            .filter_map(|connection| EvictionCandidate::for_connection(connection.id, &connection.budget_client, pool))
+            .collect();
+        let (used, bytes_max) = self.budget.usage(pool);
+        let victims = select_victims(candidates, used, bytes_max);
+        for victim in &victims {
+            let connection = &connections[&victim.connection];
+            connection.is_aborted.set(true);
+            connection.wake();
+            self.metrics.connections_cut_for_memory_total.add(1);
+        }
+        victims.first().map(|largest| (connections[&largest.connection].peer, largest.held))
+    }
+}
+
+impl ClientConnection {
+    fn new(id: u64, now: u32, budget_client: Rc<BudgetClient>) -> Self {
+        Self {
+            id,
+            peer: None,
+            seconds_at_start: now,
+            is_h2: Cell::new(false),
+            frames_this_poll: Cell::new(0),
+            has_seen_request: Cell::new(false),
+            sent_draining: Cell::new(false),
+            open_requests: Cell::new(0),
+            bodies: Cell::new(0),
+            last_read: Cell::new(now),
+            reads: Cell::new(0),
+            head_since: Cell::new(Some(now)),
+            blocked_since: Cell::new(None),
+            is_draining: Cell::new(false),
+            is_aborted: Cell::new(false),
+            metered_minutes: MeteredMinutes::default(),
+            waker: RefCell::default(),
+            recv_buffer: RecvBuffer::new(&budget_client),
+            last_budget_client: RefCell::new(Rc::clone(&budget_client)),
+            budget_client,
+            token_cache: TokenCache::default(),
+        }
+    }
+
+    /// Returns the budget client for a request on this connection with `access`, in `basin`.
+    pub(crate) fn budget_client_for(&self, access: &Access, basin: Option<BasinId>) -> Rc<BudgetClient> {
+        let mut last = self.last_budget_client.borrow_mut();
+        let budget_client = last.for_request(access, basin);
+        if !Rc::ptr_eq(&last, &budget_client) {
+            *last = Rc::clone(&budget_client);
+        }
+        budget_client
+    }
+
+    /// Returns the connection's ID, which is unique within the worker.
+    pub(crate) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns true if the connection uses HTTP/2.
+    pub(crate) const fn is_h2(&self) -> bool {
+        self.is_h2.get()
+    }
+
+    /// Returns true if this is an HTTP/2 connection between requests.
+    pub(crate) fn is_idle_h2(&self) -> bool {
+        self.is_h2.get() && self.has_seen_request.get() && self.open_requests.get() == 0
+    }
+
+    /// Returns true if this is an HTTP/1.1 connection between requests: all responses are sent, and the next head has
+    /// not started.
+    pub(crate) fn is_idle_h1(&self) -> bool {
+        !self.is_h2.get()
+            && self.has_seen_request.get()
+            && self.open_requests.get() == 0
+            && self.head_since.get().is_none()
+            && self.blocked_since.get().is_none()
+    }
+
+    fn is_stalled(&self, now: u32) -> bool {
+        let older = |since: u32, max: u32| now.saturating_sub(since) > max;
+        if self.blocked_since.get().is_some_and(|s| older(s, WRITE_SECS_MAX)) {
+            return true;
+        }
+        // Each response has its own timeout. Progress on other responses does not reset it.
+        if self.budget_client.account().has_stalled_output(now, WRITE_SECS_MAX) {
+            return true;
+        }
+        if self.bodies.get() > 0 && older(self.last_read.get(), BODY_SECS_MAX) {
+            return true;
+        }
+        if self.head_since.get().is_some_and(|s| older(s, HEAD_SECS_MAX)) {
+            return true;
+        }
+        if self.open_requests.get() > 0 {
+            return false;
+        }
+        let idle_max = if self.is_h2.get() { IDLE_H2_SECS_MAX } else { IDLE_SECS_MAX };
+        older(self.last_read.get(), idle_max)
+    }
+
+    /// Returns true if the connection should close once its open requests are complete.
+    pub(crate) const fn should_drain(&self) -> bool {
+        self.is_draining.get()
+    }
+
+    /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the
+    /// task to be woken for that.
+    pub(crate) fn poll_aborted(&self, cx: &Context<'_>) -> bool {
+        self.frames_this_poll.set(0);
+        match &mut *self.waker.borrow_mut() {
+            Some(waker) => waker.clone_from(cx.waker()),
+            none => *none = Some(cx.waker().clone()),
+        }
+        self.is_aborted.get()
+    }
+
+    pub(crate) fn wake(&self) {
+        if let Some(waker) = self.waker.borrow().as_ref() {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// Records a read of HTTP/1.1 bytes, or of initial bytes whose protocol is not yet known.
+    pub(crate) fn on_http1_read(&self, now: u32, bytes: usize) {
+        self.last_read.set(now);
+        if self.open_requests.get() > 0 {
+            self.recv_buffer.on_http1_body(bytes);
+            return;
+        }
+        self.recv_buffer.on_http1_head(bytes);
+        if self.head_since.get().is_none() {
+            self.head_since.set(Some(now));
+        }
+    }
+
+    /// Records the HTTP/2 preface. The timeout for the first request head keeps running.
+    pub(crate) fn on_h2_preface(&self) {
+        self.is_h2.set(true);
+    }
+
+    /// Records a read of HTTP/2 frames. `in_head` is true if they end inside a header block.
+    pub(crate) fn on_h2_read(&self, now: u32, received: ReceivedFrames, in_head: bool) {
+        self.last_read.set(now);
+        self.reads.set(self.reads.get().wrapping_add(1));
+        self.frames_this_poll.set(self.frames_this_poll.get().saturating_add(received.frames));
+        if self.open_requests.get() == 0 {
+            self.recv_buffer.mark_empty();
+        }
+        self.recv_buffer.on_h2_frames(received, in_head);
+        if self.has_seen_request.get() {
+            let since = self.head_since.get().unwrap_or(now);
+            self.head_since.set(in_head.then_some(since));
+        }
+    }
+
+    /// Returns true if the task should yield before it reads more.
+    pub(crate) const fn should_yield(&self) -> bool {
+        self.frames_this_poll.get() >= FRAMES_PER_POLL_MAX
+    }
+
+    /// Returns the number of requests whose response is not complete.
+    pub(crate) const fn open_count(&self) -> u32 {
+        self.open_requests.get()
+    }
+
+    /// Completes if the whole HTTP/2 connection stays silent, which indicates a client that waits for `100 Continue`.
+    /// Never completes once data has arrived or the body has been read.
+    pub(crate) async fn wait_for_silence(&self, body_arrived: &Cell<bool>) {
+        tokio::time::sleep(EXPECT_GRACE_PERIOD).await;
+        let before = self.reads.get();
+        tokio::time::sleep(EXPECT_SILENCE).await;
+        if self.reads.get() != before || body_arrived.get() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Counts a unary body as being read, until the returned guard is dropped.
+    pub(crate) fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
+        self.bodies.set(self.bodies.get() + 1);
+        BodyReadGuard(Rc::clone(self))
+    }
+}
+
+struct BodyReadGuard(Rc<ClientConnection>);
+
+impl Drop for BodyReadGuard {
+    fn drop(&mut self) {
+        self.0.bodies.set(self.0.bodies.get() - 1);
+    }
+}
+
+/// Registration of a connection with its monitor. Deregisters on drop.
+pub(crate) struct ConnectionGuard {
+    /// The monitor that tracks the connection.
+    pub(crate) monitor: Rc<ConnectionMonitor>,
+    /// The connection.
+    pub(crate) connection: Rc<ClientConnection>,
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        self.monitor.connections.borrow_mut().remove(&self.connection.id);
+        self.monitor.metrics.connections.sub(1);
+        if self.monitor.len() == 0 {
+            self.monitor.all_closed.notify_waiters();
+        }
+    }
+}
+
+/// Guard for a request whose response is not complete. The response body owns it.
+pub(crate) struct OpenRequest {
+    monitor: Rc<ConnectionMonitor>,
+    connection: Rc<ClientConnection>,
+    charge: Charge,
+}
+
+impl OpenRequest {
+    /// Registers a request whose head has arrived.
+    #[must_use]
+    pub(crate) fn new(monitor: &Rc<ConnectionMonitor>, connection: &Rc<ClientConnection>) -> Self {
+        connection.open_requests.set(connection.open_requests.get() + 1);
+        connection.has_seen_request.set(true);
+        monitor.metrics.requests_open.add(1);
+        connection.head_since.set(None);
+        connection.recv_buffer.on_head_complete();
+        let charge = Charge::new(&connection.budget_client, MemoryCategory::Requests);
+        Self { monitor: Rc::clone(monitor), connection: Rc::clone(connection), charge }
+    }
+
+    /// Charges the fixed memory overhead of the request. A connection with few open requests waits briefly for stalled
+    /// connections to be evicted.
+    ///
+    /// # Errors
+    /// 429 if the memory is not available. The overhead is still charged until the request ends.
+    pub(crate) async fn admit(&mut self) -> Result<(), ApiError> {
+        if self.charge.try_grow(REQUEST_BYTES) {
+            return Ok(());
+        }
+        let budget_client = &self.connection.budget_client;
+        let admitted = match budget_client.holds_little(MemoryCategory::Requests, REQUEST_BYTES) {
+            true => budget_client.charge_or_wait(MemoryCategory::Requests, REQUEST_BYTES).await,
+            false => Err(memory_busy_error()),
+        };
+        match admitted {
+            Ok(charge) => self.charge = charge,
+            Err(error) => {
+                self.charge.resize(REQUEST_BYTES);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.connection.open_requests.set(self.connection.open_requests.get() - 1);
+        self.monitor.metrics.requests_open.sub(1);
+        self.connection.last_read.set(self.monitor.seconds.get());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::Poll;
+
+    use super::*;
+
+    fn connection() -> ClientConnection {
+        let connection = ClientConnection::new(0, 0, WorkerMemoryBudget::new(1 << 20, Arc::default()).connect());
+        ClientConnection { head_since: Cell::new(None), ..connection }
+    }
+
+    fn timeout_second(connection: &ClientConnection) -> u32 {
+        (0..1000).find(|now| connection.is_stalled(*now)).unwrap_or(u32::MAX)
+    }
+
+    fn frames(frames: u32) -> ReceivedFrames {
+        ReceivedFrames { frames, ..ReceivedFrames::default() }
+    }
+
+    #[test]
+    fn each_kind_of_stall_has_its_own_timeout() {
+        let fresh = ClientConnection { head_since: Cell::new(Some(0)), ..connection() };
+        assert_eq!(timeout_second(&fresh), HEAD_SECS_MAX + 1);
+        let idle = connection();
+        assert_eq!(timeout_second(&idle), IDLE_SECS_MAX + 1);
+        let following = ClientConnection { open_requests: Cell::new(1), ..connection() };
+        assert_eq!(timeout_second(&following), u32::MAX);
+        let uploading = ClientConnection { open_requests: Cell::new(1), bodies: Cell::new(1), ..connection() };
+        assert_eq!(timeout_second(&uploading), BODY_SECS_MAX + 1);
+        let responding = ClientConnection { open_requests: Cell::new(1), ..connection() };
+        let mut unread = responding.budget_client.force_charge(MemoryCategory::Responses, 1);
+        unread.record_progress();
+        // Progress stamps have a resolution of two seconds.
+        assert!((WRITE_SECS_MAX + 1..=WRITE_SECS_MAX + 2).contains(&timeout_second(&responding)));
+        let not_reading =
+            ClientConnection { open_requests: Cell::new(1), blocked_since: Cell::new(Some(0)), ..connection() };
+        assert_eq!(timeout_second(&not_reading), WRITE_SECS_MAX + 1);
+    }
+
+    #[test]
+    fn excess_request_is_rejected_and_charged_until_it_ends() {
+        let budget = WorkerMemoryBudget::new(1 << 20, Arc::default());
+        let monitor = Rc::new(ConnectionMonitor::new(Rc::clone(&budget), Arc::default()));
+        let connect = || Rc::new(ClientConnection::new(0, 0, budget.connect()));
+        let open_request = |connection| {
+            let mut request = OpenRequest::new(&monitor, connection);
+            let admitted = pin!(request.admit()).poll(&mut Context::from_waker(Waker::noop()));
+            (request, admitted)
+        };
+        let (greedy, other) = (connect(), connect());
+        let mut open = Vec::new();
+        loop {
+            let (request, admitted) = open_request(&greedy);
+            open.push(request);
+            match admitted {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(error)) => break assert!(error.retry_after_ms.is_some()),
+                Poll::Pending => panic!("only connections with few open requests wait"),
+            }
+        }
+        let (used, bytes_max) = budget.usage(MemoryPool::Requests);
+        assert_eq!(used, open.len() * REQUEST_BYTES, "the rejected request is charged until its response is sent");
+        assert!((bytes_max / 2..bytes_max * 5 / 8).contains(&used), "one connection gets half: {used} of {bytes_max}");
+        assert!(matches!(open_request(&other).1, Poll::Ready(Ok(()))), "there is some left for others");
+        open.clear();
+        assert_eq!(budget.usage(MemoryPool::Requests).0, 0);
+    }
+
+    #[test]
+    fn slow_progress_does_not_extend_the_head_timeout() {
+        let slow = connection();
+        slow.on_http1_read(5, 1);
+        slow.on_http1_read(14, 1);
+        assert!(!slow.is_stalled(15) && slow.is_stalled(16));
+    }
+
+    #[test]
+    fn http2_has_the_same_head_timeout_as_http1() {
+        let monitor = Rc::new(ConnectionMonitor::new(WorkerMemoryBudget::new(1 << 20, Arc::default()), Arc::default()));
+        let connection = Rc::new(ClientConnection { head_since: Cell::new(Some(5)), ..connection() });
+        connection.on_h2_preface();
+        for now in 5..15 {
+            connection.on_h2_read(now, frames(10), false);
+        }
+        assert!(!connection.is_stalled(15) && connection.is_stalled(16), "other frames do not extend the timeout");
+        drop(OpenRequest::new(&monitor, &connection));
+        connection.on_h2_read(20, frames(1), false);
+        assert!(!connection.is_stalled(20 + IDLE_H2_SECS_MAX), "the idle timeout applies between requests");
+        connection.on_h2_read(20, frames(1), true);
+        connection.on_h2_read(25, frames(1), true);
+        let _open = OpenRequest::new(&monitor, &connection);
+        assert!(!connection.is_stalled(30), "a completed head stops the timeout");
+        connection.on_h2_read(30, frames(1), true);
+        connection.on_h2_read(39, frames(1), true);
+        assert!(
+            !connection.is_stalled(40) && connection.is_stalled(41),
+            "an incomplete head times out even while a session is open"
+        );
+    }
+}

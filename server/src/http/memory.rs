@@ -1,0 +1,443 @@
+//! The per-worker memory budget. All memory that a client makes the worker hold, from socket read to socket write, is
+//! charged to the client's connection under a category.
+//!
+//! The budget has five pools ([`MemoryPool`]), so that slow readers cannot starve appends or small reads. Memory is
+//! charged in two ways:
+//! - Work that can still be rejected or deferred uses [`BudgetClient::try_charge`] or a [`MemoryWaiter`]. These enforce
+//!   a fair share of the free memory, so some always remains for the next client.
+//! - Memory that is already allocated uses [`BudgetClient::force_charge`], which may exceed the limit.
+//!
+//! When a pool is full, the worker evicts the largest connections whose clients make no progress.
+//!
+//! Fair share: a connection may hold as much of a pool as remains free, and a token or basin four times that. One
+//! connection thus gets half of an uncontended pool, and n connections leave 1/(n + 1) of it free.
+//!
+//! A charge that waits for the client (to send the rest of a body, or to read a response) records the time of its last
+//! progress. Stalls are therefore detected per response, not per connection.
+
+mod charge;
+pub(crate) mod chunk;
+pub(crate) mod eviction;
+mod stall_age;
+#[cfg(test)]
+mod tests;
+mod wait_queue;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use api::ApiError;
+pub(crate) use charge::Charge;
+use model::{BasinId, Failure, Unavailable};
+use stall_age::StallAges;
+use tokio::sync::Notify;
+pub(crate) use wait_queue::MemoryWaiter;
+use wait_queue::WaitQueue;
+
+use crate::auth::Access;
+pub(crate) use crate::telemetry::memory_category::MemoryCategory;
+use crate::telemetry::metrics::WorkerMetrics;
+
+impl MemoryCategory {
+    /// Returns the pool that this category is charged to.
+    const fn pool(self) -> MemoryPool {
+        match self {
+            Self::Received => MemoryPool::Received,
+            Self::Bodies | Self::Inputs | Self::Appends => MemoryPool::Inbound,
+            Self::Acks | Self::Responses | Self::Reads => MemoryPool::Responses,
+            Self::Sessions => MemoryPool::Sessions,
+            Self::Requests => MemoryPool::Requests,
+        }
+    }
+}
+
+/// A partition of a worker's memory budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MemoryPool {
+    /// Received data that no handler has read yet. One quarter of the budget, in addition to it. A connection over its
+    /// share is briefly not read from.
+    Received,
+    /// Request bodies and appends. Half of the budget. When full, a unary request waits briefly and then gets a 429,
+    /// and an append session resumes reading once its in-flight appends are durable.
+    Inbound,
+    /// Unary responses and acks. One eighth of the budget. When full, a read waits briefly and then gets a 429.
+    Responses,
+    /// Data for read sessions. The remaining three eighths. When full, sessions queue and hold only their position.
+    Sessions,
+    /// The fixed overhead of open requests. Half of the budget, in addition to it. When full, a new request gets a 429.
+    Requests,
+}
+
+impl MemoryPool {
+    /// All pools, in index order.
+    pub(crate) const ALL: [Self; 5] = [Self::Received, Self::Inbound, Self::Responses, Self::Sessions, Self::Requests];
+
+    /// Returns the name of the pool in logs and metrics.
+    #[must_use]
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Received => "received",
+            Self::Inbound => "in",
+            Self::Responses => "answers",
+            Self::Sessions => "sessions",
+            Self::Requests => "requests",
+        }
+    }
+}
+
+/// The memory budget of one worker.
+pub(crate) struct WorkerMemoryBudget {
+    pools: [PoolState; MemoryPool::ALL.len()],
+    /// The worker's coarse clock, in seconds.
+    seconds: Cell<u32>,
+    /// The tokens and basins that hold memory or are about to.
+    shares: RefCell<BTreeMap<ShareKey, Weak<FairShare>>>,
+    metrics: Arc<WorkerMetrics>,
+    /// Notified when a pool needs eviction.
+    eviction_requested: Notify,
+}
+
+/// The usage and the wait queue of one pool.
+struct PoolState {
+    bytes_max: usize,
+    used: Cell<usize>,
+    /// True if a charge was rejected or exceeded the limit since the last eviction pass.
+    needs_eviction: Cell<bool>,
+    wait_queue: RefCell<WaitQueue>,
+}
+
+/// Bytes held in each pool.
+#[derive(Default)]
+struct PoolUsage([Cell<usize>; MemoryPool::ALL.len()]);
+
+/// The memory that one connection holds.
+#[derive(Default)]
+pub(crate) struct ConnectionAccount {
+    held: PoolUsage,
+    /// Bytes that wait for the client to send more.
+    inbound_stalls: StallAges,
+    /// Bytes that wait for the client to read them.
+    outbound_stalls: StallAges,
+}
+
+/// The memory that one token or basin holds across all connections of the worker.
+struct FairShare {
+    held: PoolUsage,
+    budget: Weak<WorkerMemoryBudget>,
+    key: ShareKey,
+}
+
+/// Identifies a token or basin for fair sharing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ShareKey {
+    /// A token, by the hash of its secret.
+    Token([u8; 32]),
+    /// A basin, by its ID.
+    Basin(BasinId),
+}
+
+/// The entity that memory is charged to: a connection, plus the token and basin of a request if they are known.
+pub(crate) struct BudgetClient {
+    budget: Rc<WorkerMemoryBudget>,
+    account: Rc<ConnectionAccount>,
+    token: Option<Rc<FairShare>>,
+    basin: Option<Rc<FairShare>>,
+}
+
+/// The result of checking a charge against a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    Yes,
+    /// The pool lacks free memory.
+    PoolFull,
+    /// The connection, token or basin would exceed its fair share.
+    OverShare {
+        /// True if other connections are the cause, not this connection's own usage.
+        by_others: bool,
+    },
+}
+
+impl WorkerMemoryBudget {
+    /// Splits `bytes_max` into pools. In addition, received data gets a quarter of `bytes_max` and open requests get
+    /// half.
+    #[must_use]
+    pub(crate) fn new(bytes_max: usize, metrics: Arc<WorkerMetrics>) -> Rc<Self> {
+        let state = |eighths: usize| PoolState {
+            bytes_max: bytes_max / 8 * eighths,
+            used: Cell::new(0),
+            needs_eviction: Cell::new(false),
+            wait_queue: RefCell::default(),
+        };
+        Rc::new(Self {
+            pools: [state(2), state(4), state(1), state(3), state(4)],
+            seconds: Cell::new(0),
+            shares: RefCell::default(),
+            metrics,
+            eviction_requested: Notify::new(),
+        })
+    }
+
+    /// Creates the budget client of a new connection, without a token or basin.
+    #[must_use]
+    pub(crate) fn connect(self: &Rc<Self>) -> Rc<BudgetClient> {
+        Rc::new(BudgetClient { budget: Rc::clone(self), account: Rc::default(), token: None, basin: None })
+    }
+
+    /// Advances the clock. Waiters that are still blocked by other connections request eviction again, because those
+    /// connections may not have been stalled long enough the last time.
+    pub(crate) fn tick(&self, seconds: u32) {
+        self.seconds.set(seconds);
+        for pool in MemoryPool::ALL {
+            self.pool_state(pool).wait_queue.borrow_mut().expire_reservations();
+            if self.wake_waiters(pool) {
+                self.request_eviction(pool);
+            }
+        }
+    }
+
+    /// Returns the time of the coarse clock, in seconds.
+    pub(crate) const fn seconds(&self) -> u32 {
+        self.seconds.get()
+    }
+
+    /// Returns the used bytes and the capacity of a pool.
+    #[must_use]
+    pub(crate) fn usage(&self, pool: MemoryPool) -> (usize, usize) {
+        let state = self.pool_state(pool);
+        (state.used.get(), state.bytes_max)
+    }
+
+    const fn pool_state(&self, pool: MemoryPool) -> &PoolState {
+        &self.pools[pool as usize]
+    }
+
+    /// Requests an eviction pass for a full pool.
+    fn request_eviction(&self, pool: MemoryPool) {
+        if !self.pool_state(pool).needs_eviction.replace(true) {
+            self.eviction_requested.notify_one();
+        }
+    }
+
+    /// Wakes the waiters of a pool in order, as many as fit. Returns true if a waiter is blocked by other connections
+    /// and needs eviction.
+    fn wake_waiters(&self, pool: MemoryPool) -> bool {
+        let state = self.pool_state(pool);
+        if state.wait_queue.borrow().is_empty() {
+            return false;
+        }
+        let mut needs_eviction = false;
+        let now = self.seconds();
+        let wakers = state.wait_queue.borrow_mut().wake_next(state.free(), |waiter, free| {
+            let fit = waiter.budget_client.fit_in(pool, waiter.bytes, free);
+            needs_eviction |= fit.needs_eviction() && waiter.evict_from <= now;
+            fit
+        });
+        wakers.into_iter().for_each(std::task::Waker::wake);
+        needs_eviction
+    }
+
+    fn share(self: &Rc<Self>, key: ShareKey) -> Rc<FairShare> {
+        let mut shares = self.shares.borrow_mut();
+        if let Some(share) = shares.get(&key).and_then(Weak::upgrade) {
+            return share;
+        }
+        let share = Rc::new(FairShare { held: PoolUsage::default(), budget: Rc::downgrade(self), key });
+        shares.insert(key, Rc::downgrade(&share));
+        share
+    }
+}
+
+impl Fit {
+    /// Returns true if other connections block the charge, so that eviction may help.
+    const fn needs_eviction(self) -> bool {
+        match self {
+            Self::PoolFull | Self::OverShare { by_others: true } => true,
+            Self::Yes | Self::OverShare { by_others: false } => false,
+        }
+    }
+}
+
+impl PoolState {
+    const fn free(&self) -> usize {
+        self.bytes_max.saturating_sub(self.used.get())
+    }
+}
+
+impl Drop for FairShare {
+    fn drop(&mut self) {
+        assert!(self.held.0.iter().all(|held| held.get() == 0), "a share outlives its charges");
+        if let Some(budget) = self.budget.upgrade() {
+            budget.shares.borrow_mut().remove(&self.key);
+        }
+    }
+}
+
+impl PoolUsage {
+    fn get(&self, pool: MemoryPool) -> usize {
+        self.0[pool as usize].get()
+    }
+
+    fn add(&self, pool: MemoryPool, bytes: usize) {
+        let held = &self.0[pool as usize];
+        held.set(held.get() + bytes);
+    }
+
+    fn sub(&self, pool: MemoryPool, bytes: usize) {
+        let held = &self.0[pool as usize];
+        held.set(held.get() - bytes);
+    }
+}
+
+impl ConnectionAccount {
+    /// Returns true if any data has waited more than `secs` for the client to read it.
+    #[must_use]
+    pub(crate) fn has_stalled_output(&self, now: u32, secs: u32) -> bool {
+        self.outbound_stalls.older_bytes(now, secs) > 0
+    }
+
+    const fn stall_ages(&self, pool: MemoryPool) -> &StallAges {
+        match pool {
+            MemoryPool::Received | MemoryPool::Inbound | MemoryPool::Requests => &self.inbound_stalls,
+            MemoryPool::Responses | MemoryPool::Sessions => &self.outbound_stalls,
+        }
+    }
+}
+
+impl BudgetClient {
+    /// Returns the account of the connection.
+    #[must_use]
+    pub(crate) const fn account(&self) -> &Rc<ConnectionAccount> {
+        &self.account
+    }
+
+    /// Returns a budget client for the same connection with the token of `access` and `basin`.
+    #[must_use]
+    pub(crate) fn for_request(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
+        let token = match access {
+            Access::Open => None,
+            Access::Token(token) => Some(ShareKey::Token(token.secret.0)),
+        };
+        let basin = basin.map(ShareKey::Basin);
+        let key_of = |share: &Option<Rc<FairShare>>| share.as_ref().map(|share| share.key);
+        if key_of(&self.token) == token && key_of(&self.basin) == basin {
+            return Rc::clone(self);
+        }
+        let share = |key: Option<ShareKey>| key.map(|key| self.budget.share(key));
+        let (budget, account) = (Rc::clone(&self.budget), Rc::clone(&self.account));
+        Rc::new(Self { budget, account, token: share(token), basin: share(basin) })
+    }
+
+    /// Charges `bytes` if the pool has room and the fair share allows it.
+    pub(crate) fn try_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+        let mut charge = Charge::new(self, category);
+        charge.try_grow(bytes).then_some(charge)
+    }
+
+    /// Tries to charge `bytes` for optional work. A failure does not trigger eviction.
+    pub(crate) fn try_charge_optional(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+        let mut charge = Charge::new(self, category);
+        charge.try_grow_optional(bytes).then_some(charge)
+    }
+
+    /// Charges `bytes` even beyond the limit. Use it for memory that is already allocated or is required for progress.
+    pub(crate) fn force_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
+        let mut charge = Charge::new(self, category);
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Charges `bytes`, waiting briefly if necessary.
+    ///
+    /// # Errors
+    /// 429 if the memory does not become available in time.
+    pub(crate) async fn charge_or_wait(
+        self: &Rc<Self>,
+        category: MemoryCategory,
+        bytes: usize,
+    ) -> Result<Charge, ApiError> {
+        if let Some(charge) = self.try_charge(category, bytes) {
+            return Ok(charge);
+        }
+        let mut waiter = MemoryWaiter::default();
+        let charge_future = std::future::poll_fn(|cx| waiter.poll(self, category, bytes, cx));
+        tokio::time::timeout(MEMORY_WAIT_MAX, charge_future).await.map_err(|_| memory_busy_error())
+    }
+
+    /// Returns true if a charge of `bytes` would fit.
+    pub(crate) fn can_charge(&self, category: MemoryCategory, bytes: usize) -> bool {
+        self.fit(category.pool(), bytes) == Fit::Yes
+    }
+
+    /// Returns true if the connection would hold at most `SMALL_BYTES` of the pool after a charge of `bytes`.
+    pub(crate) fn holds_little(&self, category: MemoryCategory, bytes: usize) -> bool {
+        self.account.held.get(category.pool()) + bytes <= SMALL_BYTES
+    }
+
+    fn fit(&self, pool: MemoryPool, bytes: usize) -> Fit {
+        self.fit_in(pool, bytes, self.budget.pool_state(pool).free())
+    }
+
+    fn fit_in(&self, pool: MemoryPool, bytes: usize, free: usize) -> Fit {
+        if bytes > free {
+            // A connection that holds very little may exceed the pool limit slightly.
+            let (used, bytes_max) = self.budget.usage(pool);
+            let is_small = self.account.held.get(pool) + bytes <= SMALL_BYTES;
+            return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::PoolFull };
+        }
+        let is_within = |held: &PoolUsage, times: usize| held.get(pool) + bytes <= SMALL_BYTES.max(free * times);
+        let is_fair =
+            |share: &Option<Rc<FairShare>>| share.as_ref().is_none_or(|share| is_within(&share.held, SHARE_TIMES_FREE));
+        match (is_within(&self.account.held, 1), is_fair(&self.token) && is_fair(&self.basin)) {
+            (true, true) => Fit::Yes,
+            (true, false) => Fit::OverShare { by_others: true },
+            (false, _) => {
+                // Other connections are the cause if the charge would fit in an otherwise empty pool.
+                let (held, (_, bytes_max)) = (self.account.held.get(pool), self.budget.usage(pool));
+                Fit::OverShare { by_others: 2 * held + bytes <= bytes_max }
+            }
+        }
+    }
+
+    fn add(&self, category: MemoryCategory, bytes: usize) {
+        let pool = category.pool();
+        let state = self.budget.pool_state(pool);
+        state.used.set(state.used.get() + bytes);
+        self.account.held.add(pool, bytes);
+        [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.add(pool, bytes));
+        self.budget.metrics.buffered_bytes(category).add(bytes as u64);
+        if state.used.get() > state.bytes_max {
+            self.budget.request_eviction(pool);
+        }
+    }
+
+    fn sub(&self, category: MemoryCategory, bytes: usize) {
+        let pool = category.pool();
+        let state = self.budget.pool_state(pool);
+        state.used.set(state.used.get() - bytes);
+        self.account.held.sub(pool, bytes);
+        [&self.token, &self.basin].into_iter().flatten().for_each(|share| share.held.sub(pool, bytes));
+        self.budget.metrics.buffered_bytes(category).sub(bytes as u64);
+        self.budget.wake_waiters(pool);
+    }
+}
+
+/// Returns the 429 error for a request whose memory is not available.
+pub(crate) fn memory_busy_error() -> ApiError {
+    Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into()
+}
+
+/// Overhead of an open request, excluding head, body and response: HTTP/2 stream state, tasks and sessions.
+///
+/// Measured with 9,000 requests over 20 connections: 2.3 KB for an unread response, 6.3 KB for an append session or a
+/// stalled body, and 8.9 KB for a read session.
+pub(crate) const REQUEST_BYTES: usize = 9 << 10;
+/// Usage up to this size is always within the fair share, however little is free.
+const SMALL_BYTES: usize = 64 << 10;
+/// A token or basin may hold this multiple of a pool's free memory.
+const SHARE_TIMES_FREE: usize = 4;
+/// Time that a request waits for memory before it gets a 429.
+const MEMORY_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+/// Retry delay that is sent to a client when memory is exhausted.
+const RETRY_AFTER_MS: u32 = 100;

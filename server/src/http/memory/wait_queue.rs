@@ -1,0 +1,205 @@
+//! The wait queue of a memory pool.
+//!
+//! Waiters are woken in order, as many as fit. A waiter that is over its fair share is skipped. A waiter that needs
+//! more than is free blocks those behind it, so that large requests do not starve.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use super::eviction::STALL_SECS;
+use super::{BudgetClient, Charge, Fit, MemoryCategory, MemoryPool};
+
+/// The waiters of one pool.
+#[derive(Default)]
+pub(super) struct WaitQueue {
+    waiting: BTreeMap<u64, QueueEntry>,
+    next_number: u64,
+    /// The next scan starts at the first waiter with at least this number.
+    scan_from: u64,
+    /// Bytes reserved for waiters that were woken but have not polled yet.
+    reserved_bytes: usize,
+    /// True if the next waiter needs more than is free.
+    is_blocked: bool,
+}
+
+pub(super) struct QueueEntry {
+    waker: Waker,
+    pub(super) budget_client: Rc<BudgetClient>,
+    pub(super) bytes: usize,
+    state: WaiterState,
+    /// The second from which this waiter may trigger eviction.
+    pub(super) evict_from: u32,
+}
+
+/// The state of a queue entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WaiterState {
+    Waiting,
+    /// Woken, with its bytes reserved.
+    Woken,
+    /// Woken but did not poll, because its client is not reading. Skipped until it polls again.
+    Skipped,
+}
+
+/// Handle for waiting on a pool. Leaves the queue on drop.
+#[derive(Default)]
+pub(crate) struct MemoryWaiter {
+    slot: Option<WaitSlot>,
+    /// Seconds to wait before triggering eviction.
+    eviction_delay_secs: u32,
+}
+
+struct WaitSlot {
+    budget_client: Rc<BudgetClient>,
+    pool: MemoryPool,
+    number: u64,
+}
+
+impl WaitQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns true if new charges must join the queue.
+    pub(super) const fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Reserves up to `free` bytes for the next waiters and returns their wakers. Scans a bounded number of entries,
+    /// and resumes there on the next call.
+    pub(super) fn wake_next(&mut self, free: usize, mut fit: impl FnMut(&QueueEntry, usize) -> Fit) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        let mut free = free.saturating_sub(self.reserved_bytes);
+        self.is_blocked = false;
+        for _ in 0..self.waiting.len().min(SCAN_WAITERS_MAX) {
+            let Some((&number, waiter)) = first_from(&mut self.waiting, self.scan_from) else { break };
+            if waiter.state == WaiterState::Waiting {
+                match fit(waiter, free) {
+                    Fit::Yes => {
+                        waiter.state = WaiterState::Woken;
+                        self.reserved_bytes += waiter.bytes;
+                        free = free.saturating_sub(waiter.bytes);
+                        wakers.push(waiter.waker.clone());
+                    }
+                    Fit::PoolFull => {
+                        self.scan_from = number;
+                        self.is_blocked = true;
+                        break;
+                    }
+                    Fit::OverShare { .. } => {}
+                }
+            }
+            self.scan_from = number + 1;
+        }
+        wakers
+    }
+
+    fn push(&mut self, budget_client: &Rc<BudgetClient>, bytes: usize, waker: Waker, evict_from: u32) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        let (budget_client, state) = (Rc::clone(budget_client), WaiterState::Waiting);
+        self.waiting.insert(number, QueueEntry { waker, budget_client, bytes, state, evict_from });
+        number
+    }
+
+    /// Puts a waiter back into the waiting state after a poll that got no memory.
+    fn requeue(&mut self, number: u64, bytes: usize, waker: &Waker) {
+        let waiter = self.waiting.get_mut(&number).expect("a slot refers to a queued waiter");
+        waiter.waker.clone_from(waker);
+        let previous_bytes = std::mem::replace(&mut waiter.bytes, bytes);
+        if std::mem::replace(&mut waiter.state, WaiterState::Waiting) == WaiterState::Woken {
+            self.reserved_bytes -= previous_bytes;
+        }
+        self.scan_from = self.scan_from.min(number);
+    }
+
+    fn remove(&mut self, number: u64) {
+        let waiter = self.waiting.remove(&number).expect("a slot refers to a queued waiter");
+        if waiter.state == WaiterState::Woken {
+            self.reserved_bytes -= waiter.bytes;
+        }
+        self.is_blocked &= !self.waiting.is_empty();
+    }
+
+    /// Cancels the reservations of waiters that were woken but have not polled.
+    pub(super) fn expire_reservations(&mut self) {
+        for waiter in self.waiting.values_mut().filter(|waiter| waiter.state == WaiterState::Woken) {
+            waiter.state = WaiterState::Skipped;
+        }
+        self.reserved_bytes = 0;
+    }
+}
+
+fn first_from(waiting: &mut BTreeMap<u64, QueueEntry>, scan_from: u64) -> Option<(&u64, &mut QueueEntry)> {
+    let from = if waiting.range(scan_from..).next().is_some() { scan_from } else { 0 };
+    waiting.range_mut(from..).next()
+}
+
+impl MemoryWaiter {
+    /// Creates a waiter for non-urgent work. It triggers eviction only after waiting as long as a client may stall.
+    pub(crate) fn with_delayed_eviction() -> Self {
+        Self { slot: None, eviction_delay_secs: STALL_SECS }
+    }
+
+    /// Polls for a charge of `bytes`.
+    pub(crate) fn poll(
+        &mut self,
+        budget_client: &Rc<BudgetClient>,
+        category: MemoryCategory,
+        bytes: usize,
+        cx: &Context<'_>,
+    ) -> Poll<Charge> {
+        let pool = category.pool();
+        let pool_state = budget_client.budget.pool_state(pool);
+        let now = budget_client.budget.seconds();
+        let (is_eligible, evict_from) = match &self.slot {
+            Some(slot) => {
+                let queue = pool_state.wait_queue.borrow();
+                let waiter = queue.waiting.get(&slot.number).expect("a slot refers to a queued waiter");
+                (waiter.state == WaiterState::Woken, waiter.evict_from)
+            }
+            None => (
+                bytes <= super::SMALL_BYTES || !pool_state.wait_queue.borrow().is_blocked,
+                now + self.eviction_delay_secs,
+            ),
+        };
+        let fit = budget_client.fit(pool, bytes);
+        if is_eligible && fit == Fit::Yes {
+            let charge = budget_client.force_charge(category, bytes);
+            self.leave();
+            return Poll::Ready(charge);
+        }
+        if fit.needs_eviction() && evict_from <= now {
+            budget_client.budget.request_eviction(pool);
+        }
+        match &self.slot {
+            Some(slot) => pool_state.wait_queue.borrow_mut().requeue(slot.number, bytes, cx.waker()),
+            None => {
+                let number =
+                    pool_state.wait_queue.borrow_mut().push(budget_client, bytes, cx.waker().clone(), evict_from);
+                self.slot = Some(WaitSlot { budget_client: Rc::clone(budget_client), pool, number });
+            }
+        }
+        // Rescan: this waiter may fit now, or may be the one that blocks the queue.
+        budget_client.budget.wake_waiters(pool);
+        Poll::Pending
+    }
+
+    /// Leaves the queue.
+    pub(crate) fn leave(&mut self) {
+        if let Some(WaitSlot { budget_client, pool, number }) = self.slot.take() {
+            budget_client.budget.pool_state(pool).wait_queue.borrow_mut().remove(number);
+            budget_client.budget.wake_waiters(pool);
+        }
+    }
+}
+
+impl Drop for MemoryWaiter {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// Maximum number of waiters that are examined each time memory is released.
+const SCAN_WAITERS_MAX: usize = 32;

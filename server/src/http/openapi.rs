@@ -1,0 +1,231 @@
+//! The OpenAPI 3.1 document at `/openapi.json`.
+//!
+//! The document is generated from the serving code: paths and methods from [`Route`], token operations from the
+//! authorization table, and bodies, queries and error codes from the schemas of the `api` crate. Only the description
+//! and the errors of each operation are written by hand.
+//!
+//! It contains no secrets and is the same for every client, so it needs no token.
+
+mod control;
+mod parts;
+mod records;
+mod server;
+
+use std::sync::OnceLock;
+
+use api::compression::Compressor;
+use api::{Compression, components};
+use bytes::Bytes;
+use http::Method;
+use parts::OperationSpec;
+use serde_json::{Map, Value, json};
+
+use crate::auth::operation;
+use crate::route::Route;
+
+/// Returns the serialized document. Each encoding is built on first use and shared by all responses.
+pub(crate) fn document(compression: Compression) -> Bytes {
+    static ENCODINGS: [OnceLock<Bytes>; 3] = [const { OnceLock::new() }; 3];
+    let cached = match compression {
+        Compression::None => return ENCODINGS[0].get_or_init(|| build().to_string().into()).clone(),
+        Compression::Gzip => &ENCODINGS[1],
+        Compression::Zstd => &ENCODINGS[2],
+    };
+    let compressed = || {
+        let plain = document(Compression::None);
+        Compressor::new(compression)
+            .compress(&[&plain])
+            .expect("the document is compressible and far below the size limits")
+            .into()
+    };
+    cached.get_or_init(compressed).clone()
+}
+
+fn build() -> Value {
+    let mut paths = Map::new();
+    for route in Route::all() {
+        for path in templates(&route) {
+            paths.insert((*path).to_owned(), path_item(&route, path));
+        }
+    }
+    let mut schemas = components();
+    for (name, body) in crate::http::lease::schemas() {
+        schemas.insert(name.to_owned(), body);
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Millrace",
+            "version": env!("CARGO_PKG_VERSION"),
+            "summary": "A durable stream store that implements the S2 API.",
+            "description": API_DESCRIPTION,
+            "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
+        },
+        "servers": [{ "url": "/", "description": "The server that provided this document." }],
+        "tags": parts::tags(),
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": { "accessToken": {
+                "type": "http", "scheme": "bearer",
+                "description": "An access token. Each operation lists the token operations that it requires. Requests without \
+                 a token have full access, unless the server is configured to require one.",
+            } },
+        },
+    })
+}
+
+/// Returns the path templates of a route. Each template parses back to that route.
+const fn templates(route: &Route<'_>) -> &'static [&'static str] {
+    match route {
+        Route::Root => &["/"],
+        Route::Health => &["/health", "/ping"],
+        Route::Live => &["/livez"],
+        Route::Ready => &["/readyz"],
+        Route::CaughtUp => &["/caughtupz"],
+        Route::Metrics => &["/metrics"],
+        Route::OpenApi => &["/openapi.json"],
+        Route::Basins => &["/v1/basins"],
+        Route::Basin(_) => &["/v1/basins/{basin}"],
+        Route::Streams => &["/v1/streams"],
+        Route::Stream(_) => &["/v1/streams/{stream}"],
+        Route::Records(_) => &["/v1/streams/{stream}/records"],
+        Route::Tail(_) => &["/v1/streams/{stream}/records/tail"],
+        Route::Lease(_) => &["/v1/streams/{stream}/lease"],
+        Route::AccessTokens => &["/v1/access-tokens"],
+        Route::AccessToken(_) => &["/v1/access-tokens/{id}"],
+        Route::Usage(None, _) => &["/v1/metrics"],
+        Route::Usage(Some(_), None) => &["/v1/metrics/{basin}"],
+        Route::Usage(Some(_), Some(_)) => &["/v1/metrics/{basin}/{stream}"],
+        Route::Locations => &["/v1/locations"],
+        Route::DefaultLocation => &["/v1/locations/default"],
+        Route::LegacyAppend(..) => &["/v1/{basin}/{stream}"],
+    }
+}
+
+fn path_item(route: &Route<'_>, path: &str) -> Value {
+    let mut item = Map::new();
+    let parameters: Vec<Value> = path.split('/').filter_map(parts::path_parameter).collect();
+    if !parameters.is_empty() {
+        item.insert("parameters".to_owned(), parameters.into());
+    }
+    for name in route.allowed_methods().split(", ") {
+        let method: Method = name.parse().expect("`allow` lists valid methods");
+        let mut operation = describe(route, &method);
+        if path == "/ping" {
+            operation.id = "ping";
+        }
+        item.insert(name.to_lowercase(), operation.to_json(security(route, &method)));
+    }
+    item.into()
+}
+
+/// Returns the description of a route and method.
+fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
+    match route {
+        Route::Root => server::root(),
+        Route::Health => server::health(),
+        Route::Live => server::live(),
+        Route::Ready => server::ready(),
+        Route::CaughtUp => server::caught_up(),
+        Route::Metrics => server::scrape(),
+        Route::OpenApi => server::openapi(),
+        Route::Basins => control::basins(method),
+        Route::Basin(_) => control::basin(method),
+        Route::Streams => control::streams(method),
+        Route::Stream(_) => control::stream(method),
+        Route::AccessTokens => control::access_tokens(method),
+        Route::AccessToken(_) => control::access_token(),
+        Route::Usage(basin, stream) => control::usage(basin.is_some(), stream.is_some()),
+        Route::Locations => control::locations(),
+        Route::DefaultLocation => control::default_location(method),
+        Route::Records(_) if method == Method::POST => records::append(),
+        Route::Records(_) => records::read(),
+        Route::Tail(_) => records::check_tail(),
+        Route::Lease(_) => records::lease(method),
+        Route::LegacyAppend(..) => records::legacy_append(),
+    }
+}
+
+/// Returns the security requirements: no token, or a token with one of the listed sets of operations.
+fn security(route: &Route<'_>, method: &Method) -> Value {
+    if matches!(route, Route::Root | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
+        return json!([]);
+    }
+    let mut alternatives = vec![json!({})];
+    for needed in operation::required_operations(route, method) {
+        let all: Vec<&str> = [Some(*needed), operation::additional_operation(route, method)]
+            .into_iter()
+            .flatten()
+            .map(model::Operation::as_str)
+            .collect();
+        alternatives.push(json!({ "accessToken": all }));
+    }
+    alternatives.into()
+}
+
+const API_DESCRIPTION: &str = "A stream is an ordered, append-only sequence of records. A basin is a namespace for streams. An \
+    append is acknowledged once it is durable.\n\nUnits: record timestamps are in milliseconds since the Unix epoch, \
+    ages and waits are in seconds, and sizes are in metered bytes (the bytes of body and headers, plus 8 per record \
+    and 2 per header). Numbers are unsigned 64-bit integers unless stated otherwise; JavaScript represents them \
+    exactly below 2^53.\n\nRequests that issue a token or configure a basin or stream reject unknown JSON fields \
+    unless they are null. Lease requests reject all unknown fields. Other unknown fields and parameters are ignored. \
+    Bodies may be sent with `content-encoding: gzip` or `zstd`. HEAD is supported wherever GET is, with the same \
+    headers and no body.\n\nErrors are always JSON, regardless of the `accept` header. Unknown paths return 404 \
+    `not_found`, and unknown methods return 405 `method_not_allowed`. On every path, a request with no host or with \
+    two returns 400 `bad_header`. If the server does not require access tokens, a request from a web page of a \
+    foreign origin returns 403 `permission_denied`. After a 5xx or 408 status, or no response at all, the operation \
+    may have been applied, unless the description of the error code states otherwise.";
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_route_and_method_is_in_the_document_and_nothing_else() {
+        let document: Value = serde_json::from_slice(&document(Compression::None)).expect("JSON");
+        let mut described = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().expect("paths") {
+            for key in item.as_object().expect("a path").keys().filter(|key| *key != "parameters") {
+                described.insert(format!("{} {path}", key.to_uppercase()));
+            }
+        }
+        let mut served = BTreeSet::new();
+        for route in Route::all() {
+            for path in templates(&route) {
+                assert_eq!(Route::parse(path), Some(route), "{path}");
+                served.extend(route.allowed_methods().split(", ").map(|method| format!("{method} {path}")));
+            }
+        }
+        assert_eq!(described, served);
+    }
+
+    #[test]
+    fn every_operation_is_described() {
+        let document = build();
+        let mut ids = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().expect("paths") {
+            for (method, operation) in item.as_object().expect("a path").iter().filter(|(key, _)| *key != "parameters")
+            {
+                let text = |key: &str| operation[key].as_str().unwrap_or_default().len();
+                assert!(text("summary") > 3 && text("description") > 20, "{method} {path}");
+                assert!(ids.insert(operation["operationId"].as_str().expect("an id")), "{method} {path}");
+                let responses = operation["responses"].as_object().expect("responses");
+                assert!(responses.keys().any(|status| status.starts_with('2')), "{method} {path}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_schema_is_missing_or_left_over() {
+        let document = build();
+        let text = document.to_string();
+        let used: BTreeSet<&str> =
+            text.split("\"#/components/schemas/").skip(1).filter_map(|part| part.split('"').next()).collect();
+        let defined: BTreeSet<&str> =
+            document["components"]["schemas"].as_object().expect("schemas").keys().map(String::as_str).collect();
+        assert_eq!(used, defined);
+    }
+}

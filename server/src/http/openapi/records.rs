@@ -1,0 +1,208 @@
+//! OpenAPI descriptions of the record and lease operations.
+
+use api::Code::{
+    BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, HotServer, Invalid, Other,
+    QuotaExhausted, StreamDeletionPending, StreamNotFound, TransactionConflict,
+};
+use api::query::ReadQuery;
+use api::schema::{self, Parameter, reference};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::parts::{LEASES, OperationSpec, RECORDS};
+use crate::service::encryption;
+
+/// Returns the `s2-format` header parameter.
+fn format() -> Parameter {
+    let description = "Encoding of record bodies, header names and header values in JSON: `raw` (the default) for text, with \
+     invalid UTF-8 replaced by U+FFFD, or `base64`. `json` and `json-binsafe` are older names for these two.";
+    let names = ["raw", "base64", "json", "json-binsafe"];
+    Parameter::optional("s2-format", description, json!({ "type": "string", "enum": names, "default": "raw" }))
+}
+
+fn encryption_key() -> Parameter {
+    let description = "The encryption key: 32 bytes in Base64. Required if the stream has a cipher, and ignored otherwise. The \
+     server never stores it.";
+    let schema = json!({
+        "type": "string", "contentEncoding": "base64", "pattern": "^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$",
+        "minLength": encryption::HEADER_BYTES_MAX, "maxLength": encryption::HEADER_BYTES_MAX,
+    });
+    Parameter::optional("s2-encryption-key", description, schema)
+}
+
+/// Returns the `s2-stream-config` header parameter. Its schema is a string, with a content schema for the JSON inside.
+fn stream_config() -> Parameter {
+    let description =
+        "A `StreamConfigInput` in JSON. Applies if this request creates the stream, and is ignored otherwise.";
+    Parameter::optional(
+        "s2-stream-config",
+        description,
+        json!({
+            "type": "string", "contentMediaType": "application/json", "contentSchema": reference("StreamConfigInput"),
+        }),
+    )
+}
+
+/// Creates an operation with the header and errors common to all record operations.
+fn record_operation(id: &'static str, summary: &'static str, description: &'static str) -> OperationSpec {
+    OperationSpec::new(RECORDS, id, summary, description).in_basin().errors(&[
+        BadPath,
+        StreamNotFound,
+        StreamDeletionPending,
+        BasinDeletionPending,
+        QuotaExhausted,
+        HotServer,
+    ])
+}
+
+/// Returns the schema of binary content, which JSON Schema cannot describe.
+fn opaque(description: &str) -> Value {
+    json!({ "schema": { "type": "string", "format": "binary", "description": description } })
+}
+
+fn condition_failed() -> Value {
+    json!({
+        "description": "An append condition failed: the fencing token or the next sequence number does not match. Nothing was \
+         appended. The body has no `code`.",
+        "content": { "application/json": { "schema": reference("AppendConditionFailed") } },
+    })
+}
+
+pub(super) fn append() -> OperationSpec {
+    let description = "Appends a batch atomically, and returns once it is durable. The content type selects the input: JSON, the \
+     protobuf message `s2.v1.AppendInput`, or `s2s/proto` for a bidirectional session that streams batches in \
+     and acks out. `accept` selects the format of a unary response. A missing stream is created if its basin is \
+     configured for that. An opened session has status 200, and a later failure is reported in its last frame.";
+    let input = json!({
+        "application/json": { "schema": reference("AppendInput") },
+        "application/protobuf": opaque("`s2.v1.AppendInput`; `application/x-protobuf` is the same."),
+        "s2s/proto": opaque("Frames, each with an `s2.v1.AppendInput`."),
+    });
+    let ack = json!({
+        "description": "The batch is durable, or the session is open.",
+        "content": {
+            "application/json": { "schema": reference("AppendAck") },
+            "application/protobuf": opaque("`s2.v1.AppendAck`."),
+            "s2s/proto": opaque("Frames, each with an `s2.v1.AppendAck`. After a failure, the last frame has the status and error."),
+        },
+        "headers": streaming_headers(),
+    });
+    record_operation("append", "Append records", description)
+        .header(format())
+        .header(encryption_key())
+        .header(stream_config())
+        .body(true, input)
+        .raw_response(200, ack)
+        .raw_response(412, condition_failed())
+        .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
+}
+
+pub(super) fn read() -> OperationSpec {
+    let description = "Reads records from a start position. `accept` selects the format: JSON, the protobuf message \
+     `s2.v1.ReadBatch`, or `text/event-stream` for server-sent events (`batch`, `ping`, `error`, and `[DONE]` \
+     at the end). The content type `s2s/proto`, on a request without a body, selects a session of frames \
+     instead. A unary response contains the available records up to the limits; with `wait`, it waits for at \
+     least one record. Events and sessions continue until a limit is reached, and follow the stream \
+     indefinitely if there is none.";
+    let batch = json!({
+        "description": "The records, or the session is open.",
+        "content": {
+            "application/json": { "schema": reference("ReadBatch") },
+            "application/protobuf": opaque("`s2.v1.ReadBatch`."),
+            "text/event-stream": { "schema": { "type": "string", "description": "Server-sent events. The data of a `batch` event is a `ReadBatch`, and its ID is \
+             `seq_num,count,bytes`, for use in `last-event-id`. At the tail, a `ping` event is sent every 5 to \
+             15 seconds." } },
+            "s2s/proto": opaque("Frames, each with an `s2.v1.ReadBatch`. After a failure, the last frame has the status and error."),
+        },
+        "headers": streaming_headers(),
+    });
+    let unwritten = json!({
+        "description": "The start position is at or beyond the tail, and the read may not wait. The body has no `code`.",
+        "content": { "application/json": { "schema": reference("TailResponse") } },
+    });
+    let resume = "For server-sent events: the ID of the last event received. The read resumes after it, and the records \
+     already delivered count towards the limits.";
+    record_operation("read", "Read records", description)
+        .query(ReadQuery::parameters())
+        .header(format())
+        .header(encryption_key())
+        .header(stream_config())
+        .header(Parameter::optional(
+            "last-event-id",
+            resume,
+            json!({ "type": "string", "pattern": "^[0-9]{1,20},[0-9]{1,20},[0-9]{1,20}$" }),
+        ))
+        .raw_response(200, batch)
+        .raw_response(416, unwritten)
+        .errors(&[Invalid, DecryptionFailed])
+}
+
+/// Returns the response headers that only sessions have.
+fn streaming_headers() -> Value {
+    json!({
+        "cache-control": { "description": "On sessions: `no-cache, no-transform`.", "schema": { "type": "string" } },
+        "x-accel-buffering": { "description": "On sessions: `no`.", "schema": { "type": "string" } },
+    })
+}
+
+pub(super) fn check_tail() -> OperationSpec {
+    let description = "Returns the position of the next record. All previously acknowledged records precede it.";
+    record_operation("check_tail", "Check the tail", description).response(200, "The tail.", reference("TailResponse"))
+}
+
+pub(super) fn legacy_append() -> OperationSpec {
+    let description = "The append call from S2's first public documentation, for old clients. Header names, header values and \
+     bodies are Base64, regardless of the content type. If the server does not require access tokens, a missing \
+     basin is created, and that basin creates streams on append.";
+    OperationSpec::new(RECORDS, "append_first_form", "Append records (legacy format)", description)
+        .header(encryption_key())
+        .header(stream_config())
+        .body(true, json!({ "application/json": { "schema": reference("FirstFormInput") } }))
+        .response(200, "The batch is durable.", reference("FirstFormAck"))
+        .raw_response(412, condition_failed())
+        .errors(&[BadPath, BadJson, Invalid, api::Code::BasinNotFound, StreamNotFound, StreamDeletionPending])
+        .errors(&[BasinDeletionPending, QuotaExhausted, HotServer, TransactionConflict, Other])
+}
+
+pub(super) fn lease(method: &Method) -> OperationSpec {
+    let operation = |id, summary, description| {
+        OperationSpec::new(LEASES, id, summary, description).in_basin().errors(&[
+            BadPath,
+            StreamNotFound,
+            StreamDeletionPending,
+            BasinDeletionPending,
+            HotServer,
+        ])
+    };
+    match *method {
+        Method::GET => operation("inspect_lease", "Inspect the lease", "Returns the lease without its token.")
+            .response(200, "The active lease, if any.", reference("LeaseStatus")),
+        Method::POST => {
+            let description = "Grants the lease and sets a new fencing token, so that appends with an earlier token are rejected. \
+             While another client holds the lease, the request waits for up to `wait_ms` and then returns 409.";
+            operation("acquire_lease", "Acquire the lease", description)
+                .json("AcquireLeaseRequest")
+                .response(200, "The lease was granted.", reference("AcquiredLease"))
+                .response(409, "- `lease_held`: another client holds the lease.", reference("LeaseHeld"))
+                .errors(&[Invalid, Other])
+        }
+        Method::PUT => {
+            operation("renew_lease", "Renew the lease", "Extends the lease from now by its duration, or by a new one.")
+                .json("RenewLeaseRequest")
+                .response(200, "The lease was renewed.", reference("Lease"))
+                .response(409, LEASE_LOST, reference("LeaseLost"))
+                .errors(&[Invalid])
+        }
+        _ => {
+            let mut token = schema::fencing_token("The token that was returned with the lease.");
+            token["minLength"] = 1.into();
+            operation("release_lease", "Release the lease", "Releases the lease and invalidates its token.")
+                .query(vec![Parameter::required("token", "The token that was returned with the lease.", token)])
+                .empty_response(204, "The lease was released.")
+                .response(409, LEASE_LOST, reference("LeaseLost"))
+                .errors(&[Invalid])
+        }
+    }
+}
+
+const LEASE_LOST: &str = "- `lease_lost`: the token does not belong to an active lease.";

@@ -1,0 +1,186 @@
+//! Constructors for HTTP responses. They set few headers, because most requests and responses are small.
+
+use api::compression::Compressor;
+use api::{ApiError, Compression, negotiate};
+use bytes::Bytes;
+use http::header::{
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_REQUEST_METHOD, ALLOW, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, VARY,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http_body::Body as _;
+
+use super::conn::timeouts::ClientConnection;
+use super::memory::MemoryCategory;
+use super::memory::chunk::CHUNK_OVERHEAD_BYTES;
+use super::response_body::{ResponseBody, ResponseContent};
+use crate::http::openapi;
+
+/// An HTTP response.
+pub(crate) type HttpResponse = Response<ResponseBody>;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
+/// Response headers that browsers may read in addition to the CORS-safelisted ones.
+const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static("s2-provision-result, retry-after-ms, content-encoding");
+/// Time for which browsers may cache a preflight response, in seconds.
+const PREFLIGHT_SECS: HeaderValue = HeaderValue::from_static("3600");
+
+/// Returns a response with a complete body.
+#[must_use]
+pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Full(body.into())));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Returns a response with a JSON body.
+#[must_use]
+pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
+    full(status, "application/json", body)
+}
+
+/// Returns the OpenAPI document. All responses share its bytes, so an unread response costs almost no memory.
+#[must_use]
+pub(crate) fn openapi(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
+    let uncompressed = openapi::document(Compression::None);
+    let compression = negotiate::unary_compression(accept_encoding, uncompressed.len());
+    let mut response = json(StatusCode::OK, openapi::document(compression));
+    response
+        .body_mut()
+        .set_charge(connection.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES));
+    set_content_encoding(&mut response, compression);
+    response
+}
+
+/// Returns a response without a body. It has `content-length: 0` if the status allows that header.
+#[must_use]
+pub(crate) fn empty(status: StatusCode) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Empty));
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns a 200 response with a streaming body.
+#[must_use]
+pub(crate) fn streaming(content_type: &'static str, kind: ResponseContent) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(kind));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-transform"));
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}
+
+/// Returns an error response, which is always JSON.
+#[must_use]
+pub(crate) fn error(error: &ApiError) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::new(ResponseContent::Full(error.body_json().into())));
+    *response.status_mut() = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    if let Some(ms) = error.retry_after_ms {
+        response.headers_mut().insert(RETRY_AFTER_MS, ms.into());
+    }
+    response
+}
+
+/// Returns the 404 response for an unknown path.
+#[must_use]
+pub(crate) fn no_such_route() -> HttpResponse {
+    json(StatusCode::NOT_FOUND, r#"{"code":"not_found","message":"no such route"}"#)
+}
+
+/// Returns a 405 response that lists the allowed methods.
+#[must_use]
+pub(crate) fn method_not_allowed(allow: &'static str) -> HttpResponse {
+    let body = format!(r#"{{"code":"method_not_allowed","message":"this route supports only {allow}"}}"#);
+    let mut response = json(StatusCode::METHOD_NOT_ALLOWED, body);
+    // Every route that supports GET also supports HEAD. GET is always listed first.
+    let allow = match allow.strip_prefix("GET") {
+        Some(rest) => HeaderValue::try_from(format!("GET, HEAD{rest}")).expect("method names are valid in a header"),
+        None => HeaderValue::from_static(allow),
+    };
+    response.headers_mut().insert(ALLOW, allow);
+    response
+}
+
+/// Returns the 417 response for an HTTP/2 client that waits for `100 Continue`.
+#[must_use]
+pub(crate) fn expectation_failed() -> HttpResponse {
+    let body = r#"{"code":"bad_header","message":"`Expect: 100-continue` is not supported over HTTP/2; omit the `expect` header"}"#;
+    json(StatusCode::EXPECTATION_FAILED, body)
+}
+
+/// Returns the 431 response for a head that was parsed. `MonitoredSocket` covers HTTP/1.1 heads that hyper itself
+/// rejects.
+#[must_use]
+pub(crate) fn head_too_large() -> HttpResponse {
+    let body = r#"{"code":"bad_header","message":"the request's head is too large: send fewer headers, or shorter ones (64 KiB in all)"}"#;
+    json(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, body)
+}
+
+/// Removes the body of a response to a HEAD request, and keeps its length.
+#[must_use]
+pub(crate) fn without_body(mut response: HttpResponse) -> HttpResponse {
+    if let Some(len) = response.body().size_hint().exact() {
+        response.headers_mut().insert(CONTENT_LENGTH, len.into());
+    }
+    response.map(|_| ResponseBody::new(ResponseContent::Empty))
+}
+
+/// Returns a header value as text. A non-ASCII value counts as absent.
+#[must_use]
+pub(crate) fn header(headers: &HeaderMap, name: impl http::header::AsHeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Compresses a large, complete body with an encoding that the client accepts.
+#[must_use]
+pub(crate) fn compress(mut response: HttpResponse, accept_encoding: Option<&str>) -> HttpResponse {
+    let ResponseContent::Full(body) = response.body().content() else { return response };
+    if response.headers().contains_key(CONTENT_ENCODING) {
+        return response;
+    }
+    let compression = negotiate::unary_compression(accept_encoding, body.len());
+    if compression == Compression::None {
+        return response;
+    }
+    let Some(compressed_body) = Compressor::new(compression).compress(&[body]) else { return response };
+    response = response.map(|payload| payload.with_bytes(compressed_body.into()));
+    set_content_encoding(&mut response, compression);
+    response
+}
+
+/// Sets the headers that describe the body's compression, if any.
+fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
+    if let Some(coding) = compression.as_str() {
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
+        response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
+    }
+}
+
+/// Adds the CORS headers that let a page from `origin` read the response.
+pub(crate) fn allow_origin(response: &mut HttpResponse, origin: HeaderValue) {
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
+    headers.append(VARY, HeaderValue::from_static("origin"));
+}
+
+/// Returns a CORS preflight response that allows the requested method and headers, or `None` if `request` is not a
+/// preflight.
+#[must_use]
+pub(crate) fn preflight(request: &HeaderMap) -> Option<HttpResponse> {
+    let method = request.get(ACCESS_CONTROL_REQUEST_METHOD)?;
+    let mut response = empty(StatusCode::OK);
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
+    if let Some(requested_headers) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested_headers.clone());
+    }
+    headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_SECS);
+    Some(response)
+}

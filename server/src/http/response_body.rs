@@ -1,0 +1,131 @@
+//! The body of a response: empty, complete, or a session that is polled chunk by chunk as the client reads.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+
+use super::append_session::AppendSession;
+use super::conn::timeouts::OpenRequest;
+use super::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use super::memory::{BudgetClient, Charge, MemoryCategory};
+use super::read_session::ReadSession;
+
+/// A response body. Dropped when the response is complete or the client has disconnected.
+pub(crate) struct ResponseBody {
+    content: ResponseContent,
+    /// Keeps the request counted as open until the body is dropped.
+    open_request: Option<OpenRequest>,
+    /// The memory charge for a complete body.
+    charge: Option<Charge>,
+}
+
+/// The content of a response body.
+pub(crate) enum ResponseContent {
+    /// No bytes, or none remaining.
+    Empty,
+    /// A complete body.
+    Full(Bytes),
+    /// An append session, which yields acks as appends become durable.
+    Append(Box<AppendSession>),
+    /// A read session, which yields records.
+    Read(Box<ReadSession>),
+    /// A gRPC body with messages and trailers.
+    Framed(Pin<Box<dyn Body<Data = ResponseChunk, Error = Infallible>>>),
+}
+
+impl ResponseBody {
+    /// Creates a body with this content.
+    #[must_use]
+    pub(crate) const fn new(content: ResponseContent) -> Self {
+        Self { content, open_request: None, charge: None }
+    }
+
+    /// Holds `charge` until the bytes are sent. The bytes count as waiting for the client from now on.
+    pub(crate) fn set_charge(&mut self, mut charge: Charge) {
+        charge.record_progress();
+        self.charge = Some(charge);
+    }
+
+    /// Charges a complete body to `budget_client` until it is sent, unless it is already charged. Returns false if the
+    /// memory is not available. Small bodies always succeed.
+    #[must_use]
+    pub(crate) fn try_charge(&mut self, budget_client: &Rc<BudgetClient>) -> bool {
+        let ResponseContent::Full(bytes) = &self.content else { return true };
+        if self.charge.is_none() {
+            let charge = if bytes.len() <= SMALL_BYTES_MAX {
+                Some(budget_client.force_charge(MemoryCategory::Responses, bytes.len() + CHUNK_OVERHEAD_BYTES))
+            } else {
+                budget_client.try_charge(MemoryCategory::Responses, bytes.len())
+            };
+            let Some(charge) = charge else { return false };
+            self.set_charge(charge);
+        }
+        true
+    }
+
+    /// Returns the content.
+    #[must_use]
+    pub(crate) const fn content(&self) -> &ResponseContent {
+        &self.content
+    }
+
+    /// Replaces the body with another encoding of it, and adjusts the charge.
+    #[must_use]
+    pub(crate) fn with_bytes(mut self, bytes: Bytes) -> Self {
+        if let Some(charge) = &mut self.charge {
+            charge.resize(bytes.len());
+        }
+        Self { content: ResponseContent::Full(bytes), ..self }
+    }
+
+    /// Attaches the request guard, so that the request stays open until the body is dropped.
+    #[must_use]
+    pub(crate) fn with_request(mut self, open_request: OpenRequest) -> Self {
+        self.open_request = Some(open_request);
+        self
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = ResponseChunk;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<ResponseChunk>, Infallible>>> {
+        let Self { content, charge, .. } = &mut *self;
+        let polled = match content {
+            ResponseContent::Empty => Poll::Ready(None),
+            ResponseContent::Full(bytes) => {
+                let charge = charge.take().expect("a complete body is charged before it is sent");
+                let chunk = ResponseChunk::new(std::mem::take(bytes), charge);
+                *content = ResponseContent::Empty;
+                Poll::Ready(Some(chunk))
+            }
+            ResponseContent::Append(session) => session.poll_chunk(cx),
+            ResponseContent::Read(session) => session.poll_chunk(cx),
+            ResponseContent::Framed(body) => return body.as_mut().poll_frame(cx),
+        };
+        polled.map(|polled| polled.map(|chunk| Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self.content, ResponseContent::Empty)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            ResponseContent::Empty => SizeHint::with_exact(0),
+            ResponseContent::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            ResponseContent::Append(_) | ResponseContent::Read(_) | ResponseContent::Framed(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// Responses up to this size are always sent, because an error response would not be much smaller.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 << 10;

@@ -1,0 +1,145 @@
+//! Clock synchronization: tracks each peer's clock offset and round-trip time.
+//!
+//! The node uses the time on which a majority of the nodes agree ([`engine::driver::wall`]). See ADR 0026.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use engine::driver::cluster_clock::{self, SKEW_MS_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::membership::NodeId;
+
+/// The latest clock sample from each peer. The clock of an unreachable peer is assumed to keep its offset.
+#[derive(Debug)]
+pub(crate) struct PeerClocks {
+    nodes_count: usize,
+    samples: Mutex<BTreeMap<NodeId, ClockSample>>,
+}
+
+/// A node's system time and cluster time, in milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ClockReading {
+    machine_ms: u64,
+    agreed_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ClockSample {
+    origin_ms: i64,
+    round_trip: Duration,
+}
+
+impl ClockReading {
+    /// Returns this node's current time.
+    #[must_use]
+    pub(crate) fn now() -> Self {
+        Self { machine_ms: cluster_clock::system_ms(), agreed_ms: cluster_clock::cluster_ms() }
+    }
+}
+
+impl PeerClocks {
+    /// Creates the state for a cluster of `nodes_count` nodes, including this one.
+    #[must_use]
+    pub(crate) fn new(nodes_count: usize) -> Self {
+        Self { nodes_count, samples: Mutex::default() }
+    }
+
+    /// Records the time from a peer's handshake response, which arrived after `round_trip`.
+    ///
+    /// # Errors
+    ///
+    /// If the two clocks are far apart and no majority shows which is right. The two nodes must then not form a quorum.
+    pub(super) fn record_and_check(
+        &self,
+        node: NodeId,
+        time: ClockReading,
+        round_trip: Duration,
+    ) -> Result<(), String> {
+        self.record_sample(node, time, round_trip);
+        let skew_ms = time.machine_ms.abs_diff(cluster_clock::system_ms());
+        if cluster_clock::cluster_ms().is_some() || skew_ms <= UNCONFIRMED_SKEW_MS_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "the clocks of the peer and this node differ by {} s, and no majority confirms either. A wrong \
+             clock could expire records early: correct the clock, or start the other nodes",
+            skew_ms / 1000
+        ))
+    }
+
+    fn record_sample(&self, node: NodeId, time: ClockReading, round_trip: Duration) {
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        // A slow response is imprecise, so it is used only if there is no other sample.
+        if round_trip > ROUND_TRIP_MAX && samples.contains_key(&node) {
+            return;
+        }
+        samples.insert(node, ClockSample { origin_ms: cluster_clock::origin_ms(time.machine_ms), round_trip });
+        let origins: Vec<_> = samples.values().map(|sample| sample.origin_ms).chain([own_origin_ms()]).collect();
+        // A node that has no cluster time yet adopts that of a peer, which has sampled more nodes.
+        let peer_cluster_origin =
+            time.agreed_ms.filter(|_| cluster_clock::cluster_ms().is_none()).map(cluster_clock::origin_ms);
+        majority_origin(origins, self.nodes_count)
+            .or(peer_cluster_origin)
+            .into_iter()
+            .for_each(cluster_clock::set_cluster_origin);
+    }
+
+    /// Appends the clock metrics to a Prometheus page.
+    pub(crate) fn render(&self, page: &mut String) {
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, help, get) in ROWS {
+            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge");
+            for (node, sample) in &*samples {
+                let _ = writeln!(page, "{name}{{node=\"{node}\"}} {:.6}", get(sample));
+            }
+        }
+    }
+}
+
+fn own_origin_ms() -> i64 {
+    cluster_clock::origin_ms(cluster_clock::system_ms())
+}
+
+/// Returns the clock origin on which a majority of the nodes agree, if there is one.
+fn majority_origin(mut origins_ms: Vec<i64>, nodes_count: usize) -> Option<i64> {
+    origins_ms.sort_unstable();
+    let spread_ms = |majority: &[i64]| majority[0].abs_diff(majority[majority.len() - 1]);
+    let closest = origins_ms.windows(nodes_count / 2 + 1).min_by_key(|majority| spread_ms(majority))?;
+    (spread_ms(closest) <= SKEW_MS_MAX).then(|| closest[closest.len() / 2])
+}
+
+/// Maximum clock difference that is tolerated without a majority. Records may then expire this much too early.
+const UNCONFIRMED_SKEW_MS_MAX: u64 = 60_000;
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(SKEW_MS_MAX / 2);
+
+type Row = (&'static str, &'static str, fn(&ClockSample) -> f64);
+
+const ROWS: [Row; 2] = [
+    (
+        "millrace_peer_round_trip_seconds",
+        "Round-trip time of the latest handshake with the peer, in seconds.",
+        |sample| sample.round_trip.as_secs_f64(),
+    ),
+    (
+        "millrace_peer_clock_ahead_seconds",
+        "Offset of the peer's system clock from this node's, in seconds. Positive if the peer is ahead.",
+        |sample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0,
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_time_needs_a_majority() {
+        assert_eq!(majority_origin(vec![900_000, 10, 20], 3), Some(20));
+        assert_eq!(majority_origin(vec![i64::MIN, 10, 20], 3), Some(20));
+        assert_eq!(majority_origin(vec![10, 900_000], 3), None, "one against one");
+        assert_eq!(majority_origin(vec![10, 20], 5), None, "two of five");
+        assert_eq!(majority_origin(vec![10, 20, 30, 900_000, 900_001], 5), Some(20));
+    }
+}

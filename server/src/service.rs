@@ -1,0 +1,222 @@
+//! The protocol-independent service layer for basins, streams, access tokens and leases. The REST and gRPC handlers
+//! only translate between it and the wire.
+
+pub(crate) mod basins;
+mod claims;
+pub(crate) mod encryption;
+pub(crate) mod leases;
+pub(crate) mod streams;
+pub(crate) mod tokens;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::{ApiError, Code};
+use engine::driver::TOKEN_LEASE_DURATION;
+use engine::event::{Op, Reply};
+use http::{HeaderMap, HeaderValue};
+use model::limits::REQUEST_TOKEN_BYTES_MAX;
+use model::{BasinName, Failure, GroupId, Unavailable};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::auth::{Access, Authenticator, TokenCache};
+use crate::shard_client::router::Router;
+use crate::shard_client::{AuthorizedClient, ShardClient, unexpected_reply};
+use crate::shutdown_phase::ShutdownState;
+use crate::usage::WorkerMeters;
+use crate::usage::cluster::ClusterUsageClient;
+
+/// The services of one worker, shared by all protocols.
+pub(crate) struct Services {
+    /// Client for the shards.
+    pub(crate) shard_client: ShardClient,
+    /// Basin lookup and stream placement.
+    pub(crate) router: Router,
+    /// Authenticates requests.
+    pub(crate) authenticator: Authenticator,
+    /// The worker's usage counters.
+    pub(crate) meters: WorkerMeters,
+    /// Client for usage queries over all nodes.
+    pub(crate) usage_client: ClusterUsageClient,
+    /// The server's only location.
+    pub(crate) location: Arc<str>,
+    /// The available storage classes, with the default first.
+    pub(crate) storage_classes: Arc<[&'static str]>,
+    /// Counts the requests that wait for a lease.
+    pub(crate) lease_waits: leases::LeaseWaiters,
+    /// The worker's shutdown phase.
+    pub(crate) shutdown: ShutdownState,
+}
+
+impl Services {
+    /// Waits until this node has applied everything that has been acknowledged in `groups`, so that a local read is
+    /// linearizable. Returns immediately on a single node.
+    ///
+    /// # Errors
+    /// Fails if a group has no leader or this node lags too far behind.
+    pub(crate) async fn catch_up(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
+        if !self.shard_client.has_peers() {
+            return Ok(());
+        }
+        let futures = groups.map(|group| Box::pin(self.catch_up_with(group))).collect();
+        join_all(futures).await.into_iter().collect()
+    }
+
+    /// Catches up with the metadata group, unless the local metadata is fresh and contains `name` as a live basin.
+    ///
+    /// A basin that is being deleted needs a refresh, because it may have been recreated. Fresh metadata can be
+    /// trusted, because a change is acknowledged only once every node has applied it or has stale metadata
+    /// ([`TonicServices::propagate_metadata`]).
+    ///
+    /// # Errors
+    /// See [`TonicServices::catch_up`].
+    pub(crate) async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
+        match name {
+            Some(name)
+                if self.authenticator.tokens().is_fresh()
+                    && self.router.basins().get(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
+            {
+                Ok(())
+            }
+            Some(_) | None => self.catch_up([GroupId::METADATA].into_iter()).await,
+        }
+    }
+
+    /// Authenticates a request. In a cluster, a failed or uncertain result is retried with refreshed metadata, because
+    /// the token may be new.
+    ///
+    /// # Errors
+    /// 401 `authn`.
+    pub(crate) async fn authenticate(&self, headers: &HeaderMap, token_cache: &TokenCache) -> Result<Access, ApiError> {
+        match self.authenticator.authenticate(headers, token_cache) {
+            Ok(access) if access.is_up_to_date() => Ok(access),
+            Ok(_) | Err(_) if self.shard_client.has_peers() => {
+                self.refresh_metadata(None).await?;
+                self.authenticator.authenticate(headers, token_cache)
+            }
+            result => result,
+        }
+    }
+
+    /// Refreshes basins and access tokens periodically while they are in use. Never returns.
+    pub(crate) async fn run_metadata_refresh(&self) {
+        loop {
+            if self.authenticator.tokens().should_renew_lease()
+                && let Err(reason) = self.refresh_metadata(None).await
+            {
+                tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata group");
+            }
+            tokio::time::sleep(METADATA_REFRESH_INTERVAL).await;
+        }
+    }
+
+    async fn catch_up_with(&self, group: GroupId) -> Result<(), Failure> {
+        let requested_at = Instant::now();
+        let index = self.applied_index(group).await?;
+        let applied = self
+            .shard_client
+            .authorized(&Access::INTERNAL)
+            .request(self.router.shard(group), Op::AwaitApplied { group, index });
+        tokio::time::timeout(LAG_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()))?;
+        if group == GroupId::METADATA {
+            self.authenticator.tokens().renew_lease(requested_at);
+        }
+        Ok(())
+    }
+
+    /// Waits until every node has applied the changes to basins and access tokens, or has metadata so stale that it
+    /// accepts no tokens.
+    ///
+    /// # Errors
+    /// Fails if the metadata group has no leader. The change may still have been applied.
+    pub(crate) async fn propagate_metadata(&self) -> Result<(), Failure> {
+        let result = if self.shard_client.has_peers() { self.await_applied_on_all_nodes().await } else { Ok(()) };
+        result.map_err(|_| Unavailable::LeaderUnreachable.into())
+    }
+
+    async fn await_applied_on_all_nodes(&self) -> Result<(), Failure> {
+        let (group, index) = (GroupId::METADATA, self.applied_index(GroupId::METADATA).await?);
+        let since = tokio::time::Instant::now();
+        let others = self.shard_client.broadcast(&Op::AwaitApplied { group, index });
+        let all_applied = async {
+            let Some(others) = others else { return false };
+            join_all(others).await.iter().all(|reply| matches!(reply, Reply::Done))
+        };
+        if !tokio::time::timeout(LAG_MAX, all_applied).await.unwrap_or(false) {
+            tokio::time::sleep_until(since + LAG_MAX).await;
+        }
+        self.catch_up_with(group).await
+    }
+
+    /// Returns the applied index of the group's leader.
+    async fn applied_index(&self, group: GroupId) -> Result<u64, Failure> {
+        let reply = self
+            .shard_client
+            .authorized(&Access::INTERNAL)
+            .request(self.router.shard(group), Op::AppliedIndex { group })
+            .await?;
+        let Reply::Applied(index) = reply else { unexpected_reply("an applied-index request", &reply) };
+        Ok(index)
+    }
+}
+
+/// Awaits all futures. Every wake-up polls all unfinished ones, so use it only for a few, such as one per shard.
+pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
+    let mut outputs: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
+    std::future::poll_fn(|cx| {
+        for (future, output) in futures.iter_mut().zip(&mut outputs).filter(|(_, output)| output.is_none()) {
+            if let std::task::Poll::Ready(value) = std::pin::Pin::new(future).poll(cx) {
+                *output = Some(value);
+            }
+        }
+        if outputs.iter().all(Option::is_some) { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    })
+    .await;
+    outputs.into_iter().flatten().collect()
+}
+
+/// Time to wait for a lagging node before giving up on it.
+const LAG_MAX: Duration = Duration::from_secs(3);
+const _: () = assert!(LAG_MAX.as_millis() > TOKEN_LEASE_DURATION.as_millis());
+/// Interval between metadata refreshes. It leaves time for a leader election before the metadata becomes stale.
+const METADATA_REFRESH_INTERVAL: Duration = Duration::from_millis(800);
+
+/// The client of a request, bound to the services of the worker that received it.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    /// The worker's services.
+    pub(crate) services: &'a Services,
+    /// The client's permissions.
+    pub(crate) access: &'a Access,
+}
+
+impl<'a> Caller<'a> {
+    /// Returns a shard client with this client's permissions.
+    pub(crate) const fn shard_client(&self) -> AuthorizedClient<'a> {
+        self.services.shard_client.authorized(self.access)
+    }
+}
+
+/// Returns the `s2-request-token` header or metadata value.
+///
+/// # Errors
+/// 400 `bad_header`.
+pub(crate) fn request_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
+    match headers.get("s2-request-token").map(HeaderValue::as_bytes) {
+        Some(token) if token.len() > REQUEST_TOKEN_BYTES_MAX => {
+            let reason = "Invalid header `s2-request-token`: request token must not exceed 36 bytes in length";
+            Err(ApiError::new(Code::BadHeader, reason))
+        }
+        token => Ok(token),
+    }
+}
+
+/// Returns the idempotency key for a request token and a configuration. The key is stored, so this function must never
+/// change.
+fn request_key(token: &[u8], config: &str) -> u64 {
+    let mut hash = Xxh3::new();
+    hash.update(token);
+    hash.update(&[0]);
+    hash.update(config.as_bytes());
+    hash.digest()
+}

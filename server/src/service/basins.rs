@@ -1,0 +1,143 @@
+//! Basin operations: list, create, ensure, reconfigure and delete.
+
+use std::sync::Arc;
+
+use api::json::{CreateBasin, EnsureBasin};
+use api::query::ListQuery;
+use api::{ApiError, Code, json};
+use engine::event::{BasinInfo, Op, Provision, Reply};
+use model::config::BasinReconfiguration;
+use model::token::{AccessTarget, Operation};
+use model::{BasinConfig, BasinName, Failure, NamePrefix, Rejected};
+
+use super::{Caller, request_key};
+use crate::auth::Access;
+use crate::auth::list_filter::{VisibleListing, narrow};
+use crate::shard_client::router::{Router, check_not_deleting};
+use crate::shard_client::{AuthorizedClient, unexpected_reply};
+
+impl Caller<'_> {
+    /// Returns a page of the basins in scope, and true if there are more.
+    pub(crate) fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
+        let to_prefix = |name: &str| NamePrefix::of_basin(name).expect("a scope contains valid basin names");
+        let page = match self.access {
+            Access::Open => VisibleListing::Page(page),
+            Access::Token(token) => narrow(token.scope.basins.as_ref(), page, to_prefix),
+        };
+        let basins = self.services.router.basins();
+        match page {
+            VisibleListing::Nothing => (vec![], false),
+            VisibleListing::Page(page) => basins.list(&page.prefix, &page.start_after, page.limit),
+            VisibleListing::Exact(name) => {
+                let name = BasinName::try_from(name.as_str()).expect("a scope contains valid basin names");
+                (basins.get(&name).into_iter().collect(), false)
+            }
+        }
+    }
+
+    /// Creates the basin named in a request body. Idempotent for the same `token` and configuration.
+    ///
+    /// # Errors
+    /// This and the following methods return the errors that the S2 API defines.
+    pub(crate) async fn create_basin(
+        &self,
+        spec: CreateBasin,
+        token: Option<&[u8]>,
+    ) -> Result<(BasinInfo, Provision), ApiError> {
+        self.access
+            .permit(Operation::CreateBasin, AccessTarget { basin: Some(&spec.basin), ..AccessTarget::default() })?;
+        self.check_location(spec.location.as_deref())?;
+        let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
+        self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key }).await
+    }
+
+    /// Creates a basin, or replaces its configuration.
+    pub(crate) async fn ensure_basin(
+        &self,
+        basin: BasinName,
+        spec: EnsureBasin,
+    ) -> Result<(BasinInfo, Provision), ApiError> {
+        self.check_location(spec.location.as_deref())?;
+        let ensured = ensure_basin(self.shard_client(), &self.services.router, basin, spec.config).await?;
+        if ensured.1 == Provision::Updated {
+            self.services.propagate_metadata().await?;
+        }
+        Ok(ensured)
+    }
+
+    /// Returns a basin's configuration.
+    pub(crate) fn basin_config(&self, basin: &BasinName) -> Result<BasinConfig, ApiError> {
+        let basin = self.services.router.basin_named(basin)?;
+        check_not_deleting(&basin)?;
+        Ok(basin.config.clone())
+    }
+
+    /// Changes a basin's configuration.
+    pub(crate) async fn reconfigure_basin(
+        &self,
+        basin: BasinName,
+        change: BasinReconfiguration,
+    ) -> Result<BasinInfo, ApiError> {
+        let (basin, _) = self.basin_request(Op::ReconfigureBasin { basin, change }).await?;
+        self.services.propagate_metadata().await?;
+        Ok(basin)
+    }
+
+    /// Starts deleting a basin.
+    pub(crate) async fn delete_basin(&self, basin: BasinName) -> Result<(), ApiError> {
+        self.shard_client().request(self.services.router.metadata_shard(), Op::DeleteBasin { basin }).await?;
+        Ok(self.services.propagate_metadata().await?)
+    }
+
+    /// Rejects any location other than the server's.
+    pub(crate) fn check_location(&self, requested: Option<&str>) -> Result<(), ApiError> {
+        match requested {
+            Some(requested) if *requested != *self.services.location => {
+                let message = format!(
+                    "location `{requested}` is not available; this server's location is `{}`",
+                    self.services.location
+                );
+                Err(ApiError::new(Code::Invalid, message))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    async fn basin_request(&self, op: Op) -> Result<(BasinInfo, Provision), ApiError> {
+        Ok(expect_basin(self.shard_client().request(self.services.router.metadata_shard(), op).await?))
+    }
+}
+
+/// Creates a basin, or replaces the configuration of an existing one.
+///
+/// # Errors
+/// Returns the shard's failure.
+pub(crate) async fn ensure_basin(
+    client: AuthorizedClient<'_>,
+    router: &Router,
+    basin: BasinName,
+    config: BasinConfig,
+) -> Result<(BasinInfo, Provision), Failure> {
+    Ok(expect_basin(client.request(router.metadata_shard(), Op::EnsureBasin { basin, config }).await?))
+}
+
+/// Creates a basin with `create_stream_on_append`, unless it already exists.
+///
+/// # Errors
+/// Returns the shard's failure.
+pub(crate) async fn auto_create_basin(
+    client: AuthorizedClient<'_>,
+    router: &Router,
+    basin: BasinName,
+) -> Result<(), Failure> {
+    let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
+    match client.request(router.metadata_shard(), Op::CreateBasin { basin, config, request_key: None }).await {
+        Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn expect_basin(reply: Reply) -> (BasinInfo, Provision) {
+    let Reply::Basin(basin, provision) = reply else { unexpected_reply("a basin request", &reply) };
+    (basin, provision)
+}

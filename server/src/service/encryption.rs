@@ -1,0 +1,228 @@
+//! Encryption with client-supplied keys (docs/guides/encryption.md). The worker encrypts records on append and decrypts
+//! them on read.
+//!
+//! A key lives only as long as its request, and is never stored, logged or printed. [`RecordCipher`] does not expose
+//! the key, and wipes it on drop. Shards and disks see only encrypted records.
+//!
+//! The envelope of a record is `nonce | ciphertext | tag`, with a nonce from the system random number generator.
+//! [`RecordCipher::associated_data`] defines the associated data.
+
+use std::fmt;
+
+use aegis::aegis256::Aegis256;
+use api::json::cipher_name;
+use api::{ApiError, Code};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use engine::event::{ReadBatch, Target};
+use http::{HeaderMap, HeaderName};
+use model::config::Cipher;
+use model::encrypted::{self, DecryptError};
+use model::{Batch, Failure, StreamId};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::rand::{SecureRandom, SystemRandom};
+use zeroize::Zeroizing;
+
+/// Checks the length of `s2-encryption-key`. The check applies even if the stream has no cipher.
+///
+/// # Errors
+/// 400 `bad_header`.
+pub(crate) fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
+    match headers.get(&HEADER) {
+        None => Ok(()),
+        Some(key) if (1..=HEADER_BYTES_MAX).contains(&key.as_bytes().trim_ascii().len()) => Ok(()),
+        Some(_) => Err(bad_header("expected 1 to 44 characters")),
+    }
+}
+
+/// Returns true if the request has a key header, valid or not.
+pub(crate) fn has_key(headers: &HeaderMap) -> bool {
+    headers.contains_key(&HEADER)
+}
+
+/// Returns the record cipher for a request. Returns `None`, and ignores the header, if the stream has no cipher.
+///
+/// # Errors
+/// 400 `bad_header` if the key is missing or invalid.
+pub(crate) fn record_cipher(
+    headers: &HeaderMap,
+    cipher: Option<Cipher>,
+    target: &Target,
+    stream: StreamId,
+) -> Result<Option<RecordCipher>, ApiError> {
+    let Some(cipher) = cipher else { return Ok(None) };
+    let Some(header) = headers.get(&HEADER) else {
+        let message = format!("missing encryption key for stream cipher '{}'", cipher_name(cipher));
+        return Err(ApiError::new(Code::BadHeader, message));
+    };
+    RecordCipher::new(cipher, header.as_bytes(), target, stream).map(Some)
+}
+
+/// Encrypts and decrypts the records of one stream with one key.
+pub(crate) struct RecordCipher {
+    key: CipherKey,
+    /// The associated data, except for the metered size of the record.
+    stream: Vec<u8>,
+}
+
+enum CipherKey {
+    Aegis(Zeroizing<[u8; KEY_BYTES]>),
+    Gcm(Box<LessSafeKey>),
+}
+
+impl RecordCipher {
+    /// Creates a cipher from a Base64-encoded key.
+    ///
+    /// # Errors
+    /// 400 `bad_header` if `text` is not the Base64 encoding of 32 bytes. The message does not contain the key.
+    pub(crate) fn new(cipher: Cipher, text: &[u8], target: &Target, stream: StreamId) -> Result<Self, ApiError> {
+        let raw = STANDARD.decode(text.trim_ascii()).map(Zeroizing::new);
+        let raw = raw.map_err(|_| bad_header("invalid Base64 encoding"))?;
+        let raw: &[u8; KEY_BYTES] =
+            raw.as_slice().try_into().map_err(|_| bad_header("expected the Base64 encoding of 32 bytes"))?;
+        let key = match cipher {
+            Cipher::Aegis256 => CipherKey::Aegis(Zeroizing::new(*raw)),
+            Cipher::Aes256Gcm => {
+                let key = UnboundKey::new(&AES_256_GCM, raw).expect("a key of AES-256 has 32 bytes");
+                CipherKey::Gcm(Box::new(LessSafeKey::new(key)))
+            }
+        };
+        Ok(Self { key, stream: identity(cipher, target, stream) })
+    }
+
+    const fn cipher(&self) -> Cipher {
+        match self.key {
+            CipherKey::Aegis(_) => Cipher::Aegis256,
+            CipherKey::Gcm(_) => Cipher::Aes256Gcm,
+        }
+    }
+
+    const fn nonce_bytes(&self) -> usize {
+        match self.key {
+            CipherKey::Aegis(_) => AEGIS_NONCE_BYTES,
+            CipherKey::Gcm(_) => GCM_NONCE_BYTES,
+        }
+    }
+
+    /// Returns the batch with its data records encrypted. Command records stay in plaintext.
+    ///
+    /// # Errors
+    /// 500 `other` if the system random number generator fails. Nothing was appended.
+    pub(crate) fn encrypt_batch(&self, batch: &Batch) -> Result<Batch, ApiError> {
+        // Generate all nonces with one system call.
+        let mut nonces = vec![0; batch.records().len() * self.nonce_bytes()];
+        SystemRandom::new()
+            .fill(&mut nonces)
+            .map_err(|_| ApiError::new(Code::Other, "cannot encrypt: the system random number generator failed"))?;
+        let mut nonces = nonces.chunks_exact(self.nonce_bytes());
+        let envelope_bytes = self.nonce_bytes() + TAG_BYTES;
+        encrypted::encrypt(batch, self.cipher(), envelope_bytes, |metered_bytes, plaintext, out| {
+            let nonce = nonces.next().expect("a nonce for each record");
+            out.extend_from_slice(nonce);
+            let start = out.len();
+            out.extend_from_slice(plaintext);
+            let tag = self.encrypt(nonce, &self.associated_data(metered_bytes), &mut out[start..]);
+            out.extend_from_slice(&tag);
+            Ok(())
+        })
+    }
+
+    /// Returns the batch with its records decrypted.
+    ///
+    /// # Errors
+    /// 400 `decryption_failed` if the key is wrong; 503 if the stored data is corrupt.
+    pub(crate) fn decrypt_batch(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
+        let runs: Result<Vec<Bytes>, ApiError> = batch.runs.iter().map(|run| self.decrypt_run(run)).collect();
+        let ReadBatch { records_count, metered_bytes, last, arrived_s, .. } = *batch;
+        Ok(ReadBatch { runs: runs?, records_count, metered_bytes, last, arrived_s })
+    }
+
+    fn decrypt_run(&self, run: &[u8]) -> Result<Bytes, ApiError> {
+        let decrypted = encrypted::decrypt(run, |metered_bytes, envelope, out| {
+            let (nonce, rest) = envelope.split_at_checked(self.nonce_bytes()).ok_or(())?;
+            let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(())?;
+            out.extend_from_slice(ciphertext);
+            self.decrypt(nonce, &self.associated_data(metered_bytes), out, tag)
+        });
+        match decrypted {
+            Ok(run) => Ok(Bytes::from(run)),
+            Err(DecryptError::Cipher(())) => Err(ApiError::new(Code::DecryptionFailed, "record decryption failed")),
+            Err(DecryptError::Malformed) => {
+                let message = "an encrypted stream contains an unencrypted or corrupt record";
+                tracing::error!("{message}");
+                Err(Failure::Corrupt(message.into()).into())
+            }
+        }
+    }
+
+    /// Returns the associated data of a record, which binds the ciphertext to its stream and its metered size.
+    fn associated_data(&self, metered_bytes: u32) -> Vec<u8> {
+        [&self.stream[..], &metered_bytes.to_le_bytes()].concat()
+    }
+
+    fn encrypt(&self, nonce: &[u8], aad: &[u8], text: &mut [u8]) -> [u8; TAG_BYTES] {
+        match &self.key {
+            CipherKey::Aegis(key) => {
+                Aegis256::<TAG_BYTES>::new(key, nonce.try_into().expect("sized above")).encrypt_in_place(text, aad)
+            }
+            CipherKey::Gcm(key) => {
+                let nonce = Nonce::try_assume_unique_for_key(nonce).expect("sized above");
+                let tag = key.seal_in_place_separate_tag(nonce, Aad::from(aad), text).expect("a record is small");
+                tag.as_ref().try_into().expect("a tag has 16 bytes")
+            }
+        }
+    }
+
+    fn decrypt(&self, nonce: &[u8], aad: &[u8], text: &mut Vec<u8>, tag: &[u8; TAG_BYTES]) -> Result<(), ()> {
+        match &self.key {
+            CipherKey::Aegis(key) => {
+                let nonce = nonce.try_into().expect("sized above");
+                Aegis256::<TAG_BYTES>::new(key, nonce).decrypt_in_place(text, tag, aad).map_err(|_| ())
+            }
+            CipherKey::Gcm(key) => {
+                let nonce = Nonce::try_assume_unique_for_key(nonce).expect("sized above");
+                text.extend_from_slice(tag);
+                key.open_in_place(nonce, Aad::from(aad), text).map_err(|_| ())?;
+                text.truncate(text.len() - TAG_BYTES);
+                Ok(())
+            }
+        }
+    }
+}
+
+impl fmt::Debug for RecordCipher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RecordCipher({}, key redacted)", cipher_name(self.cipher()))
+    }
+}
+
+/// Returns the permanently unique identity of a stream: its names and the IDs of this incarnation
+/// (docs/reference/formats.md).
+fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
+    let mut identity = b"millrace record 1\0".to_vec();
+    for part in [cipher_name(cipher), target.basin.as_str(), target.stream.as_str()] {
+        identity.extend_from_slice(&u32::try_from(part.len()).expect("names are short").to_le_bytes());
+        identity.extend_from_slice(part.as_bytes());
+    }
+    identity.extend_from_slice(&target.basin_id.0.to_le_bytes());
+    identity.extend_from_slice(&stream.0.to_le_bytes());
+    identity
+}
+
+fn bad_header(reason: &str) -> ApiError {
+    ApiError::new(Code::BadHeader, format!("Invalid header `{HEADER}`: {reason}"))
+}
+
+/// The request header that carries the encryption key.
+pub(crate) static HEADER: HeaderName = HeaderName::from_static("s2-encryption-key");
+/// Length of the Base64 encoding of 32 bytes.
+pub(crate) const HEADER_BYTES_MAX: usize = 44;
+const KEY_BYTES: usize = 32;
+const TAG_BYTES: usize = 16;
+const AEGIS_NONCE_BYTES: usize = 32;
+const GCM_NONCE_BYTES: usize = 12;
+
+#[cfg(test)]
+#[path = "encryption_tests.rs"]
+mod tests;

@@ -1,0 +1,223 @@
+//! Stream leases: one holder at a time, each with its own fencing token (docs/guides/leases.md).
+//!
+//! Leases are an extension to the S2 API. Acquiring, renewing and releasing a lease require the `fence` operation of an
+//! access token.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::{ApiError, Code};
+use engine::event::{BasinInfo, LeaseInfo, LeaseRequest, Op, Reply, Target};
+use model::lease::{LeaseDuration, LeaseHolder};
+use model::{Failure, FencingToken, ShardId, StreamName, Unavailable};
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::time::Instant;
+
+use super::Caller;
+use crate::shard_client::router::check_not_deleting;
+use crate::shard_client::unexpected_reply;
+use crate::shutdown_phase::ShutdownPhase;
+
+/// Maximum requests per worker that wait for a lease. Further requests get a 429.
+const WAITS_MAX: usize = 1024;
+/// Interval at which a waiting request retries, because the holder may release the lease early.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for a lease, in milliseconds.
+const WAIT_MS_MAX: u64 = 60_000;
+/// Random bytes in a lease token. The hex encoding fits the 36-byte limit of a fencing token.
+const TOKEN_BYTES: usize = 16;
+
+/// Counts the requests of a worker that wait for a lease.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseWaiters(Rc<Cell<usize>>);
+
+/// Counts one waiting request until dropped.
+struct LeaseWaitGuard(Rc<Cell<usize>>);
+
+impl LeaseWaiters {
+    fn enter(&self) -> Result<LeaseWaitGuard, ApiError> {
+        if self.0.get() >= WAITS_MAX {
+            return Err(Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into());
+        }
+        self.0.set(self.0.get() + 1);
+        Ok(LeaseWaitGuard(Rc::clone(&self.0)))
+    }
+}
+
+impl Drop for LeaseWaitGuard {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - 1);
+    }
+}
+
+/// The result of a lease request.
+#[derive(Debug)]
+pub(crate) enum LeaseOutcome {
+    /// The lease was granted. Only the new holder receives the token.
+    Acquired(LeaseInfo, FencingToken),
+    /// The lease was renewed.
+    Renewed(LeaseInfo),
+    /// The lease was released.
+    Released,
+    /// The active lease, if any.
+    Inspected(Option<LeaseInfo>),
+    /// Another client holds the lease.
+    Held(LeaseInfo),
+    /// The token does not belong to an active lease.
+    Lost,
+}
+
+/// A validated, protocol-independent lease request.
+#[derive(Debug)]
+pub(crate) enum LeaseCommand {
+    /// Acquire the lease, waiting at most this long.
+    Acquire(LeaseHolder, LeaseDuration, Duration),
+    /// Renew the lease, optionally with a new duration.
+    Renew(FencingToken, Option<LeaseDuration>),
+    /// Release the lease.
+    Release(FencingToken),
+    /// Return the active lease.
+    Inspect,
+}
+
+impl LeaseCommand {
+    /// Validates an acquire request.
+    ///
+    /// # Errors
+    /// This and the following constructors return 422 `invalid`.
+    pub(crate) fn acquire(holder: &str, duration_ms: u64, wait_ms: u64) -> Result<Self, ApiError> {
+        let holder = LeaseHolder::try_from(holder).map_err(invalid)?;
+        let duration = LeaseDuration::try_from(duration_ms).map_err(invalid)?;
+        if wait_ms > WAIT_MS_MAX {
+            return Err(invalid(format!("wait_ms must be at most {WAIT_MS_MAX}")));
+        }
+        Ok(Self::Acquire(holder, duration, Duration::from_millis(wait_ms)))
+    }
+
+    /// Validates a renew request.
+    pub(crate) fn renew(token: &str, duration_ms: Option<u64>) -> Result<Self, ApiError> {
+        let duration = duration_ms.map(LeaseDuration::try_from).transpose().map_err(invalid)?;
+        Ok(Self::Renew(parse_token(token)?, duration))
+    }
+
+    /// Validates a release request.
+    pub(crate) fn release(token: &str) -> Result<Self, ApiError> {
+        parse_token(token).map(Self::Release)
+    }
+}
+
+/// Returns the error message for a lease that another client holds.
+pub(crate) fn held_message(stream: &StreamName, lease: &LeaseInfo) -> String {
+    let LeaseInfo { holder, expires_in_ms, .. } = lease;
+    format!("the lease of stream `{stream}` is held by `{}` for another {expires_in_ms} ms", holder.as_str())
+}
+
+/// Returns the error message for a token that belongs to no active lease.
+pub(crate) fn lost_message(stream: &StreamName) -> String {
+    format!("the token does not belong to an active lease of stream `{stream}`; acquire the lease again")
+}
+
+/// Executes a lease request.
+///
+/// # Errors
+/// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append.
+pub(crate) async fn execute_lease_command(
+    caller: Caller<'_>,
+    basin: &BasinInfo,
+    stream: StreamName,
+    command: LeaseCommand,
+) -> Result<LeaseOutcome, ApiError> {
+    check_not_deleting(basin)?;
+    let (shard, target) = caller.services.router.target(basin, stream);
+    let (reply, token) = match command {
+        LeaseCommand::Acquire(holder, duration, wait) => {
+            let token = new_token()?;
+            let request = LeaseRequest::Acquire { holder, duration, token: token.clone() };
+            (acquire(caller, shard, &target, request, wait).await?, Some(token))
+        }
+        LeaseCommand::Renew(token, duration) => {
+            (send_lease_request(caller, shard, &target, LeaseRequest::Renew { token, duration }).await?, None)
+        }
+        LeaseCommand::Release(token) => {
+            (send_lease_request(caller, shard, &target, LeaseRequest::Release { token }).await?, None)
+        }
+        LeaseCommand::Inspect => {
+            let reply = send_lease_request(caller, shard, &target, LeaseRequest::Inspect).await?;
+            let Reply::Lease(lease) = reply else { unexpected_reply("a lease inspection", &reply) };
+            return Ok(LeaseOutcome::Inspected(lease));
+        }
+    };
+    Ok(match (reply, token) {
+        (Reply::Lease(Some(lease)), Some(token)) => LeaseOutcome::Acquired(lease, token),
+        (Reply::Lease(Some(lease)), None) => LeaseOutcome::Renewed(lease),
+        (Reply::LeaseHeld(lease), _) => LeaseOutcome::Held(lease),
+        (Reply::LeaseLost, _) => LeaseOutcome::Lost,
+        (Reply::Done, _) => LeaseOutcome::Released,
+        (reply, _) => unexpected_reply("a lease request", &reply),
+    })
+}
+
+async fn send_lease_request(
+    caller: Caller<'_>,
+    shard: ShardId,
+    target: &Target,
+    request: LeaseRequest,
+) -> Result<Reply, Failure> {
+    caller.shard_client().request(shard, Op::Lease { target: target.clone(), request }).await
+}
+
+/// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
+async fn acquire(
+    caller: Caller<'_>,
+    shard: ShardId,
+    target: &Target,
+    request: LeaseRequest,
+    wait: Duration,
+) -> Result<Reply, ApiError> {
+    let until = Instant::now() + wait;
+    let mut waiting = None;
+    loop {
+        let reply = send_lease_request(caller, shard, target, request.clone()).await?;
+        let Reply::LeaseHeld(lease) = &reply else { return Ok(reply) };
+        let remaining = until.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Ok(reply);
+        }
+        if caller.services.shutdown.phase() > ShutdownPhase::Serving {
+            return Err(Failure::from(Unavailable::Draining).into());
+        }
+        if waiting.is_none() {
+            waiting = Some(caller.services.lease_waits.enter()?);
+        }
+        let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(POLL_INTERVAL).min(remaining);
+        // Wake up immediately if the server starts draining.
+        let _ = caller.services.shutdown.run_until(ShutdownPhase::Draining, tokio::time::sleep(pause)).await;
+    }
+}
+
+/// Generates a unique, unguessable token.
+fn new_token() -> Result<FencingToken, ApiError> {
+    let mut raw = [0; TOKEN_BYTES];
+    SystemRandom::new().fill(&mut raw).map_err(|_| {
+        ApiError::new(Code::Other, "cannot generate a lease token: the system random number generator failed")
+    })?;
+    let text: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(FencingToken::try_from(&*text).expect("32 characters"))
+}
+
+/// Parses a lease token. Rejects the empty token, which means that a stream is not fenced.
+fn parse_token(text: &str) -> Result<FencingToken, ApiError> {
+    match FencingToken::try_from(text) {
+        Ok(token) if !text.is_empty() => Ok(token),
+        Ok(_) => Err(invalid("token must not be empty")),
+        Err(error) => Err(invalid(error)),
+    }
+}
+
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::Invalid, reason.to_string())
+}
+
+/// Retry delay that is sent to a client when too many requests are waiting.
+const RETRY_AFTER_MS: u32 = 500;

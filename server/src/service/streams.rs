@@ -1,0 +1,171 @@
+//! Stream operations: list, create, ensure, reconfigure, delete and check tail.
+
+use std::sync::Arc;
+
+use api::query::ListQuery;
+use api::{ApiError, Code, json};
+use engine::event::{BasinInfo, Op, Provision, Reply, StreamInfo};
+use model::config::StreamReconfiguration;
+use model::token::{AccessTarget, Operation};
+use model::{Failure, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
+
+use super::{Caller, request_key};
+use crate::auth::Access;
+use crate::auth::list_filter::{VisibleListing, narrow};
+use crate::shard_client::router::{Router, check_not_deleting, stream_spec};
+use crate::shard_client::{AuthorizedClient, unexpected_reply};
+
+impl Caller<'_> {
+    /// Returns a page of the streams in scope, without the token's prefix, and true if there are more.
+    ///
+    /// # Errors
+    /// This and the following methods return the errors that the S2 API defines.
+    pub(crate) async fn list_streams(
+        &self,
+        basin: &BasinInfo,
+        page: ListQuery,
+    ) -> Result<(Vec<json::StreamInfo>, bool), ApiError> {
+        let (ListQuery { prefix, start_after, limit }, exact_name) = match self.scoped_query(page)? {
+            VisibleListing::Nothing => return Ok((Vec::new(), false)),
+            VisibleListing::Page(page) => (page, None),
+            VisibleListing::Exact(name) => {
+                let page = ListQuery { prefix: name.clone(), start_after: NamePrefix::empty(), limit: 1 };
+                (page, Some(name))
+            }
+        };
+        self.services.catch_up(self.services.router.data_groups()).await?;
+        let (mut streams, mut next) = (Vec::new(), Some(start_after));
+        // Claims without a stream can leave a page short, so continue until it is full.
+        while let Some(after) = next.take_if(|_| streams.len() < limit) {
+            let page = self.services.list_stream_page(self.shard_client(), basin, (&prefix, &after, limit)).await?;
+            streams.extend(page.streams);
+            next = page.next;
+        }
+        let mut has_more = next.is_some() || streams.len() > limit;
+        streams.truncate(limit);
+        if let Some(exact_name) = exact_name {
+            // The exact name sorts first among the names with that prefix.
+            streams.retain(|stream| stream.name.as_str() == exact_name.as_str());
+            has_more = false;
+        }
+        Ok((streams.into_iter().filter_map(|stream| self.listed_stream(stream)).collect(), has_more))
+    }
+
+    /// Creates the stream named in a request body. Idempotent for the same `token` and configuration.
+    pub(crate) async fn create_stream(
+        &self,
+        basin: &BasinInfo,
+        (name, config): (StreamName, StreamConfig),
+        token: Option<&[u8]>,
+    ) -> Result<(json::StreamInfo, Provision), ApiError> {
+        let on = AccessTarget { basin: Some(&basin.name), stream: Some(&name), token: None };
+        self.access.permit(Operation::CreateStream, on)?;
+        check_not_deleting(basin)?;
+        let request_key = token.map(|token| request_key(token, &json::stream_config(&config)));
+        let spec = stream_spec(basin, &config);
+        let (shard, target) = self.services.router.target(basin, name);
+        self.expect_stream(self.shard_client().request(shard, Op::CreateStream { target, spec, request_key }).await?)
+    }
+
+    /// Creates a stream, or replaces its configuration.
+    pub(crate) async fn ensure_stream(
+        &self,
+        basin: &BasinInfo,
+        (name, config): (StreamName, StreamConfig),
+    ) -> Result<(json::StreamInfo, Provision), ApiError> {
+        check_not_deleting(basin)?;
+        let (stream, provision) =
+            ensure_stream(self.shard_client(), &self.services.router, basin, name, &config).await?;
+        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
+    }
+
+    /// Returns a stream's configuration.
+    pub(crate) async fn stream_config(
+        &self,
+        basin: &BasinInfo,
+        name: StreamName,
+    ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
+        let (shard, target) = self.services.router.target(basin, name);
+        expect_config(self.shard_client().request(shard, Op::GetStreamConfig { target }).await?)
+    }
+
+    /// Changes a stream's configuration. Reset fields get the basin's current defaults.
+    pub(crate) async fn reconfigure_stream(
+        &self,
+        basin: &BasinInfo,
+        name: StreamName,
+        change: StreamReconfiguration,
+    ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
+        let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
+        let (shard, target) = self.services.router.target(basin, name);
+        expect_config(self.shard_client().request(shard, Op::ReconfigureStream { target, change, defaults }).await?)
+    }
+
+    /// Starts deleting a stream.
+    pub(crate) async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
+        let (shard, target) = self.services.router.target(basin, name);
+        self.shard_client().request(shard, Op::DeleteStream { target }).await?;
+        Ok(())
+    }
+
+    /// Returns a stream's tail.
+    pub(crate) async fn check_tail(&self, basin: &BasinInfo, name: StreamName) -> Result<Position, ApiError> {
+        check_not_deleting(basin)?;
+        let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &StreamConfig::default()));
+        let (shard, target) = self.services.router.target(basin, name);
+        let reply = self.shard_client().request(shard, Op::CheckTail { target, create }).await?;
+        let Reply::Tail(tail) = reply else { unexpected_reply("a check-tail", &reply) };
+        Ok(tail)
+    }
+
+    /// Adds the token's prefix to a list query and restricts it to the token's scope.
+    fn scoped_query(&self, page: ListQuery) -> Result<VisibleListing, ApiError> {
+        let Access::Token(token) = &self.access else { return Ok(VisibleListing::Page(page)) };
+        let to_prefix = |name: &str| NamePrefix::of_stream(name);
+        let with_token_prefix = |name: &NamePrefix| {
+            to_prefix(&format!("{}{name}", token.stream_prefix())).map_err(|e| ApiError::new(Code::BadQuery, e.0))
+        };
+        // A stream whose name equals the prefix has no name for this client, so the page starts after it.
+        let page = ListQuery {
+            prefix: with_token_prefix(&page.prefix)?,
+            start_after: with_token_prefix(&page.start_after)?,
+            ..page
+        };
+        Ok(narrow(token.scope.streams.as_ref(), page, |name| {
+            to_prefix(name).expect("a scope contains valid stream names")
+        }))
+    }
+
+    fn listed_stream(&self, stream: StreamInfo) -> Option<json::StreamInfo> {
+        let StreamInfo { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = stream;
+        Some(json::StreamInfo { name: self.access.strip_stream_prefix(name)?, created_at_ms, deleted_at_ms, cipher })
+    }
+
+    fn expect_stream(&self, reply: Reply) -> Result<(json::StreamInfo, Provision), ApiError> {
+        let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
+        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
+    }
+}
+
+fn expect_config(reply: Reply) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
+    let Reply::StreamConfig(config) = reply else { unexpected_reply("a stream config request", &reply) };
+    Ok(config)
+}
+
+/// Creates a stream, or replaces the configuration of an existing one. The basin must not be being deleted.
+///
+/// # Errors
+/// Returns the shard's failure.
+pub(crate) async fn ensure_stream(
+    client: AuthorizedClient<'_>,
+    router: &Router,
+    basin: &BasinInfo,
+    name: StreamName,
+    config: &StreamConfig,
+) -> Result<(StreamInfo, Provision), Failure> {
+    let (shard, target) = router.target(basin, name);
+    let spec = stream_spec(basin, config);
+    let reply = client.request(shard, Op::EnsureStream { target, spec }).await?;
+    let Reply::Stream(stream, provision) = reply else { unexpected_reply("a stream request", &reply) };
+    Ok((stream, provision))
+}

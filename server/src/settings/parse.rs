@@ -1,0 +1,108 @@
+//! Parsing of setting values from flags and environment variables. Every error states which values are allowed.
+
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use clap::ValueEnum;
+
+use crate::auth::root_setting::{RootToken, RootTokenFile};
+use crate::http::origin::AllowedOrigins;
+use crate::peers::compression::PeerCompression;
+use crate::rate_limit::setting::NameLimits;
+use crate::settings::listen_address::{ListenAddress, PeerListen};
+use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
+use crate::size::ByteSize;
+use crate::telemetry::log::LogFormat;
+
+/// A setting value that can be parsed from a flag or an environment variable.
+pub(super) trait ParseSetting: Sized {
+    /// True if the value must never appear in a message.
+    const IS_SECRET: bool = false;
+
+    /// Parses the value.
+    ///
+    /// # Errors
+    ///
+    /// A description of the allowed values, which the caller appends to the setting's name and value.
+    fn read(raw: &OsStr) -> Result<Self, String>;
+
+    /// Returns the possible values of an enumeration, for the help text.
+    fn choices() -> Vec<String> {
+        Vec::new()
+    }
+}
+
+impl ParseSetting for PathBuf {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        Ok(raw.into())
+    }
+}
+
+impl ParseSetting for String {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        Ok(as_utf8(raw)?.to_owned())
+    }
+}
+
+impl ParseSetting for bool {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        let text = as_utf8(raw)?.trim().to_ascii_lowercase();
+        match text.as_str() {
+            "true" | "yes" | "on" | "1" => Ok(true),
+            "false" | "no" | "off" | "0" => Ok(false),
+            _ => Err("it must be true, yes, on or 1, or else false, no, off or 0".to_owned()),
+        }
+    }
+}
+
+macro_rules! whole_numbers {
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            let text = as_utf8(raw)?.trim();
+            text.parse().map_err(|_| format!("it must be a whole number from 0 to {}", Self::MAX))
+        }
+    })+ };
+}
+whole_numbers!(u8 u16 u64 usize);
+
+macro_rules! choices {
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            let text = as_utf8(raw)?.trim();
+            ValueEnum::from_str(text, true).map_err(|_| format!("it must be one of {}", Self::choices().join(", ")))
+        }
+
+        fn choices() -> Vec<String> {
+            let names = Self::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+            names.map(|value| value.get_name().to_owned()).collect()
+        }
+    })+ };
+}
+choices!(DriverChoice StorageClass TierCompression AuthChoice LogFormat PeerCompression);
+
+macro_rules! parse_with_from_str {
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            parse(as_utf8(raw)?)
+        }
+    })+ };
+}
+parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits AllowedOrigins RootTokenFile);
+
+impl ParseSetting for RootToken {
+    const IS_SECRET: bool = true;
+
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        parse(as_utf8(raw)?)
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+fn as_utf8(raw: &OsStr) -> Result<&str, String> {
+    raw.to_str().ok_or_else(|| "it must be text in UTF-8".to_owned())
+}

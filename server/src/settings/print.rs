@@ -1,0 +1,115 @@
+//! The output of `--print-config`: every setting with its source, in a form that is itself a valid settings file.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
+use crate::auth::root_setting::{RootToken, RootTokenFile};
+use crate::http::origin::AllowedOrigins;
+use crate::peers::compression::PeerCompression;
+use crate::rate_limit::setting::NameLimits;
+use crate::settings::listen_address::{ListenAddress, PeerListen};
+use crate::size::ByteSize;
+use crate::telemetry::log::LogFormat;
+
+/// A setting with its value and source. Displays as one line of `--print-config`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResolvedSetting {
+    pub(super) name: &'static str,
+    pub(super) value: String,
+    pub(super) source: Source,
+    /// The effective value, for a setting that the server may choose itself.
+    pub(super) effective: Option<String>,
+}
+
+/// The source of a setting's value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Flag(&'static str),
+    Environment(&'static str),
+    File,
+    Default,
+}
+
+impl Source {
+    /// Returns true unless the value comes from a flag or an environment variable.
+    pub(super) const fn is_file_or_default(self) -> bool {
+        match self {
+            Self::File | Self::Default => true,
+            Self::Flag(_) | Self::Environment(_) => false,
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag(flag) => write!(f, "flag {flag}"),
+            Self::Environment(variable) => write!(f, "environment {variable}"),
+            Self::File => f.write_str("file"),
+            Self::Default => f.write_str("default"),
+        }
+    }
+}
+
+impl fmt::Display for ResolvedSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, value, source, effective } = self;
+        let comment = if value == UNSET { "# " } else { "" };
+        write!(f, "{comment}{name} = {value:<24} # {source}")?;
+        match effective {
+            Some(value) => write!(f, "; effective: {value}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Formats a value in TOML syntax, so that the output of `--print-config` is a valid settings file.
+pub(super) trait ToToml {
+    fn to_toml(&self) -> String;
+}
+
+macro_rules! to_toml_bare {
+    ($($type:ty)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { self.to_string() } })+ };
+}
+macro_rules! to_toml_quoted {
+    ($($type:ty => $text:expr;)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { let text: fn(&$type) -> String = $text; format!("{:?}", text(self)) } })+ };
+}
+
+to_toml_bare!(u8 u16 u64 usize bool);
+to_toml_quoted! {
+    String => |s| s.clone();
+    ListenAddress => |a| a.to_string();
+    ByteSize => |b| b.to_string();
+    PathBuf => |p| p.display().to_string();
+    NameLimits => |l| l.to_string();
+    AllowedOrigins => |o| o.to_string();
+    DriverChoice => |d| format!("{d:?}").to_lowercase();
+    StorageClass => |class| format!("{class:?}").to_lowercase();
+    TierCompression => |c| format!("{c:?}").to_lowercase();
+    LogFormat => |f| format!("{f:?}").to_lowercase();
+    AuthChoice => |a| format!("{a:?}").to_lowercase();
+    PeerCompression => |c| format!("{c:?}").to_lowercase();
+}
+
+/// Redacts the token, because the output may end up anywhere. This line therefore cannot be read back.
+impl ToToml for RootToken {
+    fn to_toml(&self) -> String {
+        if self.is_some() { "\"***\"".to_owned() } else { UNSET.to_owned() }
+    }
+}
+
+impl ToToml for PeerListen {
+    fn to_toml(&self) -> String {
+        self.0.as_ref().map_or_else(|| UNSET.to_owned(), |address| format!("{:?}", address.to_string()))
+    }
+}
+
+impl ToToml for RootTokenFile {
+    fn to_toml(&self) -> String {
+        self.get().map_or_else(|| UNSET.to_owned(), |file| format!("{:?}", file.display().to_string()))
+    }
+}
+
+/// Displayed for an unset value, which differs from an empty one. Its line is commented out.
+pub(super) const UNSET: &str = "(none)";

@@ -1,0 +1,210 @@
+//! Tests of parsing, validation and precedence of settings: flag, then environment, then file, then default.
+
+use clap::{Command, FromArgMatches};
+
+use super::*;
+
+fn load(args: &[&str]) -> Result<LoadedSettings, String> {
+    let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
+    let matches = command.try_get_matches_from(args).map_err(|e| e.to_string())?;
+    ServeArgs::from_arg_matches(&matches).map_err(|e| e.to_string())?.load().and_then(crate::cli::sizing::apply)
+}
+
+fn file(text: &str) -> (tempfile::TempDir, String) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("millrace.toml");
+    std::fs::write(&path, text).expect("the file is written");
+    let path = path.display().to_string();
+    (dir, path)
+}
+
+fn source_of(loaded: &LoadedSettings, name: &str) -> Source {
+    loaded.resolved.iter().find(|s| s.name == name).expect("a setting of this name").source
+}
+
+#[test]
+fn flag_overrides_file_and_file_overrides_default() {
+    let (_dir, path) = file("listen = \"127.0.0.1:9000\"\nfronts = 3\nsegment-bytes = \"64MiB\"\n");
+    let loaded = load(&["--config", &path, "--fronts", "7"]).expect("valid settings");
+    assert_eq!(loaded.settings.fronts, 7);
+    assert_eq!(loaded.settings.listen.port(), 9000);
+    assert_eq!(loaded.settings.segment_bytes, ByteSize(64 << 20));
+    assert_eq!(source_of(&loaded, "fronts"), Source::Flag("--fronts"));
+    assert_eq!(source_of(&loaded, "listen"), Source::File);
+    assert_eq!(source_of(&loaded, "data"), Source::Default);
+}
+
+#[test]
+fn unknown_key_error_lists_the_known_keys() {
+    let (_dir, path) = file("lisen = \"127.0.0.1:9000\"\n");
+    let error = load(&["--config", &path]).expect_err("an unknown key");
+    assert!(error.contains("lisen") && error.contains("`listen`") && error.contains("`log-bytes-max`"), "{error}");
+}
+
+#[test]
+fn parse_error_gives_the_line_number_without_leaking_secrets() {
+    for (mistake, expected) in [
+        ("root_token = \"s3cret-s3cret-s3cret\"", "`root_token`"),
+        ("root-token = s3cret-s3cret-s3cret", "in quotes"),
+        ("root-token = \"s3cret-s3cret-s3cret", "in quotes"),
+        ("root-token = 33333333333333333", "in quotes"),
+        ("root-token = \"s3cret-s3cret-s3cret\"\nroot-token = \"s3cret-s3cret-s3cret\"", "once"),
+        ("fronts = \"many\"", "\"many\""),
+    ] {
+        let (_dir, path) = file(&format!("shards = 1\n{mistake}\n"));
+        let error = load(&["--config", &path]).expect_err(mistake);
+        assert!(error.contains("line 2") || error.contains("line 3"), "{error}");
+        assert!(error.contains(expected) && !error.contains("s3cret") && !error.contains("33333"), "{error}");
+    }
+}
+
+#[test]
+fn switches_may_be_given_bare_or_with_a_value() {
+    assert!(load(&["--insecure"]).expect("valid").settings.insecure);
+    assert!(!load(&["--insecure=false"]).expect("valid").settings.insecure);
+    assert!(!load(&[]).expect("valid").settings.insecure);
+}
+
+#[test]
+fn plain_http_beyond_loopback_requires_insecure() {
+    assert!(load(&["--listen", "[::1]:1"]).expect("valid").settings.check().is_ok());
+    let open = load(&["--listen", "0.0.0.0:8080"]).expect("valid").settings;
+    assert!(open.check().expect_err("open to all").contains("--insecure"));
+    assert!(load(&["--listen", "0.0.0.0:8080", "--insecure"]).expect("valid").settings.check().is_ok());
+}
+
+#[test]
+fn a_root_token_makes_tokens_required_and_is_never_shown() {
+    let secret = "a-root-token-of-the-tests";
+    let loaded = load(&["--root-token", secret]).expect("valid");
+    assert_eq!(loaded.settings.root_token.get(), Some(secret));
+    assert!(loaded.settings.requires_tokens() && !load(&[]).expect("valid").settings.requires_tokens());
+    let printed: String = loaded.resolved.iter().map(|s| format!("{s}\n")).collect();
+    assert!(printed.contains("root-token = \"***\""), "{printed}");
+    assert!(!printed.contains(secret) && !format!("{loaded:?}").contains(secret));
+    let (_dir, path) = file(&format!("{secret}\n"));
+    assert_eq!(load(&["--root-token-file", &path]).expect("valid").settings.root_token.get(), Some(secret));
+    for bad in ["short", "has a blank in its middle", "***"] {
+        let error = load(&["--root-token", bad]).expect_err("not a root token");
+        assert!(error.contains("16 to 512") && !error.contains(bad), "{error}");
+        let (_dir, path) = file(bad);
+        let error = load(&["--root-token-file", &path]).expect_err("not a root token");
+        assert!(error.contains("16 to 512") && !error.contains(bad), "{error}");
+    }
+    let (_dir, empty) = file(" \n");
+    let (_other, settings) = file("root-token = \"\"\n");
+    for given in
+        [["--root-token", ""], ["--root-token-file", ""], ["--root-token-file", &empty], ["--config", &settings]]
+    {
+        assert!(load(&given).expect_err("it is given").contains("given but empty"), "{given:?}");
+    }
+    assert!(load(&["--root-token-file", "/nowhere/at-all"]).expect_err("no file").contains("/nowhere/at-all"));
+    assert!(load(&["--root-token", secret, "--root-token-file", &path]).expect_err("both").contains("one of them"));
+}
+
+#[test]
+fn token_requirement_follows_the_address_and_auth_mode() {
+    for (args, expected) in [
+        (&["--auth", "required"][..], true),
+        (&["--listen", "0.0.0.0:80"], true),
+        (&["--listen", "0.0.0.0:80", "--insecure"], false),
+        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], true),
+        (&["--auth", "off"], false),
+    ] {
+        assert_eq!(load(args).expect("valid").settings.requires_tokens(), expected, "{args:?}");
+    }
+    for (args, expected) in [
+        (&["--auth", "required"][..], true),
+        (&["--listen", "0.0.0.0:80", "--insecure"], true),
+        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], false),
+        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required", "--open-metrics"], true),
+    ] {
+        assert_eq!(load(args).expect("valid").settings.serves_metrics_without_auth(), expected, "{args:?}");
+    }
+    let both = load(&["--auth", "off", "--root-token", "a-root-token-of-the-tests"]).expect("valid").settings;
+    assert!(both.check().expect_err("contradiction").contains("auth"));
+}
+
+#[test]
+fn printed_config_is_a_valid_settings_file() {
+    let printed: String =
+        load(&["--driver", "threads"]).expect("valid").resolved.iter().map(|s| format!("{s}\n")).collect();
+    let (_dir, path) = file(&printed);
+    let again = load(&["--config", &path]).expect("valid settings");
+    assert_eq!(again.settings.driver, DriverChoice::Threads);
+}
+
+#[test]
+fn parse_error_names_the_setting_its_source_and_the_allowed_values() {
+    for (args, expected) in [
+        (["--fronts", "many"], ["fronts is `many` (flag --fronts)", "whole number from 0 to 65535"]),
+        (["--driver", "fast"], ["driver is `fast` (flag --driver)", "auto, inline, glommio, threads"]),
+        (["--cache-bytes-max", "lots"], ["cache-bytes-max is `lots`", "GiB"]),
+        (["--listen", "nowhere"], ["listen is `nowhere`", "PORT"]),
+    ] {
+        let error = load(&args).expect_err("no such value");
+        assert!(expected.iter().all(|part| error.contains(part)), "{error}");
+    }
+    assert!(load(&["--data", ""]).expect("rejected only by the check").settings.check().is_err());
+}
+
+#[test]
+fn booleans_and_choices_are_case_insensitive() {
+    for (text, expected) in [("YES", true), ("On", true), ("1", true), ("true", true), ("no", false), ("OFF", false)] {
+        assert_eq!(load(&[&format!("--insecure={text}")]).expect("valid").settings.insecure, expected, "{text}");
+    }
+    assert!(load(&["--insecure=maybe"]).expect_err("neither").contains("yes"));
+    assert_eq!(load(&["--auth", "Required"]).expect("valid").settings.auth, AuthChoice::Required);
+}
+
+#[test]
+fn printed_config_shows_effective_values() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    std::fs::write(dir.path().join("millrace.toml"), "format = 1\nshards_count = 7\n").expect("the file is written");
+    let data = dir.path().display().to_string();
+    let loaded = load(&["--data", &data, "--auth", "required"]).expect("valid");
+    let line = |name: &str| loaded.resolved.iter().find(|s| s.name == name).expect("a setting").to_string();
+    assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
+    assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
+    assert!(line("fronts").contains("effective: "));
+}
+
+#[test]
+fn reload_reports_the_changed_keys() {
+    let (_dir, path) = file("log = \"info\"\nfronts = 1\n");
+    let before = load(&["--config", &path]).expect("valid").file.expect("there is one");
+    std::fs::write(&path, "log = \"debug\"\nfronts = 2\n").expect("the file is written");
+    let again = before.reload().expect("valid");
+    assert_eq!((again.log_filter.as_deref(), again.changed), (Some("debug"), vec!["fronts"]));
+    let overridden = load(&["--config", &path, "--log", "warn"]).expect("valid").file.expect("there is one");
+    assert_eq!(overridden.reload().expect("valid").log_filter, None, "the flag wins");
+}
+
+#[test]
+fn secret_file_readable_by_others_produces_a_warning() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let (_dir, path) = file("a-root-token-of-the-tests\n");
+    for (mode, count) in [(0o600, 0), (0o640, 1), (0o604, 1)] {
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("the test owns the file");
+        let loaded = load(&["--root-token-file", &path]).expect("valid");
+        let warned = loaded.warnings.iter().filter(|warning| warning.contains(&path)).count();
+        assert_eq!(warned, count, "{mode:o}: {:?}", loaded.warnings);
+    }
+}
+
+#[test]
+fn validation_error_names_the_source() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let data = dir.path().join("new").display().to_string();
+    let (_dir, path) = file("location = \"rack 7\"\n");
+    for (args, expected) in [
+        (["--fronts", "257"], ["fronts is 257", "at most 256", "flag --fronts"]),
+        (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
+        (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
+        (["--config", &path], ["location is `rack 7`", "letters", "file"]),
+    ] {
+        let loaded = load(&[&args[..], &["--data", &data]].concat()).expect("parses");
+        let message = loaded.with_source(loaded.settings.check().expect_err("invalid value"));
+        assert!(expected.iter().all(|part| message.contains(part)), "{message}");
+    }
+}

@@ -1,0 +1,545 @@
+//! The asynchronous client for the shards: a worker sends an [`Op`] and awaits the [`Reply`]. In a cluster, the client
+//! forwards a request to the node that leads its group.
+//!
+//! Every request is made on behalf of an API client ([`ShardClient::authorized`]), and none is sent once that client's
+//! token has ended. Permissions are thus checked when an operation starts, not only when the request head is read.
+//!
+//! There is one client per worker. It is `!Send` and takes no locks. Pending requests live in a generational slab, so a
+//! reply to a cancelled request is dropped even if its slot has been reused. The queues to the shards bound the size of
+//! the slab.
+
+pub(crate) mod class;
+pub(crate) mod leader_wait;
+pub(crate) mod router;
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use engine::driver::WorkerPort;
+use engine::event::{GroupEnvelope, Op, Reply, SessionId};
+use model::{Failure, GroupId, ShardId, Unavailable};
+use replication::ReplicaId;
+
+use self::class::{LocationCache, StreamLocation};
+use self::leader_wait::LeaderWait;
+use crate::auth::Access;
+use crate::peers::PeerConnectionPool;
+use crate::peers::forward::{ForwardOutcome, ForwardResult};
+use crate::shard_client::router::Router;
+
+/// A worker's client for its shards. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct ShardClient(Rc<ShardClientState>);
+
+struct ShardClientState {
+    worker: u16,
+    port: RefCell<WorkerPort>,
+    slots: RefCell<ReplySlots>,
+    /// The waker of the pump task while it sleeps.
+    pump: RefCell<Option<Waker>>,
+    /// Tasks that found a shard queue full.
+    queue_waiters: RefCell<Vec<Waker>>,
+    next_session_number: Cell<u64>,
+    /// Connections to the other nodes, in a cluster.
+    peer_connections: Option<Rc<PeerConnectionPool>>,
+    /// The storage classes that have shards.
+    classes: Box<[(GroupId, ShardId)]>,
+    hints: LocationCache,
+}
+
+/// A request in flight. Dropping it discards the reply, and cancels a follow.
+pub(crate) struct PendingReply {
+    client: ShardClient,
+    token: u64,
+    destination: RequestDestination,
+    is_complete: bool,
+}
+
+/// The destination of a request, which determines what must be notified on cancellation.
+#[derive(Clone, Copy)]
+enum RequestDestination {
+    /// A local shard, which replies regardless and needs no notification.
+    Shard,
+    /// A local shard that holds a follow.
+    Follow(ShardId),
+    Node,
+}
+
+/// A shard client that acts with the permissions of one API client.
+#[derive(Clone, Copy)]
+pub(crate) struct AuthorizedClient<'a> {
+    client: &'a ShardClient,
+    access: &'a Access,
+}
+
+/// The reason that a request was not sent. The request had no effect.
+pub(crate) enum SubmitError {
+    /// The shard queue is full; see [`ShardClient::wait_for_queue_space`].
+    QueueFull(Box<Op>),
+    /// The client's access token has expired, was revoked, or may have been revoked.
+    Unauthorized(Failure),
+}
+
+impl AuthorizedClient<'_> {
+    /// Submits a request. It is flushed together with all other requests of this runtime iteration.
+    ///
+    /// # Errors
+    /// Fails if the shard queue is full or the client's token is no longer valid.
+    pub(crate) fn submit(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+        self.access.check().map_err(SubmitError::Unauthorized)?;
+        self.client.send(shard, op).map_err(|op| SubmitError::QueueFull(Box::new(op)))
+    }
+
+    /// Sends a request and awaits the reply. A request for a stream in a storage class is redirected to the shard of
+    /// that class.
+    ///
+    /// # Errors
+    /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
+    pub(crate) async fn request(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+        if self.is_direct(&op) {
+            return into_result(self.submit_or_busy(shard, op)?.await);
+        }
+        self.request_routed(shard, op).await.map(|(reply, _)| reply)
+    }
+
+    /// Returns true if a request goes to a local shard exactly once, without retries or redirects.
+    fn is_direct(self, op: &Op) -> bool {
+        self.client.0.peer_connections.is_none() && !self.may_be_in_class(op)
+    }
+
+    /// Sends a request that may need retries or redirects. The future is boxed, because its full size would otherwise
+    /// be copied several times for every request.
+    fn request_routed(
+        self,
+        shard: ShardId,
+        op: Op,
+    ) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
+        Box::pin(async move {
+            if self.may_be_in_class(&op) {
+                return self.search(shard, op).await;
+            }
+            self.request_leader(shard, op).await.map(|reply| (reply, StreamLocation::BY_NAME))
+        })
+    }
+
+    /// Sends a request to one group. In a cluster, retries for a limited time while the group has no leader.
+    async fn request_leader(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+        if self.client.0.peer_connections.is_none() {
+            return into_result(self.submit_or_busy(shard, op)?.await);
+        }
+        let (mut wait, is_follow) = (LeaderWait::new(ELECTION_TIME_MAX), matches!(op, Op::Follow(_)));
+        loop {
+            match into_result(self.submit_or_busy(shard, op.clone())?.await) {
+                Err(Failure::Unavailable(Unavailable::NotLeader))
+                    if wait.should_retry(tokio::time::Instant::now(), is_follow) =>
+                {
+                    tokio::time::sleep(ELECTION_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Like [`AuthorizedClient::submit`], but turns a full queue into a `Busy` failure.
+    fn submit_or_busy(self, shard: ShardId, op: Op) -> Result<PendingReply, Failure> {
+        self.access.check()?;
+        self.client.send(shard, op).map_err(|_| Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into())
+    }
+}
+
+fn into_result(reply: Reply) -> Result<Reply, Failure> {
+    if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) }
+}
+
+impl ShardClient {
+    /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
+    #[must_use]
+    pub(crate) fn new(port: WorkerPort, peer_connections: Option<Rc<PeerConnectionPool>>, router: &Router) -> Self {
+        Self(Rc::new(ShardClientState {
+            worker: port.worker(),
+            port: RefCell::new(port),
+            slots: RefCell::default(),
+            pump: RefCell::default(),
+            queue_waiters: RefCell::default(),
+            next_session_number: Cell::new(0),
+            peer_connections,
+            classes: router.classes().into(),
+            hints: LocationCache::default(),
+        }))
+    }
+
+    /// Returns a client that acts with the permissions of `access`.
+    #[must_use]
+    pub(crate) const fn authorized<'a>(&'a self, access: &'a Access) -> AuthorizedClient<'a> {
+        AuthorizedClient { client: self, access }
+    }
+
+    /// Returns true if this node is part of a cluster.
+    #[must_use]
+    pub(crate) fn has_peers(&self) -> bool {
+        self.0.peer_connections.is_some()
+    }
+
+    /// Returns the storage-class groups and their shards.
+    #[must_use]
+    pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
+        &self.0.classes
+    }
+
+    /// Returns the number of shards per storage class on this node.
+    #[must_use]
+    pub(crate) fn class_shards_count(&self) -> u8 {
+        GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
+    }
+
+    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
+    fn send(&self, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
+        match self
+            .0
+            .peer_connections
+            .as_ref()
+            .and_then(|peer_connections| Some((peer_connections, peer_connections.forwarder.route(&op)?)))
+        {
+            Some((peer_connections, node)) => self.forward(peer_connections, node, op),
+            None => self.send_local(None, shard, op),
+        }
+    }
+
+    /// Forwards a request to another node.
+    #[expect(clippy::result_large_err, reason = "as above")]
+    fn forward(&self, peer_connections: &PeerConnectionPool, node: ReplicaId, op: Op) -> Result<PendingReply, Op> {
+        let token = self.0.slots.borrow_mut().allocate();
+        match peer_connections.forwarder.send(node, token, self.now_us(), op) {
+            ForwardResult::Queued => {}
+            ForwardResult::Replied(reply) => self.complete(token, reply),
+            ForwardResult::Full(op) => {
+                self.0.slots.borrow_mut().release(token);
+                return Err(op);
+            }
+        }
+        Ok(PendingReply { client: self.clone(), token, destination: RequestDestination::Node, is_complete: false })
+    }
+
+    /// Sends a request to every other node, leader or not. An unreachable node yields a failure reply. Returns `None`
+    /// if a peer queue is full.
+    pub(crate) fn broadcast(&self, op: &Op) -> Option<Vec<PendingReply>> {
+        let Some(peer_connections) = &self.0.peer_connections else { return Some(Vec::new()) };
+        peer_connections
+            .forwarder
+            .outboxes()
+            .map(|(node, _)| self.forward(peer_connections, node, op.clone()).ok())
+            .collect()
+    }
+
+    /// Handles the outcome of a forwarded request. An unknown outcome is resolved by the local shard.
+    pub(crate) fn on_forward_outcome(&self, router: &Router, token: u64, outcome: ForwardOutcome) {
+        let (origin, requested_us) = match outcome {
+            ForwardOutcome::Replied(reply) => return self.complete(token, reply),
+            ForwardOutcome::Unresolved(origin, requested_us) => (origin, requested_us),
+        };
+        let (client, shard) = (self.clone(), router.shard(origin.group));
+        tokio::task::spawn_local(async move {
+            let reply = client
+                .send_local_when_ready(None, shard, Op::ResolveForwarded { origin, sent_us: requested_us })
+                .await
+                .await;
+            client.complete(token, reply);
+        });
+    }
+
+    fn complete(&self, token: u64, reply: Reply) {
+        let ready = self.0.slots.borrow_mut().complete(token, reply);
+        ready.into_iter().for_each(Waker::wake);
+    }
+
+    /// Delivers a message from another node to a shard.
+    ///
+    /// # Errors
+    /// Returns the message if the shard's queue for peer messages is full.
+    pub(crate) fn deliver(
+        &self,
+        shard: ShardId,
+        from: ReplicaId,
+        envelope: GroupEnvelope,
+    ) -> Result<(), GroupEnvelope> {
+        self.0.port.borrow().deliver(shard, from, envelope)
+    }
+
+    /// Sends a request to a local shard, leader or not. `via_node` is the node that forwarded the request, if any.
+    ///
+    /// # Errors
+    /// Returns the request if the shard queue is full.
+    #[expect(clippy::result_large_err, reason = "as above")]
+    pub(crate) fn send_local(&self, via_node: Option<ReplicaId>, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
+        let destination =
+            if matches!(op, Op::Follow(_)) { RequestDestination::Follow(shard) } else { RequestDestination::Shard };
+        let token = self.0.slots.borrow_mut().allocate();
+        let sent = {
+            let mut port = self.0.port.borrow_mut();
+            let now_us = port.now_us();
+            port.send_forwarded(via_node, shard, token, now_us, op)
+        };
+        match sent {
+            Ok(()) => {
+                self.wake_pump();
+                Ok(PendingReply { client: self.clone(), token, destination, is_complete: false })
+            }
+            Err(op) => {
+                self.0.slots.borrow_mut().release(token);
+                Err(op)
+            }
+        }
+    }
+
+    /// Like `send_local`, but waits for space in the shard queue.
+    pub(crate) async fn send_local_when_ready(
+        &self,
+        via_node: Option<ReplicaId>,
+        shard: ShardId,
+        mut op: Op,
+    ) -> PendingReply {
+        loop {
+            match self.send_local(via_node, shard, op) {
+                Ok(pending) => return pending,
+                Err(rejected_op) => op = rejected_op,
+            }
+            tokio::time::sleep(QUEUE_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns a session ID that this worker has never used.
+    #[must_use]
+    pub(crate) fn new_session(&self) -> SessionId {
+        let number = self.0.next_session_number.get();
+        self.0.next_session_number.set(number + 1);
+        SessionId { worker: self.0.worker, number }
+    }
+
+    /// Ends a session on the node or local shard that holds it.
+    pub(crate) fn end_session(&self, shard: ShardId, session: SessionId) {
+        if !self
+            .0
+            .peer_connections
+            .as_ref()
+            .is_some_and(|peer_connections| peer_connections.forwarder.end_session(session))
+        {
+            self.end_local_session(shard, session);
+        }
+    }
+
+    /// Ends a session on a local shard.
+    pub(crate) fn end_local_session(&self, shard: ShardId, session: SessionId) {
+        self.send_one_way(shard, Op::EndSession(session));
+    }
+
+    /// Returns the number of free slots in the queue to a shard.
+    #[must_use]
+    pub(crate) fn free_queue_slots(&self, shard: ShardId) -> usize {
+        self.0.port.borrow().free_slots(shard)
+    }
+
+    /// Registers the task to be woken when a full shard queue may have space again.
+    pub(crate) fn wait_for_queue_space(&self, cx: &Context<'_>) {
+        self.0.queue_waiters.borrow_mut().push(cx.waker().clone());
+        self.wake_pump();
+    }
+
+    /// Returns true while append latency suffers on this node, so that catch-up reads should slow down.
+    #[must_use]
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.0.port.borrow().is_throttled()
+    }
+
+    /// Returns the time in microseconds on the clock that arrival times use.
+    #[must_use]
+    pub(crate) fn now_us(&self) -> u64 {
+        self.0.port.borrow().now_us()
+    }
+
+    /// Flushes requests and dispatches replies. Never returns.
+    pub(crate) async fn pump(&self) {
+        let mut ready = Vec::new();
+        let mut asleep = false;
+        let mut retry = Box::pin(tokio::time::sleep(Duration::ZERO));
+        std::future::poll_fn(move |cx| {
+            match &mut *self.0.pump.borrow_mut() {
+                Some(waker) => waker.clone_from(cx.waker()),
+                none => *none = Some(cx.waker().clone()),
+            }
+            if asleep {
+                self.0.port.borrow().on_task_wake();
+                asleep = false;
+            }
+            if self.flush_and_dispatch(&mut ready) > 1 {
+                // Let the tasks that received replies run and send more requests, and poll again before sleeping. After
+                // a single reply this is unnecessary, because that task wakes the pump itself.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            if !self.0.queue_waiters.borrow().is_empty() {
+                // A queue can be full of requests that get no reply, so a timer must wake the waiters too.
+                if retry.is_elapsed() {
+                    retry.as_mut().reset(tokio::time::Instant::now() + QUEUE_RETRY_INTERVAL);
+                }
+                if retry.as_mut().poll(cx).is_ready() {
+                    self.0.queue_waiters.take().into_iter().for_each(Waker::wake);
+                }
+            }
+            asleep = self.0.port.borrow_mut().prepare_task_sleep(cx.waker());
+            if !asleep {
+                cx.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Flushes queued requests and dispatches the available replies. Returns the number of replies.
+    fn flush_and_dispatch(&self, ready: &mut Vec<Waker>) -> usize {
+        let count = {
+            let mut port = self.0.port.borrow_mut();
+            let mut slots = self.0.slots.borrow_mut();
+            port.flush();
+            if let Some(peer_connections) = &self.0.peer_connections {
+                while let Some((to, envelope)) = port.take_peer_message() {
+                    peer_connections.send(to, envelope);
+                }
+            }
+            port.drain(|token, reply| ready.extend(slots.complete(token, reply)))
+        };
+        if count > 0 {
+            ready.append(&mut self.0.queue_waiters.borrow_mut());
+        }
+        ready.drain(..).for_each(Waker::wake);
+        count
+    }
+
+    fn send_one_way(&self, shard: ShardId, op: Op) {
+        let sent = self.0.port.borrow_mut().send(shard, 0, 0, op);
+        assert!(sent.is_ok(), "one-way ops are never rejected");
+        self.wake_pump();
+    }
+
+    fn wake_pump(&self) {
+        if let Some(pump) = self.0.pump.borrow_mut().take() {
+            pump.wake();
+        }
+    }
+}
+
+impl Future for PendingReply {
+    type Output = Reply;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
+        assert!(!self.is_complete, "polled after completion");
+        let polled = self.client.0.slots.borrow_mut().poll(self.token, cx);
+        self.is_complete = polled.is_ready();
+        if let Poll::Ready(Reply::Failed(Failure::Corrupt(detail))) = &polled {
+            tracing::error!(detail = %detail, "read failed on corrupt data");
+        }
+        polled
+    }
+}
+
+impl Drop for PendingReply {
+    fn drop(&mut self) {
+        if self.is_complete {
+            return;
+        }
+        let unread_reply = self.client.0.slots.borrow_mut().release(self.token);
+        drop(unread_reply);
+        match (self.destination, &self.client.0.peer_connections) {
+            (RequestDestination::Follow(shard), _) => self.client.send_one_way(shard, Op::CancelFollow(self.token)),
+            (RequestDestination::Node, Some(peer_connections)) => peer_connections.forwarder.cancel(self.token),
+            (RequestDestination::Node, None) | (RequestDestination::Shard, _) => {}
+        }
+    }
+}
+
+/// Panics on a reply of the wrong kind. A shard replies to each kind of request with the matching reply or a failure.
+pub(crate) fn unexpected_reply(request: &str, reply: &Reply) -> ! {
+    panic!("unexpected reply to {request}: {reply:?}")
+}
+
+/// Slab of pending requests. A token has the slot's generation in its upper 32 bits and the index in its lower 32.
+#[derive(Default)]
+struct ReplySlots {
+    slots: Vec<ReplySlot>,
+    free: Vec<u32>,
+}
+
+struct ReplySlot {
+    generation: u32,
+    state: ReplySlotState,
+}
+
+enum ReplySlotState {
+    Free,
+    Waiting(Option<Waker>),
+    Replied(Reply),
+}
+
+impl ReplySlots {
+    fn allocate(&mut self) -> u64 {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(ReplySlot { generation: 0, state: ReplySlotState::Free });
+            u32::try_from(self.slots.len() - 1).expect("the shard queues bound the pending requests")
+        });
+        let slot = &mut self.slots[index as usize];
+        slot.state = ReplySlotState::Waiting(None);
+        u64::from(slot.generation) << 32 | u64::from(index)
+    }
+
+    /// Returns the slot of a token, or `None` if its request was cancelled.
+    fn get(&mut self, token: u64) -> Option<&mut ReplySlot> {
+        let slot = self.slots.get_mut(usize::try_from(token & u64::from(u32::MAX)).ok()?)?;
+        (u64::from(slot.generation) == token >> 32).then_some(slot)
+    }
+
+    fn complete(&mut self, token: u64, reply: Reply) -> Option<Waker> {
+        let slot = self.get(token)?;
+        match std::mem::replace(&mut slot.state, ReplySlotState::Replied(reply)) {
+            ReplySlotState::Waiting(waker) => waker,
+            ReplySlotState::Free | ReplySlotState::Replied(_) => panic!("a pending request gets exactly one reply"),
+        }
+    }
+
+    fn poll(&mut self, token: u64, cx: &Context<'_>) -> Poll<Reply> {
+        let slot = self.get(token).expect("the slot is still allocated");
+        if let ReplySlotState::Waiting(waker) = &mut slot.state {
+            match waker {
+                Some(waker) => waker.clone_from(cx.waker()),
+                none => *none = Some(cx.waker().clone()),
+            }
+            return Poll::Pending;
+        }
+        match self.release(token) {
+            Some(reply) => Poll::Ready(reply),
+            None => panic!("an allocated slot is waiting or has a reply"),
+        }
+    }
+
+    /// Frees a slot, and returns its reply if one has arrived.
+    fn release(&mut self, token: u64) -> Option<Reply> {
+        let slot = self.get(token).expect("the slot is still allocated");
+        slot.generation = slot.generation.wrapping_add(1);
+        let state = std::mem::replace(&mut slot.state, ReplySlotState::Free);
+        self.free.push(u32::try_from(token & u64::from(u32::MAX)).expect("masked"));
+        match state {
+            ReplySlotState::Replied(reply) => Some(reply),
+            ReplySlotState::Free | ReplySlotState::Waiting(_) => None,
+        }
+    }
+}
+
+/// Retry delay that is sent to a client when a shard queue is full.
+const RETRY_AFTER_MS: u32 = 50;
+/// Time that a request waits for a leader, and the interval between its retries.
+pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
+pub(crate) const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Retry interval for a full shard queue when no replies arrive.
+const QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,0 +1,150 @@
+//! Request routing for streams in the Standard and Express storage classes. The worker follows a [`Search`] and caches
+//! where it found each stream.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::time::Duration;
+
+use engine::event::{ClassRequest, Op, Reply, Target};
+use engine::storage_class::{ClassRouter, RoutingStep};
+use model::claim::Redirect;
+use model::{Failure, GroupId, ShardId, Unavailable};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{AuthorizedClient, into_result};
+
+/// The shard and group of a stream, if it is not in the group that its name hashes to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamLocation(Option<(ShardId, GroupId)>);
+
+impl StreamLocation {
+    /// The stream is in the group that its name hashes to.
+    pub(super) const BY_NAME: Self = Self(None);
+
+    /// Redirects a shard and target to this location, for later requests to the same incarnation.
+    pub(crate) fn redirect(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
+        match self.0 {
+            Some((shard, group)) => (shard, Target { group, ..target }),
+            None => (shard, target),
+        }
+    }
+}
+
+/// Direct-mapped cache of the class groups in which this worker recently found streams. A hit saves the round trip to
+/// the name's group.
+#[derive(Default)]
+pub(super) struct LocationCache(RefCell<Vec<(u64, Option<GroupId>)>>);
+
+impl LocationCache {
+    fn get(&self, target: &Target) -> Option<GroupId> {
+        let hints = self.0.borrow();
+        if hints.is_empty() {
+            return None;
+        }
+        let (index, hash) = cache_slot(target);
+        hints[index].1.filter(|_| hints[index].0 == hash)
+    }
+
+    fn insert(&self, target: &Target, group: Option<GroupId>) {
+        let (index, hash) = cache_slot(target);
+        let mut hints = self.0.borrow_mut();
+        hints.resize(1 << u16::BITS, (0, None));
+        hints[index] = (hash, group);
+    }
+}
+
+/// Returns a stream's cache index, and the hash that distinguishes it from other streams at that index.
+fn cache_slot(target: &Target) -> (usize, u64) {
+    let hash = xxh3_64_with_seed(target.stream.as_str().as_bytes(), target.basin_id.0);
+    (usize::from((hash >> 48) as u16), hash)
+}
+
+impl AuthorizedClient<'_> {
+    /// Like [`AuthorizedClient::request`], but also returns the location of the stream.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::request`].
+    pub(crate) async fn request_and_locate(self, shard: ShardId, op: Op) -> Result<(Reply, StreamLocation), Failure> {
+        if self.is_direct(&op) {
+            return into_result(self.submit_or_busy(shard, op)?.await).map(|reply| (reply, StreamLocation::BY_NAME));
+        }
+        self.request_routed(shard, op).await
+    }
+
+    pub(super) fn may_be_in_class(self, op: &Op) -> bool {
+        !self.client.classes().is_empty() && op.target().is_some_and(|target| target.incarnation.is_none())
+    }
+
+    /// Locates a stream and sends it a request. The future is boxed, so that clusters without storage classes do not
+    /// pay for its size.
+    pub(super) fn search(
+        self,
+        shard: ShardId,
+        op: Op,
+    ) -> Pin<Box<impl Future<Output = Result<(Reply, StreamLocation), Failure>>>> {
+        Box::pin(async move {
+            let hints = &self.client.0.hints;
+            let hint = op.target().and_then(|target| hints.get(target));
+            let (mut search, mut op) = ClassRouter::begin(op, hint);
+            let mut until = None;
+            let (result, found) = loop {
+                let class = op.group().filter(|group| group.is_class_group());
+                let result = match class.map_or(Ok(shard), |group| self.shard_of(group)) {
+                    Ok(shard) => self.request_leader(shard, op).await,
+                    Err(failure) => Err(failure),
+                };
+                op = match search.on_result(result, || self.placement_shards_count()) {
+                    RoutingStep::Send(op) => op,
+                    RoutingStep::SendAfterDelay(op) => {
+                        if Instant::now() > *until.get_or_insert_with(|| Instant::now() + CONFLICT_TIME_MAX) {
+                            break (Err(Unavailable::Conflict.into()), None);
+                        }
+                        tokio::time::sleep(CONFLICT_PAUSE).await;
+                        op
+                    }
+                    RoutingStep::Done(result, found) => break (result, found),
+                };
+            };
+            if found != hint {
+                hints.insert(search.target(), found);
+            }
+            let found = found.and_then(|group| Some((self.shard_of(group).ok()?, group)));
+            result.map(|reply| (reply, StreamLocation(found)))
+        })
+    }
+
+    /// Sends a storage class a request that concerns no single stream.
+    ///
+    /// # Errors
+    /// Fails if the class is currently unavailable.
+    pub(crate) async fn request_class(self, group: GroupId, request: ClassRequest) -> Result<Reply, Failure> {
+        self.request_leader(self.shard_of(group)?, Op::Class { group, request }).await
+    }
+
+    /// Returns the class groups that can be queried: those that no other node is known to lack.
+    pub(crate) fn known_classes(self) -> Vec<GroupId> {
+        let connections =
+            || self.client.0.peer_connections.iter().flat_map(|peer_connections| peer_connections.forwarder.outboxes());
+        let groups = self.client.classes().iter().map(|(group, _)| *group);
+        groups.filter(|group| !connections().any(|(_, connection)| connection.is_unknown_group(*group))).collect()
+    }
+
+    /// Returns the number of class shards that a new stream may be placed on: the minimum over all nodes. A node that
+    /// has not reported yet counts as one, because it may return with only one.
+    fn placement_shards_count(self) -> u8 {
+        let connections =
+            self.client.0.peer_connections.iter().flat_map(|peer_connections| peer_connections.forwarder.outboxes());
+        let own = self.client.class_shards_count();
+        connections.map(|(_, connection)| connection.class_shards.get().unwrap_or(1)).fold(own, u8::min)
+    }
+
+    fn shard_of(self, group: GroupId) -> Result<ShardId, Failure> {
+        let shard = self.client.classes().iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
+        shard.ok_or_else(|| Redirect::Unclaimed(group).into())
+    }
+}
+
+/// Time for which a creation is retried while other requests claim and release the same name.
+const CONFLICT_TIME_MAX: Duration = Duration::from_secs(15);
+const CONFLICT_PAUSE: Duration = Duration::from_millis(100);

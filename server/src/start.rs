@@ -1,9 +1,0 @@
-//! Start-up tasks that must finish before clients are accepted: creating a root token and applying the init file.
-//!
-//! Worker 0 runs them against the shards while the other workers wait.
-
-pub(crate) mod init;
-pub(crate) mod listener;
-pub(crate) mod ready;
-pub(crate) mod root;
-pub(crate) mod root_out;

@@ -1,0 +1,223 @@
+//! Listing and verification of a tier's objects without a data directory, for `millrace restore` and `millrace tier`.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::event::VerifiedFrames;
+use engine::format::catalog;
+use model::GroupId;
+use table::Row;
+use tiering::bucket::Bucket;
+use tiering::inventory::{CatalogObject, CatalogSummary, InventoryStore, missing_catalog};
+use tiering::{
+    Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
+};
+use tokio::task::JoinSet;
+
+/// Checks that no server has written to the bucket recently.
+pub(crate) async fn check_not_in_use(bucket: &Bucket) -> Result<(), String> {
+    for id in bucket.list_groups().await.map_err(failure_message)? {
+        let (catalogs, notes) = bucket.list_catalogs(id).await.map_err(failure_message)?;
+        let age = catalogs.iter().chain(&notes).map(|dated| dated.age).min().unwrap_or(RECENT_WRITE_WINDOW);
+        if age < RECENT_WRITE_WINDOW {
+            return Err(format!(
+                "the tier was last written {} s ago, so a server may still be using it. Stop that server, make \
+                 sure that it never starts again, and then pass --force",
+                age.as_secs()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Reads the inventory of a bucket with concurrent requests.
+pub(crate) struct BucketStore<'a>(pub(crate) &'a Arc<Bucket>);
+
+impl InventoryStore for BucketStore<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
+        self.0.list_groups().await
+    }
+
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
+        self.0.list_catalogs(group).await
+    }
+
+    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+        self.0.list_chunk_objects(group).await
+    }
+
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
+        let read = |name: String| {
+            let bucket = Arc::clone(self.0);
+            async move { bucket.get_object(&name).await.map(|bytes| (name, bytes)) }
+        };
+        Ok(for_each_concurrently(names, SMALL_READ_CONCURRENCY, read).await.map_err(TierError::Unavailable)?.0)
+    }
+
+    async fn read_indexes(
+        &self,
+        group: GroupId,
+        chunks: Vec<(ChunkId, u64)>,
+    ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+        let read = |(id, bytes): (ChunkId, u64)| {
+            let bucket = Arc::clone(self.0);
+            async move { read_chunk_index(&bucket, group, id, bytes).await }
+        };
+        Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await.map_err(TierError::Unavailable)?.0)
+    }
+}
+
+/// The newest catalog of a group and the chunk objects that existed while it was the newest.
+pub(crate) struct GroupListing {
+    id: GroupId,
+    /// The catalog, if there is one.
+    pub(crate) catalog: Option<(CatalogObject, CatalogSummary)>,
+    /// The chunk objects with their sizes in bytes.
+    pub(crate) objects: Vec<(ChunkId, u64)>,
+}
+
+impl GroupListing {
+    /// Lists a group. A server may be using the tier at the same time.
+    pub(crate) async fn read(bucket: &Bucket, id: GroupId) -> Result<Self, String> {
+        let newest =
+            async || Ok::<_, String>(bucket.list_catalogs(id).await.map_err(failure_message)?.0.into_iter().next());
+        loop {
+            let mut catalog = None;
+            if let Some(dated) = newest().await? {
+                let bytes = bucket.get_object(&dated.name).await.map_err(failure_message)?;
+                let summary = catalog::summarize(&bytes).ok_or_else(|| format!("catalog {} is corrupt", dated.name))?;
+                catalog = Some((dated, summary));
+            }
+            let objects = bucket.list_chunk_objects(id).await.map_err(failure_message)?;
+            // A listed chunk is deleted only after a later catalog has been written.
+            if newest().await?.map(|later| later.name).as_ref() == catalog.as_ref().map(|(dated, _)| &dated.name) {
+                return Ok(Self { id, catalog, objects });
+            }
+        }
+    }
+
+    /// Returns the chunks that the catalog lists.
+    pub(crate) fn listed(&self) -> &[Chunk] {
+        self.catalog.as_ref().map_or(&[], |(_, summary)| &summary.chunks)
+    }
+
+    /// Prints each missing object, which is the catalog or a chunk that it lists, and returns their number.
+    pub(crate) fn report_missing(&self) -> usize {
+        if self.catalog.is_none() {
+            eprintln!("{}", missing_catalog(self.id));
+            return 1;
+        }
+        let found: BTreeSet<_> = self.objects.iter().map(|(id, _)| *id).collect();
+        let missing = self.listed().iter().filter(|chunk| !found.contains(&chunk.id));
+        missing.inspect(|chunk| eprintln!("{} is missing", chunk_name(self.id, chunk.id))).count()
+    }
+}
+
+/// Downloads a whole chunk, and verifies all its checksums.
+pub(crate) async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), TierError> {
+    let mut memory = MemoryChunkStore::default();
+    memory.put(group, id, bucket.get_object(&chunk_name(group, id)).await?);
+    let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
+    for (chunk, _) in memory.load_chunks(group)? {
+        VerifiedFrames::verify(&memory.read_frames((group, &chunk))?).ok_or_else(corrupt)?;
+    }
+    Ok(())
+}
+
+/// Returns the groups of the storage-class shards that have journals in a bucket.
+pub(crate) async fn class_groups(bucket: &Bucket) -> Result<Vec<GroupId>, String> {
+    let names = journal::admin::list_journals(bucket).await.map_err(failure_message)?;
+    Ok(names.iter().filter_map(|name| GroupId::from_class_name(name)).collect())
+}
+
+/// Returns the number of shards per class that is needed to serve all journals in a bucket.
+pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, String> {
+    class_groups(bucket).await.map(GroupId::shards_count)
+}
+
+/// Returns the names and sizes in bytes of all journal objects in a bucket.
+pub(crate) async fn journal_objects(bucket: &Bucket) -> Result<Vec<(String, u64)>, String> {
+    let names = class_groups(bucket).await?.into_iter().filter_map(GroupId::class_name);
+    journal::admin::list_objects(bucket, names).await.map_err(failure_message)
+}
+
+/// Verifies the checksums of all journal objects. Returns the numbers of valid and of corrupt objects.
+pub(crate) async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), String> {
+    let read = |(name, _): (String, u64)| {
+        let bucket = bucket.clone();
+        async move { journal::admin::verify_object(&bucket, &name).await }
+    };
+    for_each_concurrently(journal_objects(bucket).await?, 2 * CHUNK_READ_CONCURRENCY, read)
+        .await
+        .map(|(valid, corrupt)| (valid.len(), corrupt))
+}
+
+/// Runs `operation` on every item, at most `concurrency` at a time.
+///
+/// Returns the results, and the number of missing or corrupt objects, each of which is also printed to stderr.
+pub(crate) async fn for_each_concurrently<
+    T,
+    R: Send + 'static,
+    F: Future<Output = Result<R, TierError>> + Send + 'static,
+>(
+    mut items: Vec<T>,
+    concurrency: usize,
+    operation: impl Fn(T) -> F,
+) -> Result<(Vec<R>, usize), String> {
+    let (mut in_flight, mut done, mut lost) = (JoinSet::new(), Vec::new(), 0);
+    loop {
+        while in_flight.len() < concurrency
+            && let Some(next) = items.pop()
+        {
+            in_flight.spawn(operation(next));
+        }
+        match in_flight.join_next().await {
+            None => return Ok((done, lost)),
+            Some(Ok(Ok(result))) => done.push(result),
+            Some(Ok(Err(TierError::Lost(reason)))) => {
+                lost += 1;
+                eprintln!("corrupt or missing: {reason}");
+            }
+            Some(Ok(Err(TierError::Unavailable(reason)))) => return Err(reason),
+            Some(Err(error)) => return Err(error.to_string()),
+        }
+    }
+}
+
+pub(crate) fn failure_message(failure: TierError) -> String {
+    failure.to_string()
+}
+
+async fn read_chunk_index(
+    bucket: &Bucket,
+    group: GroupId,
+    id: ChunkId,
+    bytes: u64,
+) -> Result<(Chunk, Vec<Row>), TierError> {
+    let open = bucket.open_unlisted_chunk(group, id, bytes).await?;
+    let chunk = *open.chunk();
+    Ok((chunk, read_rows(&UncachedChunk(bucket, open), (group, &chunk)).await?))
+}
+
+/// A source that reads one chunk directly from the bucket, without a cache.
+struct UncachedChunk<'a>(&'a Bucket, OpenChunk);
+
+impl ChunkSource for UncachedChunk<'_> {
+    async fn open(&self, _: GroupId, _: &Chunk) -> Result<OpenChunk, TierError> {
+        Ok(self.1.clone())
+    }
+
+    async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
+        self.0.get_range(&chunk_name(group, chunk.id), range).await
+    }
+}
+
+/// A server that has written to the tier within this time may still be running.
+const RECENT_WRITE_WINDOW: Duration = Duration::from_secs(300);
+/// Concurrency for small objects and for small ranges of objects.
+pub(crate) const SMALL_READ_CONCURRENCY: usize = 32;
+/// Concurrency for whole chunks. Together they must fit in memory, and must not time out on a slow network.
+pub(crate) const CHUNK_READ_CONCURRENCY: usize = 4;

@@ -1,0 +1,140 @@
+//! Pipelined upload of a group's records from one log segment.
+//!
+//! Chunks are built and uploaded concurrently, as far as memory allows. One thread builds chunks more slowly than a
+//! stream can be written, and object storage is slow for each request but accepts many in parallel.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use engine::driver::{Throttle, TierRequest};
+use engine::event::{TierDone, UploadJob, UploadedChunk};
+use model::ShardId;
+use tiering::{ChunkOptions, chunk_name};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use super::TierContext;
+use super::low_priority::run_at_low_priority;
+
+/// The per-shard memory budget, in MiB, for chunks that are being built or uploaded. A chunk waits until it fits.
+#[derive(Default)]
+pub(super) struct ChunkMemory(Mutex<BTreeMap<ShardId, Arc<Semaphore>>>);
+
+impl ChunkMemory {
+    /// Returns the budget of one shard, in bytes.
+    pub(super) fn bytes_max(packing: ChunkOptions) -> u64 {
+        u64::from(CONCURRENT_CHUNKS * build_memory_mib(packing)) << 20
+    }
+
+    /// Waits for the memory that is needed to build one chunk.
+    async fn acquire(&self, shard: ShardId, packing: ChunkOptions) -> OwnedSemaphorePermit {
+        let all = || Arc::new(Semaphore::new((CONCURRENT_CHUNKS * build_memory_mib(packing)) as usize));
+        let memory = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(shard).or_insert_with(all));
+        memory.acquire_many_owned(build_memory_mib(packing)).await.expect("the semaphore is never closed")
+    }
+}
+
+/// One chunk's position in the upload pipeline: its memory, and the channels to its neighbours.
+struct PipelineSlot {
+    memory: OwnedSemaphorePermit,
+    /// Receives the plan for the next chunk before this chunk is built.
+    next_job: oneshot::Sender<Option<UploadJob>>,
+    /// Reports whether the previous chunk reached the point at which this chunk begins.
+    previous_is_complete: Option<oneshot::Receiver<bool>>,
+    /// Reports to the next chunk whether this chunk reached its planned end.
+    is_complete: oneshot::Sender<bool>,
+}
+
+impl TierContext {
+    pub(super) async fn upload_segment(self: Arc<Self>, first: UploadJob, request: TierRequest) {
+        let (group, request) = (first.group, Arc::new(request));
+        let (mut next, mut chunks, mut previous_is_complete) = (Some(first), Vec::new(), None);
+        while let Some(job) = next.take() {
+            let memory = self.chunk_memory.acquire(request.shard, self.packing).await;
+            let ((next_job, planned), (is_complete, completion)) = (oneshot::channel(), oneshot::channel());
+            let slot = PipelineSlot {
+                memory,
+                next_job,
+                previous_is_complete: previous_is_complete.replace(completion),
+                is_complete,
+            };
+            chunks.push(tokio::spawn(Arc::clone(&self).build_and_upload(Arc::clone(&request), job, slot)));
+            // Do not start more chunks while uploads are failing.
+            next = planned.await.ok().flatten().filter(|_| self.health.accepts_uploads());
+        }
+        // Wait for all chunks, because the shard assumes that no upload is in progress once the job is done.
+        let mut results = Vec::new();
+        for chunk in chunks {
+            results.push(chunk.await.unwrap_or_else(|error| Err(error.to_string())));
+        }
+        let all = UploadedChunk::completed_prefix(results);
+        // The request is still shared only if a thread panicked while holding it, and then the job has already failed.
+        if let Some(request) = Arc::into_inner(request) {
+            request.complete(TierDone::Uploaded(group, all));
+        }
+    }
+
+    async fn build_and_upload(
+        self: Arc<Self>,
+        request: Arc<TierRequest>,
+        job: UploadJob,
+        slot: PipelineSlot,
+    ) -> Result<UploadedChunk, String> {
+        let (PipelineSlot { mut memory, next_job, previous_is_complete, is_complete }, packing) = (slot, self.packing);
+        let throttle = request.throttle.clone();
+        let building = run_at_low_priority(move || {
+            // Ignore a read error here, because building the chunk reports the same error.
+            let _ = next_job.send(request.next_upload(&job, packing).ok().flatten());
+            request.build_chunk(&job, packing).map(|built| (built, job))
+        });
+        let ((stored, mut object), job) = building.await.ok_or("the chunk builder thread failed")??;
+        if let Some(previous_is_complete) = previous_is_complete
+            && previous_is_complete.await != Ok(true)
+        {
+            return Err("the previous chunk ended early".to_owned());
+        }
+        let _ = is_complete.send(stored.corrupt_row.is_none());
+        if object.len() < object.capacity() / 2 {
+            object.shrink_to_fit();
+        }
+        let spare_mib = memory.num_permits().saturating_sub(object.capacity().div_ceil(1 << 20));
+        drop(memory.split(spare_mib));
+        self.upload_chunk(job, stored, object, throttle).await
+    }
+
+    async fn upload_chunk(
+        &self,
+        job: UploadJob,
+        stored: UploadedChunk,
+        object: Vec<u8>,
+        throttle: Throttle,
+    ) -> Result<UploadedChunk, String> {
+        if let Some((key, _)) = job.repair.filter(|_| stored.has_lost_records) {
+            tracing::error!(
+                group = key.group.0,
+                stream = key.stream.0,
+                first_seq_num = key.first_seq_num,
+                segment = %format_args!("{:016x}.seg", job.segment.0),
+                "corrupt records have no intact copy on any replica; the tier upload continues without them"
+            );
+        }
+        if stored.chunk.is_some() {
+            let name = chunk_name(job.group, job.id);
+            let uploaded =
+                self.upload_limiter.run(self.checked_upload(self.uploader.create(name, object.into(), throttle))).await;
+            uploaded.map_err(|failure| format!("tier upload failed: {failure}"))?;
+            self.claim.mark_used();
+        }
+        Ok(stored)
+    }
+}
+
+/// Returns the memory for building one chunk, in MiB: the largest chunk, plus the frames that are sorted for it.
+fn build_memory_mib(packing: ChunkOptions) -> u32 {
+    u32::try_from((packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes()).div_ceil(1 << 20))
+        .expect("64 MiB at most")
+        + SORTING_MIB
+}
+
+/// Number of chunks that a shard can build concurrently. More fit once they are only being uploaded.
+const CONCURRENT_CHUNKS: u32 = 3;
+const SORTING_MIB: u32 = 32;

@@ -1,0 +1,20 @@
+//! Usage metering: operations and bytes per minute and basin, retained for 90 days. It backs S2's metric sets.
+//!
+//! Each worker counts locally ([`WorkerMeters`]) and flushes every few seconds. One thread ([`UsageAggregator`]) sums
+//! the counts and stores them in its own files, off the append path. A crash loses the minute that was not yet written;
+//! a graceful shutdown loses nothing.
+//!
+//! Stored bytes are sampled from the shards instead of counted. In a cluster, each node counts its own requests, and a
+//! query sums all nodes.
+
+pub(crate) mod aggregator;
+pub(crate) mod cluster;
+pub(crate) mod file;
+pub(crate) mod meter;
+pub(crate) mod query;
+pub(crate) mod storage;
+pub(crate) mod worker;
+
+pub(crate) use aggregator::UsageAggregator;
+pub(crate) use meter::Meter;
+pub(crate) use worker::WorkerMeters;

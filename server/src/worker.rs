@@ -1,0 +1,356 @@
+//! The worker thread: a single-threaded Tokio runtime with its own listener and its own queues to the shards.
+//!
+//! This module builds the worker's state, spawns its background tasks and follows the shutdown phases. No other thread
+//! accesses a worker's connections or requests.
+
+mod dispatch;
+mod listen;
+pub(crate) mod reload;
+pub(crate) mod shard_task;
+pub(crate) mod signals;
+pub(crate) mod startup;
+pub(crate) mod tls;
+
+use std::future::Future;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use engine::driver::{Affinity, HostedShard, WorkerPort};
+use listen::ClientListener;
+use tokio::net::TcpListener;
+use tokio::runtime::LocalOptions;
+use tokio::sync::watch;
+
+use crate::auth::Authenticator;
+use crate::clock::{self, now_ms};
+use crate::cluster::{self, PeerServer, WorkerClusterContext};
+use crate::grpc::tonic_services::TonicServices;
+use crate::health::caught_up::CaughtUpCheck;
+use crate::health::log_usage::LogUsageMonitor;
+use crate::health::{Health, events};
+use crate::http::Worker;
+use crate::http::catch_up::CatchUpRate;
+use crate::http::conn::timeouts::ConnectionMonitor;
+use crate::http::memory::WorkerMemoryBudget;
+use crate::http::origin::OriginPolicy;
+use crate::http::session::SessionRegistry;
+use crate::peers::{PeerConnectionPool, Peers};
+use crate::rate_limit::{self, RateLimiter};
+use crate::service::Services;
+use crate::service::leases::LeaseWaiters;
+use crate::settings::Settings;
+use crate::shard_client::ShardClient;
+use crate::shard_client::router::Router;
+use crate::shutdown_phase::{ShutdownPhase, ShutdownState};
+use crate::telemetry::metrics::WorkerMetrics;
+use crate::telemetry::process::EXIT_WORKER_FAILED;
+use crate::usage::aggregator::{LocalUsageClient, UsageTotals};
+use crate::usage::cluster::ClusterUsageClient;
+use crate::usage::{WorkerMeters, storage};
+use crate::worker::startup::ready::StartupBarrier;
+use crate::worker::tls::Tls;
+
+/// The inputs from which a worker is built. Moved to the worker's thread.
+pub(crate) struct WorkerConfig {
+    /// The worker's listening socket.
+    pub(crate) listener: std::net::TcpListener,
+    /// TLS configuration, or `None` for plaintext.
+    pub(crate) tls: Option<Tls>,
+    /// The shards that run on the worker's thread.
+    pub(crate) shards: Vec<HostedShard>,
+    /// The worker's queues to the shards.
+    pub(crate) port: WorkerPort,
+    /// Basin lookup and stream placement.
+    pub(crate) router: Router,
+    /// Authenticates requests.
+    pub(crate) authenticator: Authenticator,
+    /// Cluster resources, or `None` on a single node.
+    pub(crate) cluster: Option<WorkerClusterContext>,
+    /// Startup barrier. The first worker releases it when clients may be accepted.
+    pub(crate) ready: StartupBarrier,
+    /// The rate limiter state that all workers share, if limits are configured.
+    pub(crate) limits: Option<Arc<rate_limit::SharedLimits>>,
+    /// The worker's metrics.
+    pub(crate) metrics: Arc<WorkerMetrics>,
+    /// Destination of the worker's usage counts.
+    pub(crate) totals: Arc<UsageTotals>,
+    /// Client for usage queries.
+    pub(crate) usage_client: LocalUsageClient,
+    /// Renders the `/metrics` page.
+    pub(crate) render_metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Health of the node.
+    pub(crate) health: Health,
+    /// The current shutdown phase. The worker exits when the sender is dropped.
+    pub(crate) phase: watch::Receiver<ShutdownPhase>,
+}
+
+/// Runs a worker until the process shuts it down.
+///
+/// # Errors
+/// Fails if the runtime cannot be created or the listener cannot be registered with it.
+pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<()> {
+    let affinity = settings.pin_threads.then(Affinity::current).flatten();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        // Threads for blocking work must not compete for this thread's CPU.
+        .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
+        .build_local(LocalOptions::default())?;
+    runtime.block_on(serve(config, settings, affinity))
+}
+
+async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
+    let WorkerConfig {
+        listener,
+        tls,
+        shards,
+        port,
+        router,
+        authenticator,
+        cluster,
+        ready,
+        limits,
+        metrics,
+        totals,
+        usage_client,
+        render_metrics,
+        health,
+        mut phase,
+    } = config;
+    for shard in shards {
+        let running = shard.start().map_err(|error| std::io::Error::other(error.to_string()))?;
+        spawn_essential("shard", shard_task::run(running));
+    }
+    if let Some(affinity) = affinity {
+        affinity.pin(port.worker().into());
+    }
+    let listener = TcpListener::from_std(listener)?;
+    let peer_connections = cluster
+        .as_ref()
+        .map(|cluster_context| PeerConnectionPool::new(cluster_context.peers.clone()))
+        .transpose()?
+        .map(Rc::new);
+    let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
+    let memory_budget = WorkerMemoryBudget::new(settings.front_bytes_max.as_usize(), Arc::clone(&metrics));
+    let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
+    let worker = Rc::new(Worker {
+        catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),
+        metrics_no_auth: settings.serves_metrics_without_auth(),
+        origin_policy: OriginPolicy::new(
+            authenticator.is_required(),
+            settings.listen.ip().is_loopback(),
+            !settings.no_cors,
+            settings.cors_origin.clone(),
+        ),
+        services: Services {
+            shard_client: ShardClient::new(port, peer_connections.clone(), &router),
+            router,
+            authenticator,
+            location: settings.location.as_str().into(),
+            storage_classes: settings.storage_classes().into(),
+            meters: WorkerMeters::new(totals),
+            usage_client: ClusterUsageClient::new(
+                usage_client,
+                cluster.as_ref().map(|cluster_context| cluster_context.peers.clone()),
+            ),
+            lease_waits: LeaseWaiters::default(),
+            shutdown: ShutdownState::new(),
+        },
+        render_metrics,
+        health: health.clone(),
+        caught_up: CaughtUpCheck::default(),
+        connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
+        sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
+        rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
+        metrics,
+    });
+    let shard_client = worker.services.shard_client.clone();
+    spawn_essential("shard reply pump", async move { shard_client.pump().await });
+    if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
+        if is_first {
+            start_monitoring(&worker, cluster_context.peers.clone());
+        }
+        spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
+        start_cluster_tasks(&worker, cluster_context, peer_connections, health, is_first)?;
+    }
+    let scan_worker = Rc::clone(&worker);
+    spawn_essential("timeout scan", async move {
+        let sessions = Rc::clone(&scan_worker.sessions);
+        let monitor = Rc::clone(&scan_worker.connections);
+        let tick_worker = Rc::clone(&scan_worker);
+        let mut log_usage = is_first.then(LogUsageMonitor::default);
+        let every_second = move |now: u32| {
+            tick_worker.services.meters.tick(now);
+            sessions.wake_expired(now_ms());
+            if let Some(log_usage) = &mut log_usage {
+                log_usage.poll(now, &tick_worker.health.shards()).iter().for_each(|line| tracing::warn!("{line}"));
+            }
+            if now.is_multiple_of(SESSION_SCAN_INTERVAL_SECS) {
+                sessions.close_stalled(&monitor, now);
+            }
+        };
+        scan_worker.connections.run_timeouts(every_second).await;
+    });
+    let monitor = Rc::clone(&worker.connections);
+    spawn_essential("memory eviction", async move { monitor.run_eviction().await });
+    let monitor = Rc::clone(&worker.connections);
+    spawn_essential("send scheduler", async move { monitor.send_scheduler.run().await });
+    watch_tokens(&worker);
+    // In a cluster, startup may wait for other nodes. A shutdown during that wait follows the normal path.
+    let mut stopped = phase.clone();
+    let should_serve = tokio::select! {
+        biased;
+        _ = stopped.changed() => true,
+        is_ready = ready.wait(&worker.services.shard_client, &worker.services.authenticator, &worker.services.router) => is_ready,
+    };
+    if !should_serve {
+        return Ok(());
+    }
+    if is_first {
+        if let Some(notice) = clock::pre_epoch_warning(SystemTime::now()) {
+            tracing::warn!("{notice}");
+        }
+        let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
+        spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
+        let worker = Rc::clone(&worker);
+        if !worker.services.shard_client.classes().is_empty() {
+            spawn_essential("claim cleanup", async move {
+                worker.services.release_orphaned_claims(|| !worker.health.classes().is_empty()).await
+            });
+        }
+    }
+    let (closed, port_closed) = tokio::sync::oneshot::channel();
+    let listener_task = ClientListener::new(&worker, Rc::clone(&tonic_services), tls, settings);
+    spawn_essential("accept", async move {
+        listener_task.accept(listener).await;
+        let _ = closed.send(());
+        std::future::pending().await
+    });
+    while phase.changed().await.is_ok() {
+        let next = *phase.borrow_and_update();
+        if next > worker.services.shutdown.phase() {
+            worker.enter_phase(next);
+            tonic_services.wake_all();
+            tonic_services.set_serving(false).await;
+        }
+    }
+    if worker.services.shutdown.phase() == ShutdownPhase::Closing {
+        let connections_closed = async {
+            // The task that owns the sender never exits.
+            let _ = port_closed.await;
+            worker.connections.wait_all_closed().await;
+        };
+        if tokio::time::timeout(CLOSE_TIME_MAX, connections_closed).await.is_err() {
+            tracing::info!(
+                connections = worker.connections.len(),
+                "shutdown timeout expired; closing the remaining client connections"
+            );
+        }
+    }
+    worker.services.meters.flush();
+    Ok(())
+}
+
+/// Connects to the other nodes and starts accepting their connections.
+fn start_cluster_tasks(
+    worker: &Rc<Worker>,
+    cluster_context: WorkerClusterContext,
+    peer_connections: Rc<PeerConnectionPool>,
+    health: Health,
+    is_first: bool,
+) -> std::io::Result<()> {
+    let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
+    let peer_server = PeerServer::new(
+        cluster_context.peers,
+        shard_client.clone(),
+        router.clone(),
+        health,
+        worker.services.usage_client.local().clone(),
+    );
+    let peer_server = Rc::new(peer_server);
+    if !cluster_context.recovery_markers.is_empty() {
+        tokio::task::spawn_local(
+            Rc::clone(&peer_server).clear_markers_when_caught_up(cluster_context.recovery_markers),
+        );
+    }
+    if is_first {
+        tokio::task::spawn_local(cluster::promote_learners(Rc::clone(&peer_server)));
+        tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&peer_server)));
+        tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&peer_server)));
+        spawn_essential("peer handshakes", Rc::clone(&peer_connections).refresh_handshakes());
+        let worker = Rc::clone(worker);
+        spawn_essential("metadata refresh", async move { worker.services.run_metadata_refresh().await });
+    }
+    let listener = TcpListener::from_std(cluster_context.listener)?;
+    spawn_essential(
+        "peer connections",
+        peer_connections.maintain(move |token, outcome| shard_client.on_forward_outcome(&router, token, outcome)),
+    );
+    spawn_essential("peer listener", peer_server.accept(listener));
+    Ok(())
+}
+
+/// Starts the readiness probes and the event log of a cluster node.
+fn start_monitoring(worker: &Rc<Worker>, peers: Peers) {
+    let leaders = Arc::clone(&peers.leaders);
+    let (health, shard_client, router) =
+        (worker.health.clone(), worker.services.shard_client.clone(), worker.services.router.clone());
+    spawn_essential(
+        "readiness probes",
+        async move { health.readiness.probe_groups(&shard_client, &router, &peers).await },
+    );
+    let health = worker.health.clone();
+    spawn_essential("event log", async move { events::log_events(&leaders, &health).await });
+}
+
+/// Keeps the status of the gRPC health service equal to that of `/readyz`.
+async fn report_grpc_health(worker: Rc<Worker>, tonic_services: Rc<TonicServices>) {
+    let mut was_serving = true;
+    loop {
+        let is_serving =
+            worker.services.shutdown.phase() == ShutdownPhase::Serving && worker.health.readiness.check().is_ok();
+        if is_serving != was_serving {
+            tonic_services.set_serving(is_serving).await;
+            was_serving = is_serving;
+        }
+        tokio::time::sleep(GRPC_HEALTH_INTERVAL).await;
+    }
+}
+
+/// Wakes all sessions when a token is removed, so that the sessions of that token end.
+fn watch_tokens(worker: &Rc<Worker>) {
+    let token_removed = Arc::new(tokio::sync::Notify::new());
+    let sessions = Rc::clone(&worker.sessions);
+    worker.services.authenticator.tokens().subscribe({
+        let token_removed = Arc::clone(&token_removed);
+        move || token_removed.notify_one()
+    });
+    spawn_essential("token revocation watcher", async move {
+        loop {
+            token_removed.notified().await;
+            sessions.wake_all();
+        }
+    });
+}
+
+/// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
+fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
+    tokio::task::spawn_local(async move {
+        let mut future = pin!(future);
+        std::future::poll_fn(|cx| {
+            catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(std::task::Poll::Ready(()))
+        })
+        .await;
+        tracing::error!(task = name, "essential worker task stopped; exiting");
+        crate::telemetry::log::exit(EXIT_WORKER_FAILED);
+    });
+}
+
+/// Time for connections to finish after the listener closes. The remaining ones are then dropped.
+const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
+/// Time between updates of the gRPC health status.
+const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between scans for sessions whose clients have stopped reading, in seconds.
+const SESSION_SCAN_INTERVAL_SECS: u32 = 5;

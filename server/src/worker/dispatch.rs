@@ -1,0 +1,512 @@
+//! Request dispatch: routes each request to its handler and applies the processing common to all responses.
+
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use api::{ApiError, Code, negotiate};
+use bytes::Bytes;
+use engine::event::BasinInfo;
+use http::header::{ACCEPT, ACCEPT_ENCODING, CONNECTION, CONTENT_ENCODING, EXPECT};
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use model::token::AccessTarget;
+use model::{BasinName, Failure, StreamName, Unavailable};
+
+use crate::auth::{Access, operation};
+use crate::grpc;
+use crate::grpc::tonic_services::TonicServices;
+use crate::http::conn::timeouts::{ClientConnection, OpenRequest};
+use crate::http::control::{ControlRequest, basin_name, stream_name};
+use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
+use crate::http::memory::{Charge, MemoryCategory, memory_busy_error};
+use crate::http::request_body::RequestBody;
+use crate::http::response::{self, HttpResponse, header};
+use crate::http::{Worker, append, lease, read, root};
+use crate::route::{Route, UNKNOWN_ROW};
+use crate::service::Caller;
+use crate::shard_client::router::Router;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::usage::Meter;
+
+/// Handles one request.
+///
+/// # Errors
+/// Never fails; errors become responses.
+pub(crate) async fn serve(
+    worker: Rc<Worker>,
+    tonic_services: Rc<TonicServices>,
+    connection: Rc<ClientConnection>,
+    request: http::Request<Incoming>,
+) -> Result<HttpResponse, Infallible> {
+    let mut open = OpenRequest::new(&worker.connections, &connection);
+    let started_us = worker.services.shard_client.now_us();
+    let elapsed_us = || worker.services.shard_client.now_us().saturating_sub(started_us);
+    let (mut parts, body) = request.into_parts();
+    // Handle HEAD as GET, and remove the response body at the end.
+    let is_head = parts.method == Method::HEAD;
+    if is_head {
+        parts.method = Method::GET;
+    }
+    let body = RequestBody::new(body, &connection);
+    let head_bytes = head_bytes(&parts);
+    let _head = (head_bytes > SMALL_HEAD_BYTES).then(|| charge_head(&connection, head_bytes));
+    if head_bytes >= HEAD_BYTES_MAX as usize {
+        discard_body(body);
+        let mut response = response::head_too_large();
+        if parts.version < Version::HTTP_2 {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        let _is_small = response.body_mut().try_charge(&connection.budget_client);
+        worker.metrics.record_request(UNKNOWN_ROW, response.status().as_u16(), elapsed_us());
+        return Ok(response.map(|payload| payload.with_request(open)));
+    }
+    let admitted = open.admit().await;
+    if grpc::is_call(&parts) {
+        let (row, status, response) = match admitted {
+            Ok(()) => grpc::serve(&worker, &tonic_services, &connection, &parts, body).await,
+            Err(error) => grpc::reject_call(&parts, body, error),
+        };
+        if worker.services.shutdown.phase() > ShutdownPhase::Serving {
+            connection.sent_draining.set(status == StatusCode::SERVICE_UNAVAILABLE.as_u16());
+        }
+        worker.metrics.record_request(row, status, elapsed_us());
+        tracing::debug!(path = parts.uri.path(), status, "gRPC call handled");
+        return Ok(response.map(|payload| payload.with_request(open)));
+    }
+    let ends_connection = body.size_hint().lower() > DRAIN_BYTES_MAX as u64;
+    let (row, result) = match (admitted, expects_continue(&parts, &body)) {
+        (Err(error), _) => {
+            discard_body(body);
+            (UNKNOWN_ROW, Err(error))
+        }
+        (Ok(()), false) => route_request(&worker, &connection, &parts, body).await,
+        (Ok(()), true) => {
+            let body_arrived = body.arrival_flag();
+            tokio::select! {
+                result = route_request(&worker, &connection, &parts, body) => result,
+                () = connection.wait_for_silence(&body_arrived) => (UNKNOWN_ROW, Ok((None, response::expectation_failed()))),
+            }
+        }
+    };
+    let (row, mut response) = match result {
+        Ok((row_override, response)) => (row_override.unwrap_or(row), response),
+        Err(error) => (row, response::error(&error)),
+    };
+    response = response::compress(response, header(&parts.headers, ACCEPT_ENCODING));
+    if !response.body_mut().try_charge(&connection.budget_client) {
+        response = response::error(&memory_busy_error());
+        let _is_small = response.body_mut().try_charge(&connection.budget_client);
+    }
+    if let Some(origin) = worker.origin_policy.cors_origin(&parts) {
+        response::allow_origin(&mut response, origin.clone());
+    }
+    if is_head {
+        response = response::without_body(response);
+    }
+    if ends_connection && parts.version < Version::HTTP_2 {
+        // The body is too large to read and discard, so the connection cannot carry another request.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    if worker.services.shutdown.phase() > ShutdownPhase::Serving {
+        connection.sent_draining.set(response.status() == StatusCode::SERVICE_UNAVAILABLE);
+        if parts.version < Version::HTTP_2 {
+            // Force a new connection for the next request, which may reach another server. HTTP/2 has no such header.
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+    }
+    worker.metrics.record_request(row, response.status().as_u16(), elapsed_us());
+    tracing::debug!(method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), "request handled");
+    Ok(response.map(|payload| payload.with_request(open)))
+}
+
+/// A response, plus its metrics row if the route alone does not determine the row.
+type RouteResult = Result<(Option<usize>, HttpResponse), ApiError>;
+
+async fn route_request(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
+    parts: &Parts,
+    body: RequestBody,
+) -> (usize, RouteResult) {
+    let plain = |response| Ok((None, response));
+    let Some(route) = Route::parse(parts.uri.path()) else {
+        discard_body(body);
+        let admitted = worker.origin_policy.check(parts);
+        return (UNKNOWN_ROW, admitted.and_then(|()| plain(response::no_such_route())));
+    };
+    let row = route.metrics_row(&parts.method);
+    if let Err(error) = worker.origin_policy.check(parts) {
+        discard_body(body);
+        return (row, Err(error));
+    }
+    if parts.method == Method::OPTIONS
+        && worker.origin_policy.cors_origin(parts).is_some()
+        && let Some(preflight) = response::preflight(&parts.headers)
+    {
+        return (row, plain(preflight));
+    }
+    if !route.allows(parts.method.as_str()) {
+        discard_body(body);
+        return (row, plain(response::method_not_allowed(route.allowed_methods())));
+    }
+    let is_draining = worker.services.shutdown.phase() > ShutdownPhase::Serving;
+    let result = match route {
+        Route::Root
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Metrics
+        | Route::OpenApi => {
+            discard_body(body);
+            Box::pin(serve_system_route(worker, connection, parts, &route)).await.map(|response| (None, response))
+        }
+        _ if is_draining => {
+            discard_body(body);
+            Err(Failure::from(Unavailable::Draining).into())
+        }
+        Route::Basins
+        | Route::Basin(_)
+        | Route::Streams
+        | Route::Stream(_)
+        | Route::Records(_)
+        | Route::Tail(_)
+        | Route::Lease(_)
+        | Route::LegacyAppend(..)
+        | Route::AccessTokens
+        | Route::AccessToken(_)
+        | Route::Usage(..)
+        | Route::Locations
+        | Route::DefaultLocation => match worker.services.authenticate(&parts.headers, &connection.token_cache).await {
+            Ok(access) => serve_v1(worker, connection, parts, body, route, &access).await.map_err(|mut error| {
+                access.strip_prefix_from_error(&mut error);
+                error
+            }),
+            Err(error) => {
+                discard_body(body);
+                Err(error)
+            }
+        },
+    };
+    (row, result)
+}
+
+/// Serves a `/v1` route for an authenticated client.
+async fn serve_v1(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
+    parts: &Parts,
+    body: RequestBody,
+    route: Route<'_>,
+    access: &Access,
+) -> RouteResult {
+    let names = authorize_names(access, parts, &route);
+    if worker.services.shard_client.has_peers()
+        && let Ok(names) = &names
+    {
+        let is_basin_route = matches!(route, Route::Basins | Route::Basin(_));
+        if let Err(error) = worker.services.refresh_metadata(names.basin.as_ref().filter(|_| !is_basin_route)).await {
+            discard_body(body);
+            return Err(error.into());
+        }
+    }
+    match route {
+        Route::Records(_) => {
+            let stream = resolve_stream(worker, parts, route, names);
+            serve_records(worker, connection, parts, body, stream, access).await
+        }
+        Route::LegacyAppend(..) => {
+            // With open access the basin is created on demand, so that the very first append works without setup.
+            let named_basin = names.as_ref().ok().and_then(|names| names.basin.clone());
+            let missing =
+                named_basin.filter(|name| access.is_open() && worker.services.router.basins().get(name).is_none());
+            if let Err(error) = names {
+                discard_body(body);
+                return Err(error);
+            }
+            let locate = || resolve_stream(worker, parts, route, names);
+            append::legacy_append(worker, connection, parts, body, (missing, locate), access)
+                .await
+                .map(|response| (None, response))
+        }
+        Route::Tail(_) => {
+            discard_body(body);
+            let (basin, stream) = resolve_stream(worker, parts, route, names)?;
+            read::check_tail(Caller { services: &worker.services, access }, &basin, stream)
+                .await
+                .map(|response| (None, response))
+        }
+        Route::Basins
+        | Route::Basin(_)
+        | Route::Streams
+        | Route::Stream(_)
+        | Route::Lease(_)
+        | Route::AccessTokens
+        | Route::AccessToken(_)
+        | Route::Usage(..)
+        | Route::Locations
+        | Route::DefaultLocation => serve_control_plane(worker, connection, parts, body, route, names, access)
+            .await
+            .map(|response| (None, response)),
+        Route::Root
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Metrics
+        | Route::OpenApi => {
+            unreachable!("the caller handles routes outside /v1")
+        }
+    }
+}
+
+/// The basin and stream named by a request's path and headers. The stream name includes the token's prefix.
+#[derive(Default)]
+struct ResourceNames {
+    basin: Option<BasinName>,
+    stream: Option<StreamName>,
+}
+
+/// Extracts the resource names of a REST request and checks the permission for its operation on them.
+///
+/// This is the only place that knows the operation, basin and stream of a REST request. Names in the body are checked
+/// by the handler that parses the body.
+fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<ResourceNames, ApiError> {
+    let stream = |segment: &str| {
+        access.add_stream_prefix(stream_name(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0)).map(Some)
+    };
+    let header =
+        || Router::basin_name(&parts.headers, parts.uri.authority().map(http::uri::Authority::as_str)).map(Some);
+    let names = match route {
+        Route::Records(segment) | Route::Tail(segment) | Route::Stream(segment) | Route::Lease(segment) => {
+            let stream = stream(segment)?;
+            ResourceNames { basin: header()?, stream }
+        }
+        Route::Streams => ResourceNames { basin: header()?, stream: None },
+        Route::Basin(segment) | Route::Usage(Some(segment), None) => {
+            ResourceNames { basin: Some(basin_name(segment)?), stream: None }
+        }
+        Route::Usage(Some(basin), Some(segment)) | Route::LegacyAppend(basin, segment) => {
+            ResourceNames { basin: Some(basin_name(basin)?), stream: stream(segment)? }
+        }
+        Route::Basins
+        | Route::AccessTokens
+        | Route::AccessToken(_)
+        | Route::Usage(None, _)
+        | Route::Locations
+        | Route::DefaultLocation
+        | Route::Root
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Metrics
+        | Route::OpenApi => ResourceNames::default(),
+    };
+    let on = AccessTarget { basin: names.basin.as_ref(), stream: names.stream.as_ref(), token: None };
+    access.permit_any(operation::required_operations(route, &parts.method), on)?;
+    operation::additional_operation(route, &parts.method).map_or(Ok(()), |operation| access.permit(operation, on))?;
+    Ok(names)
+}
+
+/// Resolves the basin and stream of a request, and meters the request for the basin.
+fn resolve_stream(
+    worker: &Worker,
+    parts: &Parts,
+    route: Route<'_>,
+    names: Result<ResourceNames, ApiError>,
+) -> Result<(Arc<BasinInfo>, StreamName), ApiError> {
+    let ResourceNames { basin, stream } = names?;
+    let (basin, stream) = (basin.expect("the route has a basin"), stream.expect("the route has a stream"));
+    let basin = worker.services.router.basin_named(&basin)?;
+    worker.services.meters.record_basin(
+        (basin.id, &basin.name),
+        Meter::operation(operation::metered_operation(&route, &parts.method)),
+        1,
+    );
+    Ok((basin, stream))
+}
+
+/// Serves the routes that describe the server itself: root page, health, metrics and OpenAPI.
+async fn serve_system_route(
+    worker: &Worker,
+    connection: &ClientConnection,
+    parts: &Parts,
+    route: &Route<'_>,
+) -> Result<HttpResponse, ApiError> {
+    let text = |body: String| response::full(StatusCode::OK, "text/plain", body);
+    let unavailable = |body: String| response::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
+    Ok(match route {
+        Route::Root => root::root_page(header(&parts.headers, ACCEPT)),
+        Route::Health | Route::Ready | Route::CaughtUp if worker.services.shutdown.phase() > ShutdownPhase::Serving => {
+            unavailable("the server is draining\n".to_owned())
+        }
+        Route::Health | Route::Ready => {
+            let conditions: String = worker.health.conditions().into_iter().map(|line| format!("\n{line}")).collect();
+            match worker.health.readiness.check() {
+                Ok(()) => text(format!("OK{conditions}")),
+                Err(reason) => unavailable(format!("{reason}{conditions}\n")),
+            }
+        }
+        Route::CaughtUp => {
+            match worker.caught_up.check(&worker.services.shard_client, &worker.services.router, &worker.health).await {
+                Ok(()) => text("OK".to_owned()),
+                Err(reason) => unavailable(format!("{reason}\n")),
+            }
+        }
+        Route::Live => text("OK".to_owned()),
+        Route::Metrics => {
+            if !worker.metrics_no_auth {
+                let access = worker.services.authenticator.authenticate(&parts.headers, &connection.token_cache)?;
+                access.permit_any(operation::required_operations(route, &parts.method), AccessTarget::default())?;
+            }
+            response::full(StatusCode::OK, "text/plain; version=0.0.4", (worker.render_metrics)())
+        }
+        Route::OpenApi => response::openapi(connection, header(&parts.headers, ACCEPT_ENCODING)),
+        Route::Basins
+        | Route::Basin(_)
+        | Route::Streams
+        | Route::Stream(_)
+        | Route::Records(_)
+        | Route::Tail(_)
+        | Route::Lease(_)
+        | Route::LegacyAppend(..)
+        | Route::AccessTokens
+        | Route::AccessToken(_)
+        | Route::Usage(..)
+        | Route::Locations
+        | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
+    })
+}
+
+/// Returns true if an HTTP/2 client waits for `100 Continue` before it sends the body. That interim response is
+/// supported only over HTTP/1.1.
+fn expects_continue(parts: &Parts, body: &RequestBody) -> bool {
+    parts.version == Version::HTTP_2 && !body.is_end_stream() && parts.headers.contains_key(EXPECT)
+}
+
+async fn serve_records(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
+    parts: &Parts,
+    body: RequestBody,
+    stream: Result<(Arc<BasinInfo>, StreamName), ApiError>,
+    access: &Access,
+) -> RouteResult {
+    let (row, response) = if parts.method == Method::POST {
+        append::append(worker, connection, parts, body, stream, access).await?
+    } else {
+        discard_body(body);
+        let (basin, name) = stream?;
+        read::read(worker, connection, parts, &basin, name, access).await?
+    };
+    Ok((Some(row), response))
+}
+
+async fn serve_control_plane(
+    worker: &Rc<Worker>,
+    connection: &Rc<ClientConnection>,
+    parts: &Parts,
+    body: RequestBody,
+    route: Route<'_>,
+    names: Result<ResourceNames, ApiError>,
+    access: &Access,
+) -> Result<HttpResponse, ApiError> {
+    let encoding = negotiate::content_encoding(header(&parts.headers, CONTENT_ENCODING));
+    let (ResourceNames { basin, stream }, encoding) = match (names, encoding) {
+        (Ok(names), Ok(encoding)) => (names, encoding),
+        (Err(error), _) | (_, Err(error)) => {
+            discard_body(body);
+            return Err(error);
+        }
+    };
+    let (body, charge) = if parts.method == Method::GET || parts.method == Method::DELETE {
+        discard_body(body);
+        (Bytes::new(), None)
+    } else {
+        let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::BadJson, content: BodyContent::Document };
+        let budget_client = connection.budget_client_for(access, None);
+        let BufferedBody { bytes, charge } =
+            read_body(worker, (connection, &budget_client), body, encoding, limit).await?;
+        (bytes, Some(charge))
+    };
+    // Check the token here, because a request that is served from memory skips the check on the shard path.
+    access.check()?;
+    let metered = Meter::operation(operation::metered_operation(&route, &parts.method));
+    let resolve_basin = || {
+        let basin = worker.services.router.basin_named(basin.as_ref().expect("the route has a basin"))?;
+        worker.services.meters.record_basin((basin.id, &basin.name), metered, 1);
+        Ok::<_, ApiError>(basin)
+    };
+    if !matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_)) {
+        worker.services.meters.record_account(metered);
+    }
+    if let Route::Lease(_) = route {
+        let stream = stream.expect("the route has a stream");
+        let lease_request = lease::parse_lease_request(parts, &body)?;
+        // Release the body and its memory charge before a possibly long wait for the lease.
+        drop((body, charge));
+        return lease::serve(Caller { services: &worker.services, access }, &*resolve_basin()?, stream, lease_request)
+            .await;
+    }
+    let request = ControlRequest { worker, parts, body, access: access.clone() };
+    match route {
+        Route::Basins => request.basins().await,
+        Route::Basin(segment) => request.basin(segment).await,
+        Route::Streams => request.streams(&*resolve_basin()?).await,
+        Route::Stream(_) => request.stream(&*resolve_basin()?, stream.expect("the route has a stream")).await,
+        Route::AccessTokens if parts.method == Method::GET => request.list_tokens(),
+        Route::AccessTokens => request.issue_token().await,
+        Route::AccessToken(segment) => request.revoke_token(segment).await,
+        Route::Usage(..) => request.usage(basin, stream).await,
+        Route::Locations => Ok(request.locations()),
+        Route::DefaultLocation => request.default_location(),
+        Route::Root
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Metrics
+        | Route::OpenApi
+        | Route::Records(_)
+        | Route::Tail(_)
+        | Route::LegacyAppend(..)
+        | Route::Lease(_) => {
+            unreachable!("not a control-plane route, or handled above")
+        }
+    }
+}
+
+/// Returns the size of the request head, computed like the HTTP/2 header list size.
+fn head_bytes(parts: &Parts) -> usize {
+    let path_bytes = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let header_bytes = |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + 32;
+    path_bytes + parts.headers.iter().map(header_bytes).sum::<usize>()
+}
+
+/// Charges the request head to the memory budget while the request is served. A large head counts as waiting for the
+/// client, which must then send the rest of the request promptly.
+fn charge_head(connection: &ClientConnection, bytes: usize) -> Charge {
+    let mut charge = connection.budget_client.force_charge(MemoryCategory::Received, bytes);
+    if bytes > LARGE_HEAD_BYTES {
+        charge.mark_waiting_for_client();
+    }
+    charge
+}
+
+/// Discards the request body in the background. The body must be read so that the client receives the response.
+fn discard_body(body: RequestBody) {
+    if !body.is_end_stream() {
+        tokio::task::spawn_local(drain(body));
+    }
+}
+
+/// Maximum size of a request head. As in HTTP/2, each header counts 32 extra bytes.
+pub(super) const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// Request heads above this size are unusually large.
+const LARGE_HEAD_BYTES: usize = 4096;
+/// Request heads up to this size are covered by the fixed charge for an open request.
+const SMALL_HEAD_BYTES: usize = 1024;

@@ -1,0 +1,405 @@
+//! The client listener. Accepts connections and serves HTTP/1.1 or HTTP/2 with prior knowledge, detected from the first
+//! bytes.
+
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use rustix::net::sockopt;
+use socket2::SockFilter;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use super::dispatch;
+use super::dispatch::HEAD_BYTES_MAX;
+use crate::clock;
+use crate::grpc::tonic_services::TonicServices;
+use crate::http::Worker;
+use crate::http::conn::recv_buffer::HTTP1_BUFFER_BYTES_MAX;
+use crate::http::conn::socket::MonitoredSocket;
+use crate::http::conn::timeouts::{ClientConnection, ConnectionGuard};
+use crate::settings::Settings;
+use crate::shutdown_phase::ShutdownPhase;
+use crate::worker::tls::Tls;
+
+/// Ratio of a worker's memory budget to the HTTP/2 stream window. With the default budget, a window holds two
+/// maximum-size inputs. With a smaller window, such a frame arrives in parts and must be reassembled by copying.
+const WINDOWS_IN_MEMORY: usize = 256;
+/// Bounds of the HTTP/2 flow-control window of one stream.
+const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
+const STREAM_WINDOW_BYTES_MAX: usize = 4 << 20;
+/// The largest connection window that HTTP/2 allows.
+const CONNECTION_WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
+/// Read buffer of a TLS connection. Without it, rustls reads only 4 KiB at a time.
+const TLS_BUFFER_BYTES: usize = 32 << 10;
+/// Largest HTTP/2 frame that the server accepts.
+const FRAME_BYTES_MAX: u32 = 1 << 20;
+/// Maximum concurrent streams per HTTP/2 connection, and maximum requests that may be reset before they are accepted.
+/// Clients open another connection at 90 to 100 streams.
+const STREAMS_MAX: u32 = 512;
+/// Send buffer limit for one HTTP/2 stream with a slow client.
+const SEND_BYTES_MAX: usize = 1 << 20;
+/// At this header list size, hyper responds to an HTTP/2 request with a bodiless 431; at four times the size it closes
+/// the connection. Below this size, Millrace sends its own descriptive error.
+const HEADERS_BYTES_READ_MAX: u32 = 2 * HEAD_BYTES_MAX;
+/// Time that TCP handshakes in progress get to complete when the listener closes.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_millis(100);
+/// Pause after a failed accept, so that file descriptors can be released.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Minimum interval between log lines about failed accepts.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The protocol handlers for accepted connections.
+struct Protocols {
+    http: auto::Builder<LocalExec>,
+    /// The gRPC health and reflection services.
+    tonic_services: Rc<TonicServices>,
+}
+
+/// Accepts client connections for one worker.
+pub(crate) struct ClientListener {
+    worker: Rc<Worker>,
+    protocols: Rc<Protocols>,
+    tls: Option<Tls>,
+    connections_max: usize,
+    /// Time of the last log line about a failed accept.
+    last_failure_logged: Cell<Option<Instant>>,
+    /// True once the system clock has been seen past 1970. With an earlier clock, hyper panics when it writes the
+    /// `Date` header.
+    is_clock_valid: Cell<bool>,
+}
+
+impl ClientListener {
+    /// Creates the listener of `worker`. Connections beyond the configured limit receive a 429 and are closed.
+    #[must_use]
+    pub(crate) fn new(
+        worker: &Rc<Worker>,
+        tonic_services: Rc<TonicServices>,
+        tls: Option<Tls>,
+        settings: &Settings,
+    ) -> Self {
+        let http = builder(worker, FlowControlWindows::for_memory_budget(settings.front_bytes_max.as_usize()));
+        Self {
+            worker: Rc::clone(worker),
+            protocols: Rc::new(Protocols { http, tonic_services }),
+            tls,
+            connections_max: settings.connections_max,
+            last_failure_logged: Cell::new(None),
+            is_clock_valid: Cell::new(false),
+        }
+    }
+
+    /// Accepts connections until the `Closing` phase. Then accepts the backlog and closes the socket.
+    pub(crate) async fn accept(&self, listener: TcpListener) {
+        while let Some(accepted) =
+            self.worker.services.shutdown.run_until(ShutdownPhase::Closing, listener.accept()).await
+        {
+            match accepted {
+                Ok((stream, peer)) => self.start_connection(stream, peer),
+                Err(error) => {
+                    self.record_accept_failure(&error);
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+        if let Err(error) = self.close(listener).await {
+            tracing::debug!(%error, "listener did not close gracefully; connecting clients may be reset");
+        }
+    }
+
+    /// Counts a failed accept and logs it at a limited rate, because file descriptor exhaustion causes many failures
+    /// per second.
+    fn record_accept_failure(&self, error: &std::io::Error) {
+        self.worker.metrics.accept_failures_total.add(1);
+        if self.last_failure_logged.get().is_none_or(|logged_at| logged_at.elapsed() >= FAILURE_LOG_INTERVAL) {
+            self.last_failure_logged.set(Some(Instant::now()));
+            tracing::warn!(
+                connections = self.worker.connections.len(),
+                %error,
+                log_interval_secs = FAILURE_LOG_INTERVAL.as_secs(),
+                "cannot accept connections; retrying while clients wait in the backlog"
+            );
+        }
+    }
+
+    /// Closes the socket without resetting any established connection: first blocks new handshakes, then accepts the
+    /// backlog.
+    async fn close(&self, listener: TcpListener) -> std::io::Result<()> {
+        // The filter drops new SYNs. The client retransmits after a second and then gets "connection refused".
+        let filter_result = socket2::SockRef::from(&listener).attach_filter(NO_NEW_CONNECTIONS);
+        let accept_backlog = async {
+            while let Ok((stream, peer)) = listener.accept().await {
+                self.start_connection(stream, peer);
+            }
+        };
+        let _ = tokio::time::timeout(HANDSHAKE_TIME_MAX, accept_backlog).await;
+        let listener = listener.into_std()?;
+        while let Ok((stream, peer)) = listener.accept() {
+            stream.set_nonblocking(true)?;
+            self.start_connection(TcpStream::from_std(stream)?, peer);
+        }
+        filter_result
+    }
+
+    fn start_connection(&self, stream: TcpStream, peer: SocketAddr) {
+        let worker = Rc::clone(&self.worker);
+        let rejection = if worker.connections.len() >= self.connections_max {
+            worker.metrics.connections_refused_total.add(1);
+            Some(TOO_MANY_CONNECTIONS)
+        } else if self.is_clock_valid.get() || clock::now_ms() > 0 {
+            self.is_clock_valid.set(true);
+            None
+        } else {
+            Some(INVALID_CLOCK)
+        };
+        if let Some(response) = rejection {
+            tokio::task::spawn_local(reject_connection(stream, if self.tls.is_some() { &[] } else { response }));
+            return;
+        }
+        if let Err(error) = configure_socket(&stream) {
+            tracing::debug!(%error, "connection closed before it was set up");
+            return;
+        }
+        let protocols = Rc::clone(&self.protocols);
+        let watched = worker.connections.register(peer);
+        match &self.tls {
+            None => tokio::task::spawn_local(catch_panic(Rc::clone(&worker), run(worker, stream, watched, protocols))),
+            Some(tls) => {
+                let run = run_tls(Rc::clone(&worker), stream, watched, tls.acceptor(), protocols);
+                tokio::task::spawn_local(catch_panic(worker, run))
+            }
+        };
+    }
+}
+
+/// Disables Nagle's algorithm and enables TCP keepalive, which detects a dead client within two minutes.
+fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
+    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(10))?;
+    sockopt::set_tcp_keepcnt(stream, 6)?;
+    Ok(())
+}
+
+/// HTTP/2 flow-control windows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FlowControlWindows {
+    stream_bytes: u32,
+    connection_bytes: u32,
+}
+
+impl FlowControlWindows {
+    /// Sizes the windows in proportion to the worker's memory budget. The connection window covers all stream windows,
+    /// so a stream that is stalled by a limit cannot block the others.
+    fn for_memory_budget(worker_bytes_max: usize) -> Self {
+        let stream_bytes = worker_bytes_max / WINDOWS_IN_MEMORY;
+        let stream_bytes = stream_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX);
+        let stream_bytes = u32::try_from(stream_bytes).expect("clamped to the maximum window");
+        let connection_bytes = stream_bytes.saturating_mul(STREAMS_MAX).min(CONNECTION_WINDOW_BYTES_MAX);
+        Self { stream_bytes, connection_bytes }
+    }
+}
+
+fn builder(worker: &Rc<Worker>, windows: FlowControlWindows) -> auto::Builder<LocalExec> {
+    let mut builder = auto::Builder::new(LocalExec(Rc::clone(worker)));
+    // `ConnectionMonitor` enforces timeouts, without a timer per request.
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(None)
+        .half_close(true)
+        .max_buf_size(HTTP1_BUFFER_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(windows.stream_bytes)
+        .initial_connection_window_size(windows.connection_bytes)
+        // `FrameMeter` limits floods of resets and errors by their rate.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(None)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(SEND_BYTES_MAX)
+        .max_header_list_size(HEADERS_BYTES_READ_MAX);
+    builder
+}
+
+/// Serves a TLS connection. The handshake has the same timeout as a request head.
+async fn run_tls(
+    worker: Rc<Worker>,
+    stream: TcpStream,
+    watched: ConnectionGuard,
+    acceptor: TlsAcceptor,
+    protocols: Rc<Protocols>,
+) {
+    let connection = Rc::clone(&watched.connection);
+    let mut handshake = pin!(async {
+        let mut first = [0];
+        let peeked_bytes = stream.peek(&mut first).await?;
+        if peeked_bytes == 1 && first[0].is_ascii_uppercase() {
+            reject_connection(stream, NEEDS_TLS).await;
+            return Err(std::io::Error::other("the client sent plaintext HTTP to a TLS port"));
+        }
+        acceptor.accept(BufReader::with_capacity(TLS_BUFFER_BYTES, stream)).await
+    });
+    let handshake_result = poll_fn(|cx| {
+        if connection.poll_aborted(cx) {
+            return Poll::Ready(Err(std::io::Error::from(std::io::ErrorKind::TimedOut)));
+        }
+        handshake.as_mut().poll(cx)
+    });
+    match handshake_result.await {
+        Ok(stream) => run(worker, stream, watched, protocols).await,
+        Err(error) => tracing::debug!(%error, "TLS handshake failed"),
+    }
+}
+
+/// Serves a connection until it closes.
+async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
+    worker: Rc<Worker>,
+    stream: S,
+    watched: ConnectionGuard,
+    protocols: Rc<Protocols>,
+) {
+    let connection = Rc::clone(&watched.connection);
+    let io = TokioIo::new(MonitoredSocket::new(stream, &watched));
+    let service = {
+        let (worker, connection) = (Rc::clone(&worker), Rc::clone(&connection));
+        let tonic_services = Rc::clone(&protocols.tonic_services);
+        // Box the handler's future, so that its memory is freed once the response head is ready. Otherwise every
+        // long-lived response and session would retain the space for the largest possible request.
+        service_fn(move |request| {
+            // Construct the future in place. It is several kilobytes, and `Box::pin` would move it.
+            let allocation = Box::new_uninit();
+            Box::into_pin(Box::write(
+                allocation,
+                dispatch::serve(Rc::clone(&worker), Rc::clone(&tonic_services), Rc::clone(&connection), request),
+            ))
+        })
+    };
+    let mut http = pin!(protocols.http.serve_connection(io, service));
+    let mut sent_goaway = false;
+    poll_fn(|cx| {
+        if connection.poll_aborted(cx) {
+            return Poll::Ready(());
+        }
+        // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
+        // here could lose a request in flight.
+        if !sent_goaway
+            && (connection.should_drain() || should_send_goaway(worker.services.shutdown.phase(), &connection))
+        {
+            sent_goaway = true;
+            http.as_mut().graceful_shutdown();
+        }
+        http.as_mut().poll(cx).map(|result| {
+            if let Err(error) = result {
+                tracing::debug!(%error, "connection failed");
+            }
+        })
+    })
+    .await;
+}
+
+/// Returns true if an HTTP/2 connection should get a GOAWAY: in the `Closing` phase, once it is idle.
+///
+/// Some clients, including S2's Python SDK, drop unread responses when they see a GOAWAY. A client that received
+/// `server_draining` therefore gets none.
+fn should_send_goaway(phase: ShutdownPhase, connection: &ClientConnection) -> bool {
+    match phase {
+        ShutdownPhase::Serving | ShutdownPhase::Draining | ShutdownPhase::Ending => false,
+        ShutdownPhase::Closing => connection.is_idle_h2() && !connection.sent_draining.get(),
+    }
+}
+
+/// Runs `future` and confines a panic to it, so that the panic ends only one connection or one HTTP/2 stream.
+async fn catch_panic(worker: Rc<Worker>, future: impl Future) {
+    let mut future = pin!(future);
+    poll_fn(|cx| {
+        catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx).map(drop))).unwrap_or_else(|_| {
+            // The panic hook has already logged the message and location.
+            worker.metrics.panics_total.add(1);
+            Poll::Ready(())
+        })
+    })
+    .await;
+}
+
+async fn reject_connection(mut stream: TcpStream, response: &[u8]) {
+    // Ignore errors: the client may already have disconnected.
+    let _ = stream.write_all(response).await;
+    let _ = stream.shutdown().await;
+}
+
+/// Runs the tasks of HTTP/2 connections on this worker.
+#[derive(Clone)]
+struct LocalExec(Rc<Worker>);
+
+impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExec {
+    fn execute(&self, future: F) {
+        tokio::task::spawn_local(catch_panic(Rc::clone(&self.0), future));
+    }
+}
+
+/// Classic BPF filter for the listening socket. Drops segments whose TCP flags (byte 13 of the header) have SYN without
+/// ACK, and accepts all others.
+const NO_NEW_CONNECTIONS: &[SockFilter] = &[
+    SockFilter::new(LOAD_BYTE, 0, 0, 13),
+    SockFilter::new(AND, 0, 0, 0x12),
+    SockFilter::new(JUMP_IF_EQUAL, 0, 1, 0x02),
+    SockFilter::new(RETURN, 0, 0, 0),
+    SockFilter::new(RETURN, 0, 0, u32::MAX),
+];
+/// Classic BPF opcodes.
+const LOAD_BYTE: u16 = 0x30;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const RETURN: u16 = 0x06;
+
+const NEEDS_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\
+    content-length: 41\r\n\r\nthis port requires TLS: use an https URL\n";
+
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\ncontent-type: application/json\r\n\
+    retry-after-ms: 1000\r\nconnection: close\r\ncontent-length: 67\r\n\r\n\
+    {\"code\":\"rate_limited\",\"message\":\"too many connections, try later\"}";
+
+const INVALID_CLOCK: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: application/json\r\n\
+    connection: close\r\ncontent-length: 85\r\n\r\n\
+    {\"code\":\"other\",\"message\":\"the server's system clock is set before 1970; correct it\"}";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn windows_are_in_proportion_to_memory() {
+        for (worker_bytes_max, stream_bytes) in
+            [(8 << 20, 64 << 10), (512 << 20, 2 << 20), (1 << 30, 4 << 20), (usize::MAX, 4 << 20)]
+        {
+            let windows = FlowControlWindows::for_memory_budget(worker_bytes_max);
+            assert_eq!(windows.stream_bytes, stream_bytes);
+            assert!(
+                windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1,
+                "the connection window covers all stream windows"
+            );
+        }
+    }
+
+    #[test]
+    fn canned_responses_have_the_correct_content_length() {
+        for response in [TOO_MANY_CONNECTIONS, NEEDS_TLS, INVALID_CLOCK] {
+            let text = std::str::from_utf8(response).expect("text");
+            let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");
+            assert!(head.ends_with(&format!("content-length: {}", body.len())), "{}", body.len());
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The init file: basins and streams that must exist before the server handles requests.
+//!
+//! The format is S2's resource spec, which the S2 CLI's `apply` command also takes. Every start applies each basin and
+//! stream as a PUT request would. Applying the file is therefore idempotent, and resources that it does not list are
+//! left alone. If a resource cannot be created, the start fails.
+
+use std::fmt;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::json::{self, BasinResource, ResourceSpec, StreamResource};
+use engine::event::{BasinInfo, Provision};
+use model::{Failure, Rejected, Unavailable};
+use tokio::time::{Instant, sleep};
+
+use crate::service::basins::ensure_basin;
+use crate::service::join_all;
+use crate::service::streams::ensure_stream;
+use crate::shard_client::AuthorizedClient;
+use crate::shard_client::router::Router;
+
+/// A parsed and validated init file.
+#[derive(Debug)]
+pub(crate) struct InitFile {
+    path: PathBuf,
+    resources: ResourceSpec,
+}
+
+/// The numbers of resources that applying an init file created, updated and left unchanged.
+#[derive(Debug)]
+pub(crate) struct InitSummary {
+    path: PathBuf,
+    created: usize,
+    updated: usize,
+    unchanged: usize,
+}
+
+impl fmt::Display for InitSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { path, created, updated, unchanged } = self;
+        write!(f, "init file {}: {created} created, {updated} updated, {unchanged} unchanged", path.display())
+    }
+}
+
+impl InitSummary {
+    fn count(&mut self, provision: Provision) {
+        match provision {
+            Provision::Created => self.created += 1,
+            Provision::Updated => self.updated += 1,
+            Provision::Noop => self.unchanged += 1,
+        }
+    }
+}
+
+impl InitFile {
+    /// Reads and validates the file. Returns `None` if the path is empty.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the file cannot be read or is not a valid resource spec.
+    pub(crate) fn load(path: &Path) -> Result<Option<Self>, String> {
+        if path.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)
+            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+            .map_err(|e| format!("cannot read the init file {}: {e}", path.display()))?;
+        if bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(format!("the init file {} is larger than {FILE_BYTES_MAX} bytes", path.display()));
+        }
+        let resources = json::parse_resources(&bytes)
+            .map_err(|error| format!("the init file {} is not valid: {error}", path.display()))?;
+        Ok(Some(Self { path: path.to_owned(), resources }))
+    }
+
+    /// Creates or reconfigures the resources in file order, each basin before its streams.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator that names the resource that failed, and the reason.
+    pub(crate) async fn apply(self, store: AuthorizedClient<'_>, router: &Router) -> Result<InitSummary, String> {
+        let Self { path, resources } = self;
+        let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
+        for basin in resources.basins {
+            if let Err((resource, error)) = apply_basin(store, router, basin, &mut summary).await {
+                return Err(format!(
+                    "cannot create or update {resource} from the init file {}: {error}",
+                    summary.path.display()
+                ));
+            }
+        }
+        Ok(summary)
+    }
+}
+
+/// A description of the resource that could not be applied, and the failure.
+type ApplyError = (String, Failure);
+
+async fn apply_basin(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    basin: BasinResource,
+    summary: &mut InitSummary,
+) -> Result<(), ApplyError> {
+    let BasinResource { name, config, streams } = basin;
+    let ensured = with_retries(|| ensure_basin(store, router, name.clone(), config.clone())).await;
+    let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
+    summary.count(provision);
+    for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
+        let requests = batch.iter().map(|stream| Box::pin(apply_stream(store, router, &basin, stream))).collect();
+        for provision in join_all(requests).await {
+            summary.count(provision?);
+        }
+    }
+    Ok(())
+}
+
+async fn apply_stream(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    basin: &BasinInfo,
+    stream: &StreamResource,
+) -> Result<Provision, ApplyError> {
+    let StreamResource { name, config } = stream;
+    match with_retries(|| ensure_stream(store, router, basin, name.clone(), config)).await {
+        Ok((_, provision)) => Ok(provision),
+        Err(error) => Err((format!("stream `{name}` of basin `{}`", basin.name), error)),
+    }
+}
+
+/// Runs `request`, and retries it in two cases.
+///
+/// - A resource of that name is still being deleted, possibly since the previous run. These retries time out.
+/// - The group has no leader. These retries never time out, because the nodes of a starting cluster wait for each
+///   other.
+async fn with_retries<T>(request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    let deadline = Instant::now() + DELETION_TIMEOUT;
+    loop {
+        match request().await {
+            Err(Failure::Rejected(Rejected::BasinDeleting(_) | Rejected::StreamDeleting(..)))
+                if Instant::now() < deadline =>
+            {
+                sleep(RETRY_INTERVAL).await;
+            }
+            Err(Failure::Unavailable(
+                Unavailable::NotLeader | Unavailable::LeaderUnreachable | Unavailable::Draining,
+            )) => {
+                tracing::info!("waiting for a quorum to apply the init file");
+                sleep(RETRY_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Maximum size of an init file, in bytes.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of streams that are applied concurrently.
+const CONCURRENT_STREAMS_MAX: usize = 64;
+/// Time to wait for a pending deletion before the start fails.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between retries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);

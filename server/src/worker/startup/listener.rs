@@ -1,0 +1,234 @@
+//! HTTP server for the time before the workers accept connections.
+//!
+//! Startup can take arbitrarily long: a node may recover a large log, or wait for its cluster. Liveness probes and
+//! Prometheus need a response meanwhile. This server accepts on duplicates of the workers' listening sockets, so the
+//! port never closes when the workers take over.
+//!
+//! An API request is held briefly, then rejected with `server_draining`. S2 clients know that this code means "nothing
+//! was done, reconnect and retry", so a short restart costs them one attempt.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::io;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use api::{ApiError, Code};
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_rustls::TlsAcceptor;
+
+use crate::clock;
+use crate::health::readiness;
+use crate::http::origin::OriginPolicy;
+use crate::route::Route;
+use crate::settings::Settings;
+use crate::telemetry::{metrics, process};
+
+/// Handle of the startup server. Dropping it stops the server.
+pub(crate) struct StartupListener {
+    /// The current startup stage. The channel closes when startup is over.
+    stage: watch::Sender<&'static str>,
+    /// Closes when the server has stopped accepting.
+    stopped: oneshot::Receiver<()>,
+}
+
+impl StartupListener {
+    /// Starts serving on `listeners`, in a thread of its own.
+    ///
+    /// # Errors
+    /// If the system has no descriptor or thread to spare.
+    pub(crate) fn start(
+        listeners: &[std::net::TcpListener],
+        tls: Option<TlsAcceptor>,
+        settings: &Settings,
+    ) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let entered = runtime.enter();
+        let duplicates = listeners.iter().map(|listener| TcpListener::from_std(listener.try_clone()?));
+        let listeners = duplicates.collect::<io::Result<Vec<_>>>()?;
+        drop(entered);
+        let (stage, current_stage) = watch::channel("checking the configuration");
+        let (accepting, stopped) = oneshot::channel::<()>();
+        let server = Arc::new(Server { stage: current_stage, tls, settings: settings.clone() });
+        let run = async move {
+            let connections = server.accept(listeners).await;
+            drop(accepting);
+            let deadline = Instant::now() + LINGER_TIME;
+            for connection in connections {
+                // A connection that is still open at the deadline closes with the runtime.
+                let _ = timeout_at(deadline, connection).await;
+            }
+        };
+        std::thread::Builder::new().name("startup".to_owned()).spawn(move || runtime.block_on(run))?;
+        Ok(Self { stage, stopped })
+    }
+
+    /// Sets the stage that the health checks report.
+    pub(crate) fn set_stage(&self, stage: &'static str) {
+        self.stage.send_replace(stage);
+    }
+
+    /// Stops the server. Every connection that arrives after this returns is left to the workers.
+    pub(crate) async fn stop(self) {
+        drop(self.stage);
+        // The sender is dropped without a value.
+        let _ = self.stopped.await;
+    }
+}
+
+struct Server {
+    stage: watch::Receiver<&'static str>,
+    tls: Option<TlsAcceptor>,
+    settings: Settings,
+}
+
+impl Server {
+    /// Accepts until startup is over. Returns the tasks of the connections that may still be open.
+    async fn accept(self: Arc<Self>, listeners: Vec<TcpListener>) -> VecDeque<JoinHandle<()>> {
+        let mut connections = VecDeque::<JoinHandle<()>>::new();
+        loop {
+            let next = poll_fn(|cx| {
+                listeners.iter().map(|listener| listener.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
+            let accepted = tokio::select! {
+                biased;
+                () = self.startup_over() => return connections,
+                accepted = next => accepted,
+            };
+            // hyper panics if the clock is before 1970.
+            let Some((stream, _)) = accepted.ok().filter(|_| clock::now_ms() > 0) else {
+                sleep(ACCEPT_RETRY_INTERVAL).await;
+                continue;
+            };
+            connections.retain(|connection| !connection.is_finished());
+            if connections.len() == CONNECTIONS_MAX {
+                connections.pop_front().iter().for_each(JoinHandle::abort);
+            }
+            let hold_time = if connections.len() < CONNECTIONS_MAX / 2 { HOLD_TIME } else { Duration::ZERO };
+            connections.push_back(tokio::spawn(Arc::clone(&self).serve(stream, hold_time)));
+        }
+    }
+
+    async fn startup_over(&self) {
+        let mut stage = self.stage.clone();
+        while stage.changed().await.is_ok() {}
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream, hold_time: Duration) {
+        let Some(tls) = &self.tls else { return self.serve_http(stream, hold_time).await };
+        match tls.accept(stream).await {
+            Ok(stream) => self.serve_http(stream, hold_time).await,
+            Err(error) => tracing::debug!(%error, "TLS handshake failed during startup"),
+        }
+    }
+
+    async fn serve_http<S>(self: Arc<Self>, stream: S, hold_time: Duration)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let mut http = auto::Builder::new(TokioExecutor::new());
+        http.http1().keep_alive(false).half_close(true).max_buf_size(BUFFER_BYTES_MAX);
+        http.http2().max_concurrent_streams(STREAMS_MAX);
+        let service = service_fn(move |request| Arc::clone(&self).respond(request, hold_time));
+        if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
+            tracing::debug!(%error, "connection failed during startup");
+        }
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        hold_time: Duration,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
+        let (parts, mut body) = request.into_parts();
+        if let Some(response) = self.respond_immediately(&parts) {
+            return Ok(response);
+        }
+        // Closing a socket with unread data resets the connection, which can destroy the response.
+        let discard_body = async {
+            while let Some(Ok(_)) = body.frame().await {}
+            pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            _ = timeout(hold_time, discard_body) => {}
+            () = self.startup_over() => {}
+        }
+        Ok(error_response(&ApiError::new(Code::ServerDraining, self.status())))
+    }
+
+    /// Returns the response to a health check, a metrics scrape, or a request from a forbidden origin.
+    fn respond_immediately(&self, parts: &Parts) -> Option<Response<Full<Bytes>>> {
+        let settings = &self.settings;
+        let is_loopback = settings.listen.ip().is_loopback();
+        let origins = OriginPolicy::new(settings.requires_tokens(), is_loopback, false, settings.cors_origin.clone());
+        if let Err(error) = origins.check(parts) {
+            return Some(error_response(&error));
+        }
+        let route = Route::parse(parts.uri.path()).filter(|_| matches!(parts.method, Method::GET | Method::HEAD))?;
+        if route == Route::Live {
+            Some(response(StatusCode::OK, "text/plain", "OK".to_owned()))
+        } else if route == Route::Metrics {
+            Some(response(StatusCode::OK, "text/plain; version=0.0.4", self.metrics()))
+        } else if matches!(route, Route::Health | Route::Ready | Route::CaughtUp) {
+            Some(response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", self.status() + "\n"))
+        } else {
+            None
+        }
+    }
+
+    fn status(&self) -> String {
+        format!("the server is starting: {}", *self.stage.borrow())
+    }
+
+    /// Tokens cannot be verified before recovery. If `/metrics` needs one, the page is limited to what `/` and
+    /// `/readyz` reveal anyway.
+    fn metrics(&self) -> String {
+        let mut page = metrics::render_build_info();
+        readiness::render(&mut page, false);
+        if self.settings.serves_metrics_without_auth() {
+            process::render(&mut page);
+        }
+        page
+    }
+}
+
+fn error_response(error: &ApiError) -> Response<Full<Bytes>> {
+    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response(status, "application/json", error.body_json())
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Longest time for which an API request waits for the end of startup.
+const HOLD_TIME: Duration = Duration::from_secs(3);
+/// Time that open connections get to deliver their responses after startup is over.
+const LINGER_TIME: Duration = Duration::from_millis(500);
+/// Open connections. From half this number on, requests are not held. At this number, the oldest connection is closed.
+const CONNECTIONS_MAX: usize = 128;
+/// Concurrent requests on one HTTP/2 connection. Further requests wait in the client.
+const STREAMS_MAX: u32 = 128;
+/// Read buffer of one HTTP/1.1 connection. A larger request head is rejected with 431.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// Pause after a failed `accept`, for descriptors to become free.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,128 @@
+//! The root token: either configured in the settings, or generated and shown once at the first start that requires
+//! tokens.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use engine::event::{LastAdministrator, Op};
+use model::{AccessToken, BasinId, Failure, NamePrefix, Scope, SecretHash, TokenId};
+
+use super::root_token_output::{self, RootTokenOutput, SavedRootToken};
+use crate::auth::secret::{self, Secret};
+use crate::auth::{Authenticator, ROOT_ID};
+use crate::clock::now_ms;
+use crate::shard_client::AuthorizedClient;
+use crate::shard_client::router::Router;
+
+/// Returns a token that has every permission and never expires.
+#[must_use]
+pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken {
+    AccessToken {
+        id: TokenId::try_from(ROOT_ID).expect("a valid id"),
+        secret,
+        expires_at_ms: None,
+        auto_prefix_streams: false,
+        scope: Scope::all(),
+        expires_sub_ns: 0,
+        created_at_ms,
+    }
+}
+
+/// Returns the root token for a secret from the settings.
+#[must_use]
+pub(crate) fn from_settings(secret: &str) -> AccessToken {
+    root_token(secret::hash(secret.as_bytes()), 0)
+}
+
+/// The action that start-up took on the root token that is stored in the log.
+#[derive(Default)]
+pub(crate) enum RootTokenOutcome {
+    /// No action: a root token exists, or none is needed.
+    #[default]
+    Unchanged,
+    /// There was no root token, so one was generated.
+    Generated(SavedRootToken),
+    /// The stored token was revoked, because the settings specify a different one. A lost or leaked token is now
+    /// useless.
+    Revoked,
+    /// The settings specify a different token, but the revocation could not be written. The stored token is still
+    /// rejected for as long as the settings specify a root token.
+    NotRevoked(Failure),
+}
+
+/// Waits until shard 0 has published its state, and then reconciles the root token.
+///
+/// Generates a root token if tokens are required and no administrator token exists. Revokes a previously generated
+/// token if the settings specify a different one.
+///
+/// # Errors
+///
+/// A message for the operator, if a new token cannot be stored durably.
+pub(crate) async fn reconcile(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    authenticator: &Authenticator,
+    output: &RootTokenOutput,
+) -> Result<RootTokenOutcome, String> {
+    // The shard replies only after it has published all basins and tokens in its log.
+    let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+    let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
+    store
+        .request(router.metadata_shard(), barrier)
+        .await
+        .map_err(|e| format!("cannot load the access tokens from shard 0: {e}"))?;
+    let now_ms = now_ms();
+    if let Some(root) = authenticator.root() {
+        return Ok(revoke(store, router, authenticator, root).await);
+    }
+    let has_root = authenticator.tokens().any(|token| token.is_administrator() && !token.is_expired(now_ms));
+    if has_root || !authenticator.is_required() {
+        return Ok(RootTokenOutcome::Unchanged);
+    }
+    let secret = Secret::new().map_err(ToOwned::to_owned)?;
+    let token = Arc::new(root_token(secret.hash(), now_ms));
+    // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
+    let saved = output.save(secret)?;
+    match store.request(router.metadata_shard(), Op::IssueToken { token, issuer: None }).await {
+        Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
+        Err(error) => {
+            saved.discard();
+            Err(format!("cannot store a root token: {error}"))
+        }
+    }
+}
+
+/// Removes the file of a previously generated root token that is no longer valid.
+pub(crate) fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenOutcome, file: &Path) {
+    match root {
+        RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) | RootTokenOutcome::Revoked => {
+            root_token_output::remove_stale_file(file, |secret| authenticator.find(secret).is_some());
+        }
+        // Keep the file, because the token becomes valid again if the settings stop specifying one.
+        RootTokenOutcome::NotRevoked(_) => {}
+    }
+}
+
+async fn revoke(
+    store: AuthorizedClient<'_>,
+    router: &Router,
+    authenticator: &Authenticator,
+    root: &AccessToken,
+) -> RootTokenOutcome {
+    match authenticator.tokens().get_by_id(&root.id) {
+        // If the settings have the same secret, the stored token stays valid.
+        Some(stored) if stored.secret != root.secret => {}
+        Some(_) | None => return RootTokenOutcome::Unchanged,
+    }
+    let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::Revocable };
+    match store.request(router.metadata_shard(), op).await {
+        Ok(_) => {
+            tracing::warn!("revoked the generated root token, because the settings specify another");
+            RootTokenOutcome::Revoked
+        }
+        Err(failure) => {
+            tracing::error!(error = %failure, "failed to revoke the generated root token; it is rejected while the settings specify another");
+            RootTokenOutcome::NotRevoked(failure)
+        }
+    }
+}

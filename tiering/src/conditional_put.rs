@@ -1,0 +1,90 @@
+//! Idempotent conditional PUT, and quorum tracking for writes to several buckets.
+//!
+//! A failed PUT may still have created the object. A retry that finds the name taken therefore compares the contents.
+//! All I/O goes through a [`Sink`].
+
+use std::future::Future;
+
+use bytes::Bytes;
+use model::planted_bugs::planted;
+
+use crate::lookup::TierError;
+
+/// An object store that supports create-if-absent.
+pub trait Sink {
+    /// Creates an object unless the name is taken. After an error, the object may or may not exist.
+    fn put_if_absent(&self, name: &str, object: Bytes)
+    -> impl Future<Output = Result<CreateOutcome, TierError>> + Send;
+    /// Reads a whole object. Returns [`TierError::Lost`] if it does not exist.
+    fn get_object(&self, name: &str) -> impl Future<Output = Result<Bytes, TierError>> + Send;
+}
+
+/// The outcome of a conditional PUT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CreateOutcome {
+    /// The name was unused, and the object was created.
+    Created,
+    /// The object exists, or a concurrent PUT is in progress and may still fail (S3 status 409).
+    Conflict,
+}
+
+/// Creates an object, with one retry. An existing object with the same contents counts as success, because the response
+/// to an earlier attempt may have been lost.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable or another writer has used the name.
+pub async fn create(sink: &(impl Sink + Sync), name: &str, object: Bytes) -> Result<(), TierError> {
+    match try_create(sink, name, &object).await {
+        Err(TierError::Unavailable(_)) => try_create(sink, name, &object).await,
+        result @ (Ok(()) | Err(TierError::Lost(_))) => result,
+    }
+}
+
+async fn try_create(sink: &(impl Sink + Sync), name: &str, object: &Bytes) -> Result<(), TierError> {
+    if sink.put_if_absent(name, object.clone()).await? == CreateOutcome::Created {
+        return Ok(());
+    }
+    match sink.get_object(name).await {
+        Ok(existing) if planted!(existing == *object, OwnCreateNotRecognized => false) => Ok(()),
+        Ok(_) => Err(TierError::Lost(format!(
+            "{name}: object exists with different contents; another node or cluster is writing chunks to this \
+         location"
+        ))),
+        Err(TierError::Lost(_)) => {
+            Err(TierError::Unavailable(format!("{name}: a concurrent upload of this object is in progress")))
+        }
+        Err(failure @ TierError::Unavailable(_)) => Err(failure),
+    }
+}
+
+/// Tracks the upload of a set of objects to several buckets, until a majority of the buckets has all of the objects.
+#[derive(Debug)]
+pub struct WriteQuorum {
+    objects_count: usize,
+    /// Number of objects stored so far, per bucket.
+    counts: Vec<usize>,
+}
+
+impl WriteQuorum {
+    /// Starts tracking `objects`, which no bucket has yet.
+    #[must_use]
+    pub fn new(buckets_count: usize, objects: &[(String, Bytes)]) -> Self {
+        Self { objects_count: objects.len(), counts: vec![0; buckets_count] }
+    }
+
+    /// Records that one more object was stored in the bucket with this index.
+    pub fn record_created(&mut self, bucket: usize) {
+        self.counts[bucket] += 1;
+        assert!(self.counts[bucket] <= self.objects_count, "each object is stored at most once per bucket");
+    }
+
+    /// Returns true if a majority of the buckets has every object. With several buckets, the objects then survive the
+    /// loss of any one.
+    #[must_use]
+    pub fn is_reached(&self) -> bool {
+        let complete = self.counts.iter().filter(|count| **count == self.objects_count);
+        let count = planted!(complete.count(), ZoneCountedTwice => complete.map(|count| 1.max(*count)).sum());
+        2 * count > self.counts.len()
+    }
+}

@@ -1,0 +1,70 @@
+//! Offline administration of journals: verification and reset. No server may have the journal open.
+
+use std::sync::Arc;
+
+use super::format::{JournalObject, Slot, strip_checksum};
+use super::{JOURNALS, Journal, JournalLocation};
+use crate::bucket::Bucket;
+use crate::conditional_put::Sink as _;
+use crate::lookup::TierError;
+
+impl Journal {
+    /// Creates an empty journal that replaces the existing one at its first commit. All previous contents are then
+    /// lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few buckets respond or another node is taking over the journal.
+    pub async fn reset(place: Arc<JournalLocation>, nonce: u64) -> Result<Self, TierError> {
+        let listed = place.slots.list().await?;
+        // The zone buckets may be new, in which case only the blob names reveal which epochs were used.
+        let parts = place.home.list_sizes(&place.blobs_folder()).await?;
+        let epochs = parts.iter().filter_map(|(name, _)| u32::from_str_radix(name.split('-').next()?, 16).ok());
+        let epoch = place.slots.claim_epoch(&listed, epochs.max().unwrap_or(0).into(), nonce).await?;
+        match place.slots.seal(&listed, epoch).await {
+            // A corrupt journal need not be sealed, because no owner can continue from it.
+            Ok(_) | Err(TierError::Lost(_)) => Ok(Self::new(place, JournalObject::default(), Slot::first(epoch))),
+            Err(failure @ TierError::Unavailable(_)) => Err(failure),
+        }
+    }
+}
+
+/// Lists the names of the journals that have objects in a bucket.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn list_journals(bucket: &Bucket) -> Result<Vec<String>, TierError> {
+    bucket.list_subfolders(JOURNALS).await
+}
+
+/// Lists the name and size in bytes of each checksummed object of the given journals.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn list_objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Result<Vec<(String, u64)>, TierError> {
+    let mut objects = Vec::new();
+    for folder in names.flat_map(|name| [format!("{JOURNALS}/{name}"), format!("{JOURNALS}/{name}/files")]) {
+        let is_claim = |name: &str| name.ends_with("-0000000000000000") && !folder.ends_with("files");
+        let checksummed =
+            bucket.list_sizes(&folder).await?.into_iter().filter(|(name, bytes)| *bytes > 0 && !is_claim(name));
+        objects.extend(checksummed.map(|(name, bytes)| (format!("{folder}/{name}"), bytes)));
+    }
+    Ok(objects)
+}
+
+/// Verifies the checksum of a journal object. A missing object passes, because objects are deleted once they are no
+/// longer needed.
+///
+/// # Errors
+///
+/// Fails if the object is corrupt or the bucket is unavailable.
+pub async fn verify_object(bucket: &Bucket, name: &str) -> Result<(), TierError> {
+    match bucket.get_object(name).await {
+        Ok(object) if object.is_empty() || strip_checksum(&object).is_some() => Ok(()),
+        Ok(_) => Err(TierError::Lost(format!("{name} is corrupt"))),
+        Err(TierError::Lost(_)) => Ok(()),
+        Err(failure @ TierError::Unavailable(_)) => Err(failure),
+    }
+}
