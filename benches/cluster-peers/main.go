@@ -1,5 +1,5 @@
 // Command cluster-peers compares three-node clusters of Millrace, NATS JetStream (syncing every message) and etcd on
-// this machine, in alternating runs. Run it with `scripts/peers --cluster`.
+// this machine, in alternating runs. Run it with `benches/scripts/competitors --cluster`.
 //
 // Each system is driven by its own Go client. A record is 1 KiB, and is acknowledged once two of the three nodes have
 // it on disk.

@@ -15,7 +15,7 @@ import time
 import pytest
 
 import crash
-import ledger
+import stream_oracle
 import raw_http
 import writers
 from millrace_cluster import Cluster
@@ -86,7 +86,7 @@ class Run(crash.Run):
                 raise worker.problem
         exited = [node.data.name for node in nodes if not node.alive() and (node is not victim or disruption not in ("kill", "stop"))]
         if exited:
-            raise ledger.Violation(f"{exited} exited unexpectedly after {disruption} of {victim.data.name}")
+            raise stream_oracle.Violation(f"{exited} exited unexpectedly after {disruption} of {victim.data.name}")
         if not victim.alive():
             victim.spawn()
         self.cluster.wait()
@@ -108,7 +108,7 @@ class Run(crash.Run):
             time.sleep(2 + 2 * self.rng.random())
             fault.unlink()
         elif victim.terminate() != 0:
-            raise ledger.Violation(f"{victim.data.name} exited with an error after SIGTERM")
+            raise stream_oracle.Violation(f"{victim.data.name} exited with an error after SIGTERM")
 
     def read_everything(self, stream, tail):
         return retry(lambda: super(Run, self).read_everything(stream, tail), crash.Unreadable)

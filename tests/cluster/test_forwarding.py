@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_http
 from millrace_cluster import Cluster
 from millrace_process import wait_until
@@ -110,8 +110,8 @@ def test_idle_forwarded_readers_leave_room_for_appends(cluster):
     readers = 0
     with contextlib.ExitStack() as connections:
         for stream in itertools.cycle(streams):
-            connection = connections.enter_context(h2_by_hand.Connection(cluster.nodes[0].target, timeout=60))
-            connection.send(h2_by_hand.frame(h2_by_hand.SETTINGS, 1, 0))
+            connection = connections.enter_context(raw_h2.Connection(cluster.nodes[0].target, timeout=60))
+            connection.send(raw_h2.frame(raw_h2.SETTINGS, 1, 0))
             path = f"/v1/streams/{stream.name}/records?tail_offset=0"
             pending = {connection.open("GET", path, headers) for _ in range(100)}
             while pending:

@@ -22,7 +22,7 @@ import random
 import threading
 import time
 
-import ledger
+import stream_oracle
 import raw_http
 import writers
 
@@ -37,7 +37,7 @@ class Run:
         self.server = server
         self.rng = rng
         self.trim_seconds_max = trim_seconds_max
-        self.oracles = {name: ledger.StreamOracle(name) for name in STREAMS}
+        self.oracles = {name: stream_oracle.StreamOracle(name) for name in STREAMS}
         self.basin_name = raw_http.unique("crash")
         self.extra_streams = set()
         self.starts = self.acked = self.verified = 0
@@ -62,7 +62,7 @@ class Run:
         if is_graceful:
             status = self.server.terminate()
             if status != 0:
-                raise ledger.Violation(f"exit status {status} after SIGTERM")
+                raise stream_oracle.Violation(f"exit status {status} after SIGTERM")
         else:
             self.server.kill_running()
         stop.set()
@@ -131,7 +131,7 @@ class Run:
             # An append with an unused token fails, and the response reveals the active token.
             response = stream.append("never", fencing_token="an unused token")
             if response.status != 412 or response.json() != {"fencing_token_mismatch": oracle.fencing_token}:
-                raise ledger.Violation(f"{oracle.name}: fencing token should be {oracle.fencing_token!r}: {response}")
+                raise stream_oracle.Violation(f"{oracle.name}: fencing token should be {oracle.fencing_token!r}: {response}")
             count += len(records)
         listed = set()
         while True:
@@ -141,14 +141,14 @@ class Run:
                 break
         missing = (self.extra_streams | set(STREAMS)) - listed
         if missing:
-            raise ledger.Violation(f"created streams are missing: {sorted(missing)}")
+            raise stream_oracle.Violation(f"created streams are missing: {sorted(missing)}")
         return count
 
     def read_everything(self, stream, tail):
         return read_everything(stream, tail)
 
 
-class Unreadable(ledger.Violation):
+class Unreadable(stream_oracle.Violation):
     """A read that should have succeeded failed."""
 
 

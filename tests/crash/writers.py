@@ -9,9 +9,9 @@ import http.client
 import json
 import threading
 
-import ledger
+import stream_oracle
 import raw_http
-from ledger import Batch
+from stream_oracle import Batch
 
 CONNECTION_ERRORS = (OSError, EOFError, http.client.HTTPException)
 
@@ -86,7 +86,7 @@ class Unary(Writer):
     def work(self):
         refused = self.post(self.connection, self.rng.choice(self.oracles), self.new_batch())
         if refused and refused.status not in (429, 500, 502, 503, 504):
-            raise ledger.Violation(f"{self.name}: an unconditional append failed with {refused}")
+            raise stream_oracle.Violation(f"{self.name}: an unconditional append failed with {refused}")
 
 
 class Session(Writer):
@@ -140,7 +140,7 @@ class Match(Writer):
             wrong = self.next_seq_num + self.rng.choice([1, 5, 1000])
             refused = self.post(self.connection, oracle, batch, match_seq_num=wrong)
             if refused is None or refused.status == 412 and refused.json() != {"seq_num_mismatch": self.next_seq_num}:
-                raise ledger.Violation(f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}")
+                raise stream_oracle.Violation(f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}")
             if refused.status >= 500:
                 raise EOFError
             return
@@ -151,13 +151,13 @@ class Match(Writer):
         refused = self.post(self.connection, oracle, batch, match_seq_num=self.next_seq_num)
         if refused is None:
             if batch.ack["start"]["seq_num"] != self.next_seq_num:
-                raise ledger.Violation(f"{self.name}: wanted {self.next_seq_num}, got {batch.ack}")
+                raise stream_oracle.Violation(f"{self.name}: wanted {self.next_seq_num}, got {batch.ack}")
             self.next_seq_num = batch.ack["end"]["seq_num"]
         elif refused.status >= 500:
             # The outcome is unknown, and so is the next sequence number. Stop until the next round.
             raise EOFError
         else:
-            raise ledger.Violation(f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}")
+            raise stream_oracle.Violation(f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}")
 
 
 class Fence(Writer):
@@ -182,7 +182,7 @@ class Fence(Writer):
         elif refused.status >= 500:
             raise EOFError
         else:
-            raise ledger.Violation(f"{self.name}: {self.token!r} is the active token, but the append returned {refused}")
+            raise stream_oracle.Violation(f"{self.name}: {self.token!r} is the active token, but the append returned {refused}")
 
 
 class Trim(Writer):

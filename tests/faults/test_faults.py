@@ -15,10 +15,10 @@ import time
 import pytest
 
 import crash
-import full
+import disk_full
 import raw_http
-import torn
-from lives import BINARY, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server, until
+import torn_writes
+from common import BINARY, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server, until
 from markers import full_except_first
 from millrace_process import binary
 
@@ -73,31 +73,31 @@ def test_a_slow_device_delays_requests_but_fails_none(tmp_path, driver):
 
 
 def test_a_full_file_system_stops_appends_until_space_is_freed(tmp_path, driver):
-    full.file_system(tmp_path, driver)
+    disk_full.file_system(tmp_path, driver)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("errno", "message"), EXHAUSTION_ERRORS)
 def test_resource_exhaustion_while_opening_segments_only_delays_requests(tmp_path, driver, errno, message):
-    full.resource_exhaustion(tmp_path, driver, errno, message)
+    disk_full.resource_exhaustion(tmp_path, driver, errno, message)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("plan", ["checkpoint:enospc", "rename:eio"])
 def test_failing_checkpoints_stop_appends_until_one_succeeds(tmp_path, driver, plan):
-    full.checkpoint(tmp_path, driver, plan)
+    disk_full.checkpoint(tmp_path, driver, plan)
 
 
 @pytest.mark.full
 def test_failed_segment_preparation_is_retried(tmp_path, driver):
-    full.intermittent_failures(tmp_path, driver)
+    disk_full.intermittent_failures(tmp_path, driver)
 
 
 @pytest.mark.full
 def test_torn_writes_lose_no_acknowledged_record(tmp_path_factory, driver, seed, rounds):
     rng = random.Random(seed)
     for _ in range(rounds()):
-        torn.check_torn_writes(tmp_path_factory.mktemp("torn"), driver, rng.getrandbits(32))
+        torn_writes.check_torn_writes(tmp_path_factory.mktemp("torn"), driver, rng.getrandbits(32))
 
 
 def check_fatal_fault(directory, driver, plan, logged, seed):

@@ -67,7 +67,7 @@ class S3(Emulator):
         }
 
     def start(self, *arguments):
-        self.run([sys.executable, pathlib.Path(__file__).with_name("honest_moto.py"), "-H", "127.0.0.1", "-p", str(self.port), *arguments])
+        self.run([sys.executable, pathlib.Path(__file__).with_name("serialized_moto.py"), "-H", "127.0.0.1", "-p", str(self.port), *arguments])
 
     def request_bucket(self):
         us_east = {"authorization": "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"}

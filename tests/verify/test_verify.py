@@ -15,7 +15,7 @@ import time
 
 import pytest
 
-import liar
+import faulty_proxy
 import millrace_process
 import raw_http
 from markers import full_except_first
@@ -117,11 +117,11 @@ def test_an_unreachable_server_and_invalid_settings_have_distinct_exit_statuses(
     VerifyRun(closed_endpoint, 1, seed, "--clients", 0).expect_exit(2)
 
 
-@pytest.mark.parametrize("fault", full_except_first(liar.FAULTS))
+@pytest.mark.parametrize("fault", full_except_first(faulty_proxy.FAULTS))
 def test_an_injected_inconsistency_is_detected(server, seed, fault):
     # On a slow machine, the run may end before the fault is injected. Retry with a longer run.
     for factor in (1, 3, 9):
-        proxy = liar.InconsistentProxy(server.target, fault)
+        proxy = faulty_proxy.InconsistentProxy(server.target, fault)
         try:
             run = VerifyRun(proxy.target, SECONDS * factor, seed, "--streams", 1)
             run.process.wait(120)

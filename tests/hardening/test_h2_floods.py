@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_http
-from h2_by_hand import CONTINUATION, DATA, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM, SETTINGS, WINDOW_UPDATE
-from h2_by_hand import INITIAL_WINDOW_SIZE, frame, request_head, setting
+from raw_h2 import CONTINUATION, DATA, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM, SETTINGS, WINDOW_UPDATE
+from raw_h2 import INITIAL_WINDOW_SIZE, frame, request_head, setting
 from probe import Probe
 
 MIB = 1 << 20
@@ -46,7 +46,7 @@ class Flood(threading.Thread):
 
     def run(self):
         while not self.stop.is_set():
-            with h2_by_hand.Connection(self.stream.target, timeout=5) as connection:
+            with raw_h2.Connection(self.stream.target, timeout=5) as connection:
                 try:
                     follow(connection, self.stream, self.streams_count)
                     threading.Thread(target=connection.frames_until_end, args=(60,), daemon=True).start()
@@ -85,7 +85,7 @@ def test_flood_of_cancelled_requests_closes_its_connection(serve):
     stream = raw_http.Account(server.target).create_basin().create_stream()
     path = FOLLOW.format(raw_http.segment(stream.name))
     block = request_head("GET", path, {"s2-basin": stream.basin.name})
-    with Probe(stream) as probe, h2_by_hand.Connection(server.target) as connection:
+    with Probe(stream) as probe, raw_h2.Connection(server.target) as connection:
         stream_id, deadline = 1, time.monotonic() + 20
         with pytest.raises(OSError):
             while time.monotonic() < deadline:
@@ -104,7 +104,7 @@ def test_burst_of_cancelled_requests_does_not_affect_other_streams(serve, count)
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     headers = {"s2-basin": stream.basin.name}
-    with h2_by_hand.Connection(server.target) as connection:
+    with raw_h2.Connection(server.target) as connection:
         session = connection.open(
             "POST", f"/v1{stream.path}/records", {**headers, "content-type": "s2s/proto"}, ends=False
         )
@@ -132,7 +132,7 @@ def test_legitimate_traffic_is_not_treated_as_a_flood(serve):
     for _ in range(4):
         assert stream.append("z" * 900_000).status == 200
     headers = {"s2-basin": stream.basin.name}
-    with h2_by_hand.Connection(server.target, timeout=20) as connection:
+    with raw_h2.Connection(server.target, timeout=20) as connection:
         connection.send(frame(PING, 0, 0, b"at once!") * 2000)
         for turn in range(300):
             connection.send(frame(SETTINGS, 0, 0, setting(INITIAL_WINDOW_SIZE, 65535 + turn)))
@@ -160,11 +160,11 @@ def test_endless_continuation_frames_are_bounded(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     before = server.resident_bytes()
-    with h2_by_hand.Connection(server.target) as connection:
+    with raw_h2.Connection(server.target) as connection:
         connection.send(frame(HEADERS, END_STREAM, 1, request_head("GET", "/health")))
         with pytest.raises(OSError):
             for _ in range(2000):
-                connection.send(frame(CONTINUATION, 0, 1, h2_by_hand.literal(b"x", b"y" * 100)) * 10)
+                connection.send(frame(CONTINUATION, 0, 1, raw_h2.literal(b"x", b"y" * 100)) * 10)
                 time.sleep(0.001)
     assert server.resident_bytes() - before < 16 * MIB
     assert stream.append("after it").status == 200

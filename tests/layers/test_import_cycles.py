@@ -1,14 +1,14 @@
-"""Checks that `scripts/floors` finds import cycles in any syntax, and reports no false ones."""
+"""Checks that `scripts/check-layers` finds import cycles in any syntax, and reports no false ones."""
 
 import importlib.util
 import pathlib
 
 import pytest
 
-SCRIPT = pathlib.Path(__file__).parents[2] / "scripts" / "circles.py"
-spec = importlib.util.spec_from_file_location("circles", SCRIPT)
-circles = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(circles)
+SCRIPT = pathlib.Path(__file__).parents[2] / "scripts" / "import_cycles.py"
+spec = importlib.util.spec_from_file_location("import_cycles", SCRIPT)
+import_cycles = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(import_cycles)
 
 
 def analyze(folder, files):
@@ -17,8 +17,8 @@ def analyze(folder, files):
         path = folder / "crate" / "src" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    cycles = circles.find_cycles(folder / "crate" / "src" / "lib.rs")
-    return [circles.subtree_names(cycle) for cycle in cycles], "\n".join(map(circles.format_cycle, cycles))
+    cycles = import_cycles.find_cycles(folder / "crate" / "src" / "lib.rs")
+    return [import_cycles.subtree_names(cycle) for cycle in cycles], "\n".join(map(import_cycles.format_cycle, cycles))
 
 
 BASE_FILES = {"lib.rs": "mod a;\nmod b;\nmod c;\n", "c.rs": "pub struct C;"}

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_http
 
 # Maximum time until the server disconnects a client that stalls in its request head or body.
@@ -139,7 +139,7 @@ SLOW_CLIENTS = {
     "one byte of the h2 preface": b"P",
     "half a request line": b"GET /heal",
     "half a header": b"GET /health HTTP/1.1\r\nhos",
-    "half an h2 preface": h2_by_hand.PREFACE[:10],
+    "half an h2 preface": raw_h2.PREFACE[:10],
     "a body of which one byte comes": b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{",
 }
 
@@ -182,7 +182,7 @@ def test_a_client_that_stalls_loses_its_connection(slow_clients, name):
 
 
 def test_h2_serves_pings_and_many_streams(target):
-    with h2_by_hand.Connection(target) as connection:
+    with raw_h2.Connection(target) as connection:
         for i in range(20):
             assert connection.get("/health", 2 * i + 1) == 200
         assert connection.ping()
@@ -190,18 +190,18 @@ def test_h2_serves_pings_and_many_streams(target):
 
 def test_h2_announces_at_least_100_streams(target):
     """The Rust SDK puts 90 requests on a connection."""
-    with h2_by_hand.Connection(target) as connection:
+    with raw_h2.Connection(target) as connection:
         kind, _, _, payload = connection.read_frame()
-        assert kind == h2_by_hand.SETTINGS
+        assert kind == raw_h2.SETTINGS
         settings = {int.from_bytes(payload[i : i + 2], "big"): int.from_bytes(payload[i + 2 : i + 6], "big") for i in range(0, len(payload), 6)}
         assert settings.get(3, 1 << 30) >= 100
 
 
 def test_h2_garbage_closes_only_its_own_connection(target):
-    with h2_by_hand.Connection(target) as bystander:
+    with raw_h2.Connection(target) as bystander:
         assert bystander.get("/health") == 200
-        for garbage in [b"\xff" * 100, h2_by_hand.frame(h2_by_hand.HEADERS, 5, 1, b"\xff" * 30), h2_by_hand.frame(h2_by_hand.DATA, 0, 0, b"x")]:
-            with h2_by_hand.Connection(target) as connection:
+        for garbage in [b"\xff" * 100, raw_h2.frame(raw_h2.HEADERS, 5, 1, b"\xff" * 30), raw_h2.frame(raw_h2.DATA, 0, 0, b"x")]:
+            with raw_h2.Connection(target) as connection:
                 connection.send(garbage)
                 with pytest.raises((EOFError, ConnectionError)):
                     while True:

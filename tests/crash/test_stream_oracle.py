@@ -2,8 +2,8 @@
 
 import pytest
 
-import ledger
-from ledger import Batch, StreamOracle, Violation
+import stream_oracle
+from stream_oracle import Batch, StreamOracle, Violation
 
 
 def position(seq_num, timestamp=5):
@@ -11,7 +11,7 @@ def position(seq_num, timestamp=5):
 
 
 def record(batch_id, index, seq_num, size=20, timestamp=5):
-    return {"seq_num": seq_num, "timestamp": timestamp, "headers": [], "body": ledger.body(batch_id, index, size)}
+    return {"seq_num": seq_num, "timestamp": timestamp, "headers": [], "body": stream_oracle.body(batch_id, index, size)}
 
 
 @pytest.fixture

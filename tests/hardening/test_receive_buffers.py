@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_http
-from h2_by_hand import DATA, WINDOW_UPDATE, frame
+from raw_h2 import DATA, WINDOW_UPDATE, frame
 from probe import Probe
 
 MIB = 1 << 20
@@ -20,7 +20,7 @@ def headers_without_bodies(stream, connections):
     """
     headers = {"s2-basin": stream.basin.name, "content-type": "application/json", **{f"x-{n}": "y" * 7000 for n in range(8)}}
     for _ in range(8):
-        connection = h2_by_hand.Connection(stream.target, timeout=0.5)
+        connection = raw_h2.Connection(stream.target, timeout=0.5)
         connections.append(connection.socket)
         with contextlib.suppress(OSError):
             for _ in range(400):
@@ -38,7 +38,7 @@ def unread_windows(stream, connections):
     """Opens rate-limited sessions. The second batch waits, and later ones stay in the flow-control window."""
     batch = raw_http.frame(raw_http.append_input([b"k" * 15_000]))
     for _ in range(6):
-        connection = h2_by_hand.Connection(stream.target)
+        connection = raw_h2.Connection(stream.target)
         connections.append(connection.socket)
         while connection.read_frame()[0] != WINDOW_UPDATE:
             pass  # Wait until the server has announced its window.
@@ -52,7 +52,7 @@ def unread_windows(stream, connections):
 def one_byte_frames(stream, connections):
     """Sends one-byte DATA frames, whose overhead exceeds their payload."""
     for _ in range(8):
-        connection = h2_by_hand.Connection(stream.target)
+        connection = raw_h2.Connection(stream.target)
         connections.append(connection.socket)
         for _ in range(20):
             session = connection.open(

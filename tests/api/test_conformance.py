@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import millrace_process
 import raw_http
 from raw_http import Session, append_input
@@ -23,7 +23,7 @@ ROWS = 19
 
 def test_row_01_one_port_speaks_http1_and_h2c_with_prior_knowledge(target):
     assert raw_http.request(target, "GET", "/health").status == 200
-    with h2_by_hand.Connection(target) as connection:
+    with raw_h2.Connection(target) as connection:
         assert connection.get("/health") == 200
 
 
@@ -205,9 +205,9 @@ def test_row_17_a_client_that_trusts_only_a_root_file_gets_h2_over_tls(tmp_path)
         plain = socket.create_connection(("127.0.0.1", server.port), timeout=10)
         with server.context(["h2"]).wrap_socket(plain, server_hostname="localhost") as stream:
             assert stream.selected_alpn_protocol() == "h2"
-            stream.sendall(h2_by_hand.PREFACE + h2_by_hand.frame(h2_by_hand.SETTINGS, 0, 0))
+            stream.sendall(raw_h2.PREFACE + raw_h2.frame(raw_h2.SETTINGS, 0, 0))
             head = stream.recv(9)
-            assert len(head) == 9 and head[3] == h2_by_hand.SETTINGS, "the server's first frame"
+            assert len(head) == 9 and head[3] == raw_h2.SETTINGS, "the server's first frame"
 
 
 def test_row_18_stream_config_header_counts_only_when_the_request_creates_the_stream(account):

@@ -279,6 +279,6 @@ def check_dropped_flushes_are_detected(folder, cut, history, driver, rng):
         cut.done, cut.image = 0, bytearray(DISK_BYTES)
         try:
             check_power_loss_at(folder, cut, position, history, driver, rng, image_position)
-        except (Failure, crash.ledger.Violation) as failure:
+        except (Failure, crash.stream_oracle.Violation) as failure:
             return f"{failure}"[:80]
     raise Failure("no record was missing although the disk dropped flushes")

@@ -14,7 +14,7 @@ import subprocess
 import time
 
 import raw_http
-from lives import BINARY, EXIT_CORRUPT, expect, server
+from common import BINARY, EXIT_CORRUPT, expect, server
 
 SECTOR_BYTES = 512
 SYNC_MS = 600

@@ -16,7 +16,7 @@ import time
 import hpack
 import pytest
 
-import h2_by_hand
+import raw_h2
 import millrace_process
 import raw_http
 from raw_http import Session, append_input
@@ -114,7 +114,7 @@ class H2Appender(Appender):
 
     def step(self):
         if self.connection is None:
-            self.connection = try_connect(lambda: h2_by_hand.Connection(self.stream.target, timeout=30))
+            self.connection = try_connect(lambda: raw_h2.Connection(self.stream.target, timeout=30))
             self.stream_id, self.received_goaway = 1, False
             self.encoder, self.decoder = hpack.Encoder(), hpack.Decoder()
         body = self.body()
@@ -123,11 +123,11 @@ class H2Appender(Appender):
             (":path", "/v1" + self.stream.path + "/records"),
             ("s2-basin", self.stream.basin.name), ("content-type", "application/json"),
         ]
-        frame = h2_by_hand.frame
+        frame = raw_h2.frame
         data = json.dumps({"records": [{"body": body}]}).encode()
         self.connection.send(
-            frame(h2_by_hand.HEADERS, 0x4, self.stream_id, self.encoder.encode(head))
-            + frame(h2_by_hand.DATA, 0x1, self.stream_id, data)
+            frame(raw_h2.HEADERS, 0x4, self.stream_id, self.encoder.encode(head))
+            + frame(raw_h2.DATA, 0x1, self.stream_id, data)
         )
         status, text = self.read_response()
         self.stream_id += 2
@@ -141,24 +141,24 @@ class H2Appender(Appender):
         status, text = None, b""
         while True:
             kind, flags, for_stream, payload = self.connection.read_frame()
-            if kind == h2_by_hand.SETTINGS and not flags & 1:
-                self.connection.send(h2_by_hand.frame(h2_by_hand.SETTINGS, 1, 0))
-            elif kind == h2_by_hand.PING and not flags & 1:
-                self.connection.send(h2_by_hand.frame(h2_by_hand.PING, 1, 0, payload))
-            elif kind == h2_by_hand.GOAWAY:
+            if kind == raw_h2.SETTINGS and not flags & 1:
+                self.connection.send(raw_h2.frame(raw_h2.SETTINGS, 1, 0))
+            elif kind == raw_h2.PING and not flags & 1:
+                self.connection.send(raw_h2.frame(raw_h2.PING, 1, 0, payload))
+            elif kind == raw_h2.GOAWAY:
                 self.received_goaway = True
                 last, code = int.from_bytes(payload[:4], "big"), int.from_bytes(payload[4:8], "big")
                 assert code == 0 and last >= self.stream_id, f"GOAWAY {code} at {last} before the response on {self.stream_id}"
-            elif kind == h2_by_hand.HEADERS:
+            elif kind == raw_h2.HEADERS:
                 status = int(dict(self.decoder.decode(payload))[":status"])
-            elif kind == h2_by_hand.DATA:
+            elif kind == raw_h2.DATA:
                 text += payload
                 update = len(payload).to_bytes(4, "big")
                 if payload:
-                    self.connection.send(h2_by_hand.frame(h2_by_hand.WINDOW_UPDATE, 0, 0, update))
+                    self.connection.send(raw_h2.frame(raw_h2.WINDOW_UPDATE, 0, 0, update))
             else:
-                assert kind != h2_by_hand.RST_STREAM, "the request was reset"
-            if for_stream == self.stream_id and kind in (h2_by_hand.HEADERS, h2_by_hand.DATA) and flags & 1:
+                assert kind != raw_h2.RST_STREAM, "the request was reset"
+            if for_stream == self.stream_id and kind in (raw_h2.HEADERS, raw_h2.DATA) and flags & 1:
                 return status, text
 
     def disconnect(self):

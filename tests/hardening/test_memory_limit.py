@@ -9,10 +9,10 @@ import pytest
 import millrace_process
 import raw_http
 import test_memory
-import test_received
+import test_receive_buffers
 from h2_client import Client
 from test_memory import MIB, AttackTarget
-from test_permission import ROOT, issue
+from test_authorization import ROOT, issue
 
 ATTACKS = [
     test_memory.declared_but_unsent_bodies,
@@ -24,7 +24,7 @@ ATTACKS = [
     test_memory.open_requests,
     test_memory.unread_acks,
 ]
-RECEIVE_BUFFER_ATTACKS = [test_received.headers_without_bodies, test_received.incomplete_http1_headers, test_received.one_byte_frames]
+RECEIVE_BUFFER_ATTACKS = [test_receive_buffers.headers_without_bodies, test_receive_buffers.incomplete_http1_headers, test_receive_buffers.one_byte_frames]
 WORKER_MIB = 32
 
 

@@ -7,7 +7,7 @@ No acknowledged record is lost.
 import time
 
 import raw_http
-from lives import expect, server, until
+from common import expect, server, until
 
 # The server retries every second, but a loaded machine takes longer.
 RECOVERY_SECONDS_MAX = 15

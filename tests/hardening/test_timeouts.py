@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_http
-from h2_by_hand import CONTINUATION, HEADERS, PING, SETTINGS, WINDOW_UPDATE
-from h2_by_hand import INITIAL_WINDOW_SIZE, frame, request_head, setting
+from raw_h2 import CONTINUATION, HEADERS, PING, SETTINGS, WINDOW_UPDATE
+from raw_h2 import INITIAL_WINDOW_SIZE, frame, request_head, setting
 from probe import Probe
 
 HEADERS_TIMEOUT_SECONDS = 10
@@ -25,21 +25,21 @@ def silent(_):
 
 
 def incomplete_settings_frame(_):
-    return h2_by_hand.PREFACE + b"\x00\x40\x00\x04\x00\x00\x00\x00\x00"
+    return raw_h2.PREFACE + b"\x00\x40\x00\x04\x00\x00\x00\x00\x00"
 
 
 def endless_pings(second):
-    return frame(PING, 0, 0, b"a second") if second else h2_by_hand.PREFACE + frame(SETTINGS, 0, 0)
+    return frame(PING, 0, 0, b"a second") if second else raw_h2.PREFACE + frame(SETTINGS, 0, 0)
 
 
 def endless_settings(second):
-    return frame(SETTINGS, 0, 0) if second else h2_by_hand.PREFACE + frame(SETTINGS, 0, 0)
+    return frame(SETTINGS, 0, 0) if second else raw_h2.PREFACE + frame(SETTINGS, 0, 0)
 
 
 def trickled_headers(second):
     if second == 0:
         head = frame(HEADERS, 1, 1, request_head("GET", "/health"))
-        return h2_by_hand.PREFACE + frame(SETTINGS, 0, 0) + head
+        return raw_h2.PREFACE + frame(SETTINGS, 0, 0) + head
     return frame(CONTINUATION, 0, 1, b"") if second < 4 else b""
 
 
@@ -52,7 +52,7 @@ def trickled_request_line(second):
 
 
 def trickled_preface(second):
-    return h2_by_hand.PREFACE[second : second + 1]
+    return raw_h2.PREFACE[second : second + 1]
 
 
 def incomplete_headers_with_a_session(stream):
@@ -61,7 +61,7 @@ def incomplete_headers_with_a_session(stream):
     head = frame(HEADERS, 0, 3, request_head("GET", "/health"))
 
     def script(second):
-        return {0: h2_by_hand.PREFACE + frame(SETTINGS, 0, 0) + session, 1: head}.get(second, b"")
+        return {0: raw_h2.PREFACE + frame(SETTINGS, 0, 0) + session, 1: head}.get(second, b"")
 
     return script
 
@@ -105,7 +105,7 @@ def test_connection_without_complete_headers_is_closed_after_ten_seconds(serve):
     stream.append("first")
     scripts = [*STALL_SCRIPTS, incomplete_headers_with_a_session(stream)]
     stalled = [StalledConnection(server.target, script, 2 * HEADERS_TIMEOUT_SECONDS) for script in scripts]
-    with Probe(stream) as probe, h2_by_hand.Connection(server.target) as between_requests:
+    with Probe(stream) as probe, raw_h2.Connection(server.target) as between_requests:
         assert between_requests.get("/health") == 200
         for connection in stalled:
             connection.start()
@@ -124,7 +124,7 @@ def test_unread_responses_time_out_despite_other_requests(serve):
     stream = raw_http.Account(server.target).create_basin().create_stream()
     assert stream.append("z" * 100_000).status == 200
     with Probe(stream) as probe:
-        with h2_by_hand.Connection(server.target, settings=setting(INITIAL_WINDOW_SIZE, 0)) as connection:
+        with raw_h2.Connection(server.target, settings=setting(INITIAL_WINDOW_SIZE, 0)) as connection:
             for _ in range(100):
                 connection.open("GET", f"/v1{stream.path}/records?seq_num=0&count=1", {"s2-basin": stream.basin.name})
             started_at, is_closed = time.monotonic(), False

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import raw_grpc
 import raw_http
 from h2_client import Client
@@ -109,7 +109,7 @@ def test_large_headers_of_idle_sessions_are_not_retained(serve):
     count, connections = 0, []
     try:
         for _ in range(4):
-            connection = h2_by_hand.Connection(server.target)
+            connection = raw_h2.Connection(server.target)
             connections.append(connection)
             for _ in range(400):
                 connection.open("POST", "/s2.v1alpha.StreamService/AppendSession", headers, ends=False)

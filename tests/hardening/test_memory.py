@@ -10,11 +10,11 @@ import time
 
 import pytest
 
-import h2_by_hand
+import raw_h2
 import millrace_process
 import raw_grpc
 import raw_http
-from h2_by_hand import DATA, WINDOW_UPDATE, frame, setting
+from raw_h2 import DATA, WINDOW_UPDATE, frame, setting
 from h2_client import Client
 from probe import Probe
 
@@ -26,7 +26,7 @@ SETTINGS = ("--fronts", "1", "--front-bytes-max", f"{WORKER_MIB}MiB", "--cache-b
 ALLOWANCE_MIB = WORKER_MIB * 5 // 4 + CACHE_MIB + 48
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "2"))
 P99_MS_MAX = 1500
-ZERO_WINDOW = setting(h2_by_hand.INITIAL_WINDOW_SIZE, 0)
+ZERO_WINDOW = setting(raw_h2.INITIAL_WINDOW_SIZE, 0)
 # The largest HTTP/2 window, for a client that permits unlimited data but never reads its socket.
 WINDOW_MAX = (1 << 31) - 1
 
@@ -42,7 +42,7 @@ class AttackTarget:
         self.basin = {"s2-basin": self.stream.basin.name}
 
     def raw_connection(self, settings=ZERO_WINDOW):
-        return self.stack.enter_context(h2_by_hand.Connection(self.target, settings=settings))
+        return self.stack.enter_context(raw_h2.Connection(self.target, settings=settings))
 
     def client(self, releases_window=True):
         return self.stack.enter_context(Client(self.target, releases_window))
@@ -178,7 +178,7 @@ def small_appends(victim, send, seconds):
 def unread_acks(victim):
     """Fills the windows of HTTP/2 sessions, a few appends at a time, so that each ack gets its own buffer."""
     for _ in range(6):
-        connection = victim.raw_connection(settings=setting(h2_by_hand.INITIAL_WINDOW_SIZE, WINDOW_MAX))
+        connection = victim.raw_connection(settings=setting(raw_h2.INITIAL_WINDOW_SIZE, WINDOW_MAX))
         connection.socket.settimeout(3)
         connection.send(frame(WINDOW_UPDATE, 0, 0, (WINDOW_MAX - 65535).to_bytes(4, "big")))
         headers = {**victim.basin, "content-type": "s2s/proto"}
