@@ -71,7 +71,7 @@ groups:
             Appends are rejected when the index reaches its memory limit, even if the disk has space. Trim or delete
             streams, or restart with a larger index-bytes-max.
 
-      - alert: MillraceRejectsForWantOfRoom
+      - alert: MillraceCapacityLimitReached
         expr: rate(millrace_shard_rejected_full_total{job="millrace"}[5m]) > 0
         for: 2m
         labels: {severity: warning}
@@ -114,9 +114,9 @@ groups:
             More than 1% of requests fail with status 500, 502 or 504. Look up the error messages in
             docs/guides/troubleshoot.md.
 
-      - alert: MillraceTurnsClientsAway
+      - alert: MillraceClientsRejected
         expr: >-
-          rate(millrace_connections_refused_total{job="millrace"}[5m]) > 0
+          rate(millrace_connections_rejected_total{job="millrace"}[5m]) > 0
           or sum by (job, instance) (rate(millrace_requests_total{job="millrace",status="429"}[5m])) > 1
         for: 10m
         labels: {severity: warning}
@@ -127,7 +127,7 @@ groups:
             millrace_rate_limited_total identifies. No data is lost, and clients can retry. See
             docs/concepts/resource-limits.md.
 
-      - alert: MillraceCutsClients
+      - alert: MillraceStalledConnections
         expr: rate(millrace_connections_stalled_total{job="millrace"}[15m]) > 1
         for: 15m
         labels: {severity: warning}
@@ -170,8 +170,8 @@ groups:
             This is the p99 over five minutes. A tail check does not read the disk, so check for overloaded worker or
             shard threads.
 
-      - alert: MillraceRecordsDamaged
-        expr: increase(millrace_shard_damaged_reads_total{job="millrace"}[1h]) > 0
+      - alert: MillraceCorruptRecords
+        expr: increase(millrace_shard_corrupt_reads_total{job="millrace"}[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} found corrupt records on its disk"
@@ -179,7 +179,7 @@ groups:
             A cluster serves these records from another replica; on a single server the reads fail. Check the kernel
             log, and replace the disk or the node. See docs/guides/replace-a-node.md.
 
-      - alert: MillraceDescriptors
+      - alert: MillraceFileDescriptorsLow
         expr: process_open_fds{job="millrace"} / process_max_fds{job="millrace"} > 0.8
         for: 5m
         labels: {severity: warning}
@@ -210,7 +210,7 @@ groups:
             The peer is down, or the link is broken in this direction. The server log has the connection error.
 
       - alert: MillraceUnderReplicated
-        expr: max by (job, instance) (millrace_shard_replicas_unheard{job="millrace"}) > 0
+        expr: max by (job, instance) (millrace_shard_replicas_unreachable{job="millrace"}) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -252,7 +252,7 @@ groups:
             loss and CPU starvation.
 
       - alert: MillraceInvalidPeerMessages
-        expr: increase(millrace_shard_peers_refused_total{job="millrace"}[1h]) > 0
+        expr: increase(millrace_shard_invalid_peer_messages_total{job="millrace"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejected invalid messages from a peer"
@@ -260,7 +260,7 @@ groups:
             Check that all nodes run compatible versions and that none was started from an old backup.
 
       - alert: MillraceClockSkew
-        expr: abs(millrace_peer_clock_ahead_seconds{job="millrace"}) > 2
+        expr: abs(millrace_peer_clock_offset_seconds{job="millrace"}) > 2
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -303,7 +303,7 @@ groups:
             tier-flush-secs.
 
       - alert: MillraceTierBacklog
-        expr: millrace_shard_tier_waiting_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.5
+        expr: millrace_shard_tier_pending_upload_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:

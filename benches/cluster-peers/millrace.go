@@ -149,7 +149,7 @@ func (m *millrace) appendMany(ctx context.Context) (int, error) {
 func (m *millrace) bench(ctx context.Context, dir string, duration time.Duration) (float64, error) {
 	out := filepath.Join(dir, "bench.json")
 	output, err := exec.CommandContext(ctx, m.binary, "bench", "--endpoint", fmt.Sprintf("http://127.0.0.%d:18080", m.current+1), "--scenario", "session-single",
-		"--duration", duration.String(), "--repeat", "1", "--no-floors", "--json", out).CombinedOutput()
+		"--duration", duration.String(), "--repeat", "1", "--no-baselines", "--json", out).CombinedOutput()
 	if err != nil {
 		return 0, fmt.Errorf("%w: %s", err, output)
 	}

@@ -54,11 +54,11 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
     pub session_http: u8,
     /// Directory for the scratch file of the disk baseline. It should be on the same disk as the server's data.
-    #[arg(long, default_value = ".")]
-    pub floor_dir: PathBuf,
+    #[arg(long, alias = "floor-dir", default_value = ".")]
+    pub baseline_dir: PathBuf,
     /// Skip the disk and loopback baselines.
-    #[arg(long)]
-    pub no_floors: bool,
+    #[arg(long, alias = "no-floors")]
+    pub no_baselines: bool,
     /// Size of the stream that `catch-up` and `busy-readers` read [default: 2GiB, with --quick 128MiB].
     #[arg(long, value_parser = parse_bytes)]
     pub catch_up_bytes: Option<u64>,

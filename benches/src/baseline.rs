@@ -32,7 +32,7 @@ pub(crate) enum BaselineKind {
 /// A measured baseline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Baseline {
-    pub(crate) what: String,
+    pub(crate) description: String,
     pub(crate) value: f64,
     pub(crate) unit: &'static str,
 }
@@ -53,7 +53,7 @@ impl BaselineMeter {
 
     /// Measures `kind` now.
     pub(crate) fn measure(&self, kind: BaselineKind) -> io::Result<Option<Baseline>> {
-        let baseline = |what: String, value, unit| Ok(Some(Baseline { what, value, unit }));
+        let baseline = |description: String, value, unit| Ok(Some(Baseline { description, value, unit }));
         match kind {
             BaselineKind::None => Ok(None),
             BaselineKind::SyncAndRoundTrip => {
@@ -62,13 +62,13 @@ impl BaselineMeter {
                 let write = self.device.synced_writer(4 << 10, 0);
                 let bare = loopback::round_trip(1 << 10, 100, self.duration / 2, write)?;
                 let quorum = quorum::bare_quorum(&self.device, 1 << 10, self.duration / 2)?;
-                let what = format!(
+                let description = format!(
                     "4 KiB write+fdatasync p50 {:.0} us + round trip p50 {:.0} us, each in a tight loop; \
                      minimal server (receive 1 KiB, write, sync, reply): p50 {:.0} us; minimal three-replica \
                      quorum: p50 {:.0} us",
                     sync.p50_us, trip.p50_us, bare.p50_us, quorum.p50_us
                 );
-                baseline(what, sync.p50_us + trip.p50_us, "us")
+                baseline(description, sync.p50_us + trip.p50_us, "us")
             }
             BaselineKind::Syncs { depth } => {
                 let sync = self.device.synced_writes(4 << 10, depth, self.duration)?;
@@ -101,9 +101,12 @@ fn describe_bottleneck(device: &str, device_mib: f64, wire_mib: f64) -> String {
 pub(crate) fn average(before: Option<Baseline>, after: Option<Baseline>) -> Option<Baseline> {
     match (before, after) {
         (Some(before), Some(after)) => {
-            let what =
-                if before.what == after.what { before.what } else { format!("{}; then {}", before.what, after.what) };
-            Some(Baseline { what, value: f64::midpoint(before.value, after.value), unit: before.unit })
+            let description = if before.description == after.description {
+                before.description
+            } else {
+                format!("{}; then {}", before.description, after.description)
+            };
+            Some(Baseline { description, value: f64::midpoint(before.value, after.value), unit: before.unit })
         }
         (one, other) => one.or(other),
     }
@@ -134,7 +137,7 @@ mod tests {
 
     #[test]
     fn baseline_of_a_repetition_is_the_average_of_before_and_after() {
-        let baseline = |value| Some(Baseline { what: "w".into(), value, unit: "us" });
+        let baseline = |value| Some(Baseline { description: "w".into(), value, unit: "us" });
         assert_eq!(average(baseline(100.0), baseline(200.0)), baseline(150.0));
         assert_eq!(average(baseline(100.0), None), baseline(100.0));
         assert_eq!(average(None, None), None);

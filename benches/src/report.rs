@@ -31,7 +31,7 @@ pub(crate) struct ReportRow {
     /// The direction in which the value and the ratio improve.
     better: Better,
     value: Spread,
-    floor: Option<Spread>,
+    baseline: Option<Spread>,
     /// The value divided by the baseline of the same repetition.
     ratio: Option<Spread>,
     p50_us: Option<Spread>,
@@ -54,8 +54,8 @@ impl ReportRow {
             unit: first.unit,
             better: first.unit.better,
             value: Spread::of(repetitions.iter().map(|m| m.value)).expect("a row has a repetition"),
-            floor: Spread::of(repetitions.iter().filter_map(|m| m.floor.as_ref().map(|baseline| baseline.value))),
-            ratio: Spread::of(repetitions.iter().filter_map(|m| ratio(m.value, m.floor.as_ref()?.value))),
+            baseline: Spread::of(repetitions.iter().filter_map(|m| m.baseline.as_ref().map(|baseline| baseline.value))),
+            ratio: Spread::of(repetitions.iter().filter_map(|m| ratio(m.value, m.baseline.as_ref()?.value))),
             p50_us: quantile(|latency| latency.p50_us),
             p99_us: quantile(|latency| latency.p99_us),
             p999_us: quantile(|latency| latency.p999_us),
@@ -77,7 +77,7 @@ impl ReportRow {
             number(self.value.median),
             self.unit.name.to_owned(),
             self.better.label().to_owned(),
-            median(&self.floor),
+            median(&self.baseline),
             self.ratio.map_or_else(|| "-".to_owned(), |s| format!("{:.2}", s.median)),
             median(&self.p50_us),
             median(&self.p99_us),
@@ -91,8 +91,8 @@ impl ReportRow {
     fn notes(&self) -> String {
         let last = self.repetitions.last().expect("a row has a repetition");
         let mut notes = String::new();
-        if let Some(baseline) = &last.floor {
-            let _ = writeln!(notes, "baseline: {}", baseline.what);
+        if let Some(baseline) = &last.baseline {
+            let _ = writeln!(notes, "baseline: {}", baseline.description);
         }
         for (better, heading) in EXTRA_HEADINGS {
             let extra: Vec<String> = last
@@ -256,7 +256,7 @@ mod tests {
             name: name.to_owned(),
             value,
             unit: Unit::MICROSECONDS,
-            floor: Some(Baseline { what: "sync".into(), value: baseline, unit: "us" }),
+            baseline: Some(Baseline { description: "sync".into(), value: baseline, unit: "us" }),
             latency: None,
             failures: 1,
             failure_kinds: BTreeMap::new(),

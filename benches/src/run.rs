@@ -54,8 +54,8 @@ impl BenchRun {
                 let baselines = BaselineMeter::prepare(dir, settings.quick);
                 Some(baselines.map_err(|e| {
                     format!(
-                        "cannot create the scratch file in {}: {e}; choose another --floor-dir or pass \
-                         --no-floors",
+                        "cannot create the scratch file in {}: {e}; choose another --baseline-dir or pass \
+                         --no-baselines",
                         dir.display()
                     )
                 })?)
@@ -171,8 +171,8 @@ impl BenchRun {
         let mut measures = scenario.run(&context);
         cpu.read_into(&mut measures);
         let baseline = baseline::average(before, self.measure_baseline(kind, label));
-        for measure in measures.iter_mut().filter(|measure| measure.floor.is_none()) {
-            measure.floor.clone_from(&baseline);
+        for measure in measures.iter_mut().filter(|measure| measure.baseline.is_none()) {
+            measure.baseline.clone_from(&baseline);
         }
         measures
     }

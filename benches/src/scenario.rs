@@ -31,7 +31,7 @@ pub(crate) struct Measurement {
     pub(crate) name: String,
     pub(crate) value: f64,
     pub(crate) unit: Unit,
-    pub(crate) floor: Option<Baseline>,
+    pub(crate) baseline: Option<Baseline>,
     pub(crate) latency: Option<LatencySummary>,
     pub(crate) failures: u64,
     pub(crate) failure_kinds: BTreeMap<String, u64>,
@@ -45,7 +45,7 @@ impl Measurement {
             name: name.into(),
             value,
             unit,
-            floor: None,
+            baseline: None,
             latency: None,
             failures: 0,
             failure_kinds: BTreeMap::new(),
@@ -85,7 +85,7 @@ impl Measurement {
 
     /// Sets a reference value, in the same unit, as the baseline.
     fn with_baseline(mut self, description: &str, value: f64) -> Self {
-        self.floor = Some(Baseline { what: description.to_owned(), value, unit: self.unit.name });
+        self.baseline = Some(Baseline { description: description.to_owned(), value, unit: self.unit.name });
         self
     }
 }

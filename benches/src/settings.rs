@@ -183,7 +183,7 @@ impl Settings {
             rate: args.rate,
             unary: protocol(args.http2),
             session: protocol(args.session_http == 2),
-            baseline_dir: (!args.no_floors).then_some(args.floor_dir),
+            baseline_dir: (!args.no_baselines).then_some(args.baseline_dir),
             catch_up_bytes: args.catch_up_bytes.unwrap_or(if quick { 128 << 20 } else { 2 << 30 }),
             tails: args.tails.unwrap_or(if quick { 500 } else { 10_000 }),
             server_pid: args.server_pid,

@@ -175,7 +175,7 @@ impl RateLimiter {
             if rejections_count.is_multiple_of(ATTEMPTS_PER_SLOT) { RetryMode::Queued } else { RetryMode::Independent };
         shared.admit(keys, bytes, mode, shared.now_ns()).inspect_err(|exceeded| {
             if rejections_count == 0 {
-                self.metrics.limit_waits_total(*exceeded).add(1);
+                self.metrics.rate_limit_waits_total(*exceeded).add(1);
             }
         })
     }

@@ -4,6 +4,7 @@
 //! precedence. `--print-config` shows each value and its source.
 
 mod check;
+mod environment;
 mod file;
 pub(crate) mod listen_address;
 mod parse;
@@ -18,6 +19,7 @@ use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use serde::Deserialize;
 
 pub(crate) use self::check::WORKER_BYTES_MIN;
+use self::environment::Environment;
 pub(crate) use self::file::SettingsFile;
 use self::file::read_file;
 use self::parse::ParseSetting;
@@ -35,25 +37,38 @@ use crate::telemetry::log::LogFormat;
 /// environment variables, and the keys of the settings file.
 ///
 /// The doc comment of a setting is its help text. It must be a single paragraph that stands alone and gives the unit.
+/// A renamed setting lists its old flag and variable after `formerly`, and they remain as hidden aliases.
 macro_rules! settings {
-    ($([$heading:literal] $($(#[doc = $doc:literal])+ $(#[arg($($arg:tt)*)])* $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal;)+)+) => {
+    ($(
+        [$heading:literal]
+        $(
+            $(#[doc = $doc:literal])+
+            $(#[arg($($arg:tt)*)])*
+            $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal
+            $(, formerly $old_flag:literal, $old_env:literal)?;
+        )+
+    )+) => {
         /// Every setting with its final value.
         #[derive(Debug, Clone)]
         pub(crate) struct Settings {
             $($($(#[doc = $doc])+ pub(crate) $name: $type,)+)+
         }
 
-        /// The unparsed flags and variables. They are parsed later, so that an error can name the value's source.
+        /// The unparsed flags. They are parsed later, so that an error can name the value's source.
         #[derive(Debug, Args)]
         struct Flags {
-            $($($(#[doc = $doc])+ #[arg(long = $flag, env = $env, help_heading = $heading, $($($arg)*)*)] $name: Option<OsString>,)+)+
+            $($(
+                $(#[doc = $doc])+
+                #[arg(long = $flag, $(alias = $old_flag,)? env = $env, help_heading = $heading, $($($arg)*)*)]
+                $name: Option<OsString>,
+            )+)+
         }
 
         /// The contents of the settings file.
         #[derive(Debug, Default, Deserialize)]
         #[serde(deny_unknown_fields, rename_all = "kebab-case")]
         struct File {
-            $($($name: Option<$type>,)+)+
+            $($($(#[serde(alias = $old_flag)])? $name: Option<$type>,)+)+
         }
 
         impl File {
@@ -63,29 +78,32 @@ macro_rules! settings {
             }
         }
 
+        /// The old flags and file keys of the renamed settings.
+        const OLD_KEYS: &[&str] = &[$($($($old_flag,)?)+)+];
+
         /// Returns the metadata of every setting.
         fn setting_infos() -> Vec<SettingInfo> {
             vec![$($(SettingInfo {
                 id: stringify!($name),
-                variable: $env,
+                variables: &[$env $(, $old_env)?],
                 default: <$type as ToToml>::to_toml(&$default),
                 choices: <$type as ParseSetting>::choices(),
             },)+)+]
         }
 
-        fn resolve(flags: Flags, file: File, matches: &ArgMatches) -> Result<(Settings, Vec<ResolvedSetting>), String> {
+        fn resolve(
+            flags: Flags,
+            matches: &ArgMatches,
+            environment: &Environment,
+            file: File,
+        ) -> Result<(Settings, Vec<ResolvedSetting>), String> {
             let mut resolved = Vec::new();
             $($(
-                let (value, source) = match (flags.$name, file.$name) {
-                    (Some(raw), _) => {
-                        let source = match matches.value_source(stringify!($name)) {
-                            Some(ValueSource::EnvVariable) => Source::Environment($env),
-                            Some(_) | None => Source::Flag(concat!("--", $flag)),
-                        };
-                        let read = <$type as ParseSetting>::read(&raw);
-                        let raw = if <$type as ParseSetting>::IS_SECRET { "***".into() } else { raw.to_string_lossy() };
-                        (read.map_err(|error| format!("{} is `{raw}` ({source}): {error}", $flag))?, source)
-                    }
+                // clap also reads the variable, but it supports only one name for each flag.
+                let is_flag = matches.value_source(stringify!($name)) == Some(ValueSource::CommandLine);
+                let flag = flags.$name.filter(|_| is_flag).map(|raw| (raw, Source::Flag(concat!("--", $flag))));
+                let (value, source) = match (flag.or_else(|| environment.find(&[$env $(, $old_env)?])), file.$name) {
+                    (Some((raw, source)), _) => (parse::parse_setting::<$type>($flag, &raw, source)?, source),
                     (None, Some(value)) => (value, Source::File),
                     (None, None) => ($default, Source::Default),
                 };
@@ -136,10 +154,12 @@ settings! {
     cors_origin: AllowedOrigins = AllowedOrigins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
     /// Serve /metrics without an access token even on an address other than loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    open_metrics: bool = false, "open-metrics", "MILLRACE_OPEN_METRICS";
+    metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH",
+        formerly "open-metrics", "MILLRACE_OPEN_METRICS";
     /// Number of worker threads, which serve client requests. 0 means one per available core (half as many with the
     /// `glommio` and `threads` drivers), as far as memory allows
-    fronts: u16 = 0, "fronts", "MILLRACE_FRONTS";
+    workers: u16 = 0, "workers", "MILLRACE_WORKERS",
+        formerly "fronts", "MILLRACE_FRONTS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
@@ -185,7 +205,8 @@ settings! {
     tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
     /// Age in seconds after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At
     /// least 300
-    tier_strays_age_secs: u64 = 86_400, "tier-strays-age-secs", "MILLRACE_TIER_STRAYS_AGE_SECS";
+    tier_orphan_age_secs: u64 = 86_400, "tier-orphan-age-secs", "MILLRACE_TIER_ORPHAN_AGE_SECS",
+        formerly "tier-strays-age-secs", "MILLRACE_TIER_STRAYS_AGE_SECS";
     /// JSON file in S2's resource spec format. At every start, the server creates or reconfigures the basins and
     /// streams in it before it serves requests
     init_file: PathBuf = PathBuf::new(), "init-file", "MILLRACE_INIT_FILE";
@@ -209,7 +230,8 @@ settings! {
     /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit. At the
     /// limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if --memory-bytes-max
     /// requires it
-    front_bytes_max: ByteSize = ByteSize(0), "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
+    worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX",
+        formerly "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
     /// Maximum number of readers per shard that wait at the tail of a stream. Further readers get status 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
@@ -229,7 +251,8 @@ settings! {
     /// Enable TLS with a self-signed certificate, which the server generates and stores in the data directory. For
     /// development
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    tls_self: bool = false, "tls-self", "MILLRACE_TLS_SELF";
+    tls_self_signed: bool = false, "tls-self-signed", "MILLRACE_TLS_SELF_SIGNED",
+        formerly "tls-self", "MILLRACE_TLS_SELF";
     /// PEM certificate chain that this node presents to other nodes instead of its self-signed certificate. Reloaded
     /// when the file changes and on SIGHUP
     peer_cert: PathBuf = PathBuf::new(), "peer-cert", "MILLRACE_PEER_CERT";
@@ -268,7 +291,8 @@ settings! {
     ["Log"]
     /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
     /// as `millrace=debug,warn`
-    log: String = LOG_FILTER_DEFAULT.to_owned(), "log", "MILLRACE_LOG";
+    log_filter: String = LOG_FILTER_DEFAULT.to_owned(), "log-filter", "MILLRACE_LOG_FILTER",
+        formerly "log", "MILLRACE_LOG";
     /// Format of the server log: `text`, or `json` for one object per line
     log_format: LogFormat = LogFormat::Text, "log-format", "MILLRACE_LOG_FORMAT";
 }
@@ -378,7 +402,8 @@ impl Args for ServeArgs {
 /// The metadata of a setting that is needed for its help text and its environment variable.
 struct SettingInfo {
     id: &'static str,
-    variable: &'static str,
+    /// The environment variable, followed by its old name if the setting was renamed.
+    variables: &'static [&'static str],
     default: String,
     choices: Vec<String>,
 }
@@ -393,9 +418,7 @@ impl SettingInfo {
         if !default.is_empty() && default != UNSET {
             help += &format!(" [default: {default}]");
         }
-        let arg = arg.help(help);
-        // An empty root token is almost certainly a mistake, so it must not be treated as unset.
-        if SECRETS.contains(&self.variable) { arg } else { without_empty_variable(arg, self.variable) }
+        arg.help(help)
     }
 }
 
@@ -405,8 +428,6 @@ fn without_empty_variable(arg: clap::Arg, variable: &str) -> clap::Arg {
     if is_empty { arg.env(None::<&'static str>) } else { arg }
 }
 
-/// Variables for which an empty value is an error.
-const SECRETS: [&str; 2] = ["MILLRACE_ROOT_TOKEN", "MILLRACE_ROOT_TOKEN_FILE"];
 /// Known variables that are not settings. Only a build with fault injection knows `MILLRACE_FAULTS`.
 #[cfg(not(feature = "faults"))]
 const OTHER_VARIABLES: [&str; 1] = ["MILLRACE_CONFIG"];
@@ -457,12 +478,16 @@ impl ServeArgs {
     ///
     /// A message for the operator, if the file cannot be read, or a key or value is invalid.
     pub(crate) fn load(self) -> Result<LoadedSettings, String> {
+        self.load_with(&std::env::vars_os().collect())
+    }
+
+    fn load_with(self, environment: &Environment) -> Result<LoadedSettings, String> {
         let file = match &self.extra.config {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
         let texts = file.texts();
-        let (mut settings, resolved) = resolve(self.flags, file, &self.matches)?;
+        let (mut settings, resolved) = resolve(self.flags, &self.matches, environment, file)?;
         settings.root_token.read(&settings.root_token_file)?;
         let ActionFlags { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
@@ -472,9 +497,9 @@ impl ServeArgs {
             settings.peer_listen.resolve(false)?;
         }
         let controls_log_filter =
-            resolved.iter().any(|setting| setting.name == "log" && setting.source.is_file_or_default());
+            resolved.iter().any(|setting| setting.name == "log-filter" && setting.source.is_file_or_default());
         let file = config.map(|path| SettingsFile { path, texts, controls_log_filter });
-        let warnings = collect_warnings(&settings, file.as_ref());
+        let warnings = collect_warnings(&settings, environment, file.as_ref());
         Ok(LoadedSettings {
             settings,
             shards_count: 0,
@@ -531,7 +556,7 @@ impl Settings {
     /// Returns whether `/metrics` is served without an access token.
     #[must_use]
     pub(crate) fn serves_metrics_without_auth(&self) -> bool {
-        self.open_metrics || !self.requires_tokens() || self.listen.ip().is_loopback()
+        self.metrics_no_auth || !self.requires_tokens() || self.listen.ip().is_loopback()
     }
 }
 
@@ -541,15 +566,15 @@ const LOG_FILTER_DEFAULT: &str = "info";
 /// Returns the effective value of a setting that the server may choose itself.
 fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option<String> {
     match name {
-        "fronts" => Some(settings.fronts.to_string()),
+        "workers" => Some(settings.workers.to_string()),
         "cache-bytes-max" => Some(settings.cache_bytes_max.to_string()),
         "index-bytes-max" => Some(settings.index_bytes_max.to_string()),
         "streams-max" => Some(settings.streams_max.to_string()),
         "memory-bytes-max" => Some(settings.memory_bytes_max.to_string()),
-        "front-bytes-max" => Some(settings.front_bytes_max.to_string()),
+        "worker-bytes-max" => Some(settings.worker_bytes_max.to_string()),
         "shards" if settings.shards == 0 => Some(shards_count.to_string()),
         "auth" => Some(if settings.requires_tokens() { "required" } else { "off" }.to_owned()),
-        "open-metrics" => Some(settings.serves_metrics_without_auth().to_string()),
+        "metrics-no-auth" => Some(settings.serves_metrics_without_auth().to_string()),
         _ => None,
     }
 }
@@ -560,9 +585,13 @@ pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
 }
 
-fn collect_warnings(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
-    let known: Vec<&str> = setting_infos().into_iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
-    let mut warnings = warnings::unknown_variables(std::env::vars_os(), &known);
+fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {
+    let infos = setting_infos();
+    let known: Vec<&str> = infos.iter().map(|info| info.variables[0]).chain(OTHER_VARIABLES).collect();
+    // Old names are left out of `known`, so that they are never suggested.
+    let is_old = |name: &OsString| infos.iter().flat_map(|info| &info.variables[1..]).any(|old| name == old);
+    let mut warnings = warnings::unknown_variables(environment.variables().filter(|(name, _)| !is_old(name)), &known);
+    warnings.extend(infos.iter().filter_map(|info| environment.conflict_warning(info.variables)));
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),
         ("peer-key", Some(settings.peer_key.as_path())),

@@ -197,7 +197,7 @@ impl Tier {
             packing: settings.tier_packing(),
             claim,
             health,
-            orphan_age: Duration::from_secs(settings.tier_strays_age_secs),
+            orphan_age: Duration::from_secs(settings.tier_orphan_age_secs),
             notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
             read_permits: Semaphore::new(READS_MIB_MAX),
             uploader,

@@ -133,7 +133,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         .transpose()?
         .map(Rc::new);
     let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
-    let memory_budget = WorkerMemoryBudget::new(settings.front_bytes_max.as_usize(), Arc::clone(&metrics));
+    let memory_budget = WorkerMemoryBudget::new(settings.worker_bytes_max.as_usize(), Arc::clone(&metrics));
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
     let worker = Rc::new(Worker {
         catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),

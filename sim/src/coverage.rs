@@ -44,13 +44,13 @@ named! {
         NoSpaceSegment, "enospc-segment";
         NoSpaceCheckpoint, "enospc-checkpoint";
         NoSpaceTable, "enospc-table";
-        CorruptBitFlip, "damage-bit-flip";
-        CorruptSector, "damage-latent-sector";
-        CorruptMisdirectedWrite, "damage-misdirected-write";
-        CorruptLostFlush, "damage-lying-flush";
-        CorruptMissingSegment, "damage-missing-segment";
-        CorruptCheckpoint, "damage-checkpoint";
-        CorruptMissingCheckpoint, "damage-missing-checkpoint";
+        CorruptBitFlip, "corrupt-bit-flip";
+        CorruptSector, "corrupt-latent-sector";
+        CorruptMisdirectedWrite, "corrupt-misdirected-write";
+        CorruptLostFlush, "corrupt-lying-flush";
+        CorruptMissingSegment, "corrupt-missing-segment";
+        CorruptCheckpoint, "corrupt-checkpoint";
+        CorruptMissingCheckpoint, "corrupt-missing-checkpoint";
         ShardCountChanged, "other-shards-count";
         TierFails, "tier-fails";
     }

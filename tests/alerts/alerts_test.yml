@@ -20,7 +20,7 @@ tests:
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="200"}', values: "0+6000x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="503"}', values: "0+600x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="429"}', values: "0+30x400"}
-      - {series: 'millrace_connections_refused_total{job="millrace",instance="a"}', values: "3x400"}
+      - {series: 'millrace_connections_rejected_total{job="millrace",instance="a"}', values: "3x400"}
       - {series: 'millrace_connections_stalled_total{job="millrace",instance="a"}', values: "0+1x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="a",stage="device",le="0.010240"}', values: "0+60x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="a",stage="device",le="+Inf"}', values: "0+60x400"}
@@ -47,7 +47,7 @@ tests:
       - {series: 'millrace_panics_total{job="millrace",instance="panic"}', values: "0x385 1x15"}
       - {series: 'millrace_requests_total{job="millrace",instance="errors",route="append",status="200"}', values: "0+600x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="errors",route="append",status="502"}', values: "0+60x400"}
-      - {series: 'millrace_connections_refused_total{job="millrace",instance="refuses"}', values: "0+1x400"}
+      - {series: 'millrace_connections_rejected_total{job="millrace",instance="refuses"}', values: "0+1x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="limits",route="append",status="429"}', values: "0+120x400"}
       - {series: 'millrace_connections_stalled_total{job="millrace",instance="cuts"}', values: "0+120x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="0.163840"}', values: "0x400"}
@@ -59,7 +59,7 @@ tests:
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="0.655360"}', values: "0x400"}
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="1.310720"}', values: "0+60x400"}
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="+Inf"}', values: "0+60x400"}
-      - {series: 'millrace_shard_damaged_reads_total{job="millrace",instance="damaged",shard="0"}', values: "0x380 1x20"}
+      - {series: 'millrace_shard_corrupt_reads_total{job="millrace",instance="damaged",shard="0"}', values: "0x380 1x20"}
       - {series: 'process_open_fds{job="millrace",instance="fds"}', values: "900x400"}
       - {series: 'process_max_fds{job="millrace",instance="fds"}', values: "1024x400"}
     promql_expr_test:
@@ -73,18 +73,18 @@ tests:
           - {labels: '{alertname="MillraceLogFilling", instance="filling"}', value: 1}
           - {labels: '{alertname="MillraceLogFullTomorrow", instance="growing"}', value: 1}
           - {labels: '{alertname="MillraceIndexFilling", instance="index"}', value: 1}
-          - {labels: '{alertname="MillraceRejectsForWantOfRoom", instance="rejects"}', value: 1}
+          - {labels: '{alertname="MillraceCapacityLimitReached", instance="rejects"}', value: 1}
           - {labels: '{alertname="MillraceNoCheckpoints", instance="stuck"}', value: 1}
           - {labels: '{alertname="MillracePanicked", instance="panic"}', value: 1}
           - {labels: '{alertname="MillraceErrors", instance="errors"}', value: 1}
-          - {labels: '{alertname="MillraceTurnsClientsAway", instance="refuses"}', value: 1}
-          - {labels: '{alertname="MillraceTurnsClientsAway", instance="limits"}', value: 1}
-          - {labels: '{alertname="MillraceCutsClients", instance="cuts"}', value: 1}
+          - {labels: '{alertname="MillraceClientsRejected", instance="refuses"}', value: 1}
+          - {labels: '{alertname="MillraceClientsRejected", instance="limits"}', value: 1}
+          - {labels: '{alertname="MillraceStalledConnections", instance="cuts"}', value: 1}
           - {labels: '{alertname="MillraceDeviceSlow", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceAppendsSlow", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceReadsSlow", instance="slow"}', value: 1}
-          - {labels: '{alertname="MillraceRecordsDamaged", instance="damaged"}', value: 1}
-          - {labels: '{alertname="MillraceDescriptors", instance="fds"}', value: 1}
+          - {labels: '{alertname="MillraceCorruptRecords", instance="damaged"}', value: 1}
+          - {labels: '{alertname="MillraceFileDescriptorsLow", instance="fds"}', value: 1}
     alert_rule_test:
       - eval_time: 390m
         alertname: MillraceLogFilling
@@ -103,7 +103,7 @@ tests:
         values: "1x100 0 1x100"
       - series: 'millrace_peer_connected{job="millrace",instance="a",node="b"}'
         values: "1x100 0x2 1x100"
-      - series: 'millrace_shard_replicas_unheard{job="millrace",instance="a",shard="0"}'
+      - series: 'millrace_shard_replicas_unreachable{job="millrace",instance="a",shard="0"}'
         values: "0x100 10x4 0x100"
       - series: 'millrace_group_lag_seconds{job="millrace",instance="a",group="1"}'
         values: "0x100 60x4 0x100"
@@ -113,9 +113,9 @@ tests:
         values: "31x10 0x190"
       - series: 'millrace_shard_leaders_changed_total{job="millrace",instance="a",shard="0"}'
         values: "31x100 31+15x10 181x90"
-      - series: 'millrace_shard_peers_refused_total{job="millrace",instance="a",shard="0"}'
+      - series: 'millrace_shard_invalid_peer_messages_total{job="millrace",instance="a",shard="0"}'
         values: "3x200"
-      - series: 'millrace_peer_clock_ahead_seconds{job="millrace",instance="a",node="b"}'
+      - series: 'millrace_peer_clock_offset_seconds{job="millrace",instance="a",node="b"}'
         values: "-0.5x200"
       - series: 'millrace_tier_failures_total{job="millrace",instance="a",operation="put"}'
         values: "0x100 3x100"
@@ -123,7 +123,7 @@ tests:
         values: "0x20 1x180"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="a",shard="0"}'
         values: "120x200"
-      - series: 'millrace_shard_tier_waiting_bytes{job="millrace",instance="a",shard="0"}'
+      - series: 'millrace_shard_tier_pending_upload_bytes{job="millrace",instance="a",shard="0"}'
         values: "20x200"
       - series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="0"}'
         values: "100x200"
@@ -149,7 +149,7 @@ tests:
         values: "0x200"
       - series: 'millrace_peer_connected{job="millrace",instance="cut",node="b"}'
         values: "0x200"
-      - series: 'millrace_shard_replicas_unheard{job="millrace",instance="degraded",shard="0"}'
+      - series: 'millrace_shard_replicas_unreachable{job="millrace",instance="degraded",shard="0"}'
         values: "10x200"
       - series: 'millrace_group_lag_seconds{job="millrace",instance="slow",group="1"}'
         values: "60x200"
@@ -159,9 +159,9 @@ tests:
         values: "31x200"
       - series: 'millrace_shard_leaders_changed_total{job="millrace",instance="flapping",shard="0"}'
         values: "0+4x200"
-      - series: 'millrace_shard_peers_refused_total{job="millrace",instance="invalid",shard="0"}'
+      - series: 'millrace_shard_invalid_peer_messages_total{job="millrace",instance="invalid",shard="0"}'
         values: "0x170 1x30"
-      - series: 'millrace_peer_clock_ahead_seconds{job="millrace",instance="skewed",node="b"}'
+      - series: 'millrace_peer_clock_offset_seconds{job="millrace",instance="skewed",node="b"}'
         values: "-5x200"
       - series: 'millrace_tier_failures_total{job="millrace",instance="put",operation="put"}'
         values: "0+5x200"
@@ -169,7 +169,7 @@ tests:
         values: "0+1x200"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="lagging",shard="0"}'
         values: "0+60x200"
-      - series: 'millrace_shard_tier_waiting_bytes{job="millrace",instance="backlog",shard="0"}'
+      - series: 'millrace_shard_tier_pending_upload_bytes{job="millrace",instance="backlog",shard="0"}'
         values: "60x200"
       - series: 'millrace_shard_log_bytes_max{job="millrace",instance="backlog",shard="0"}'
         values: "100x200"

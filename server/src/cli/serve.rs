@@ -90,7 +90,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     if let Err(reason) = log::start(filter, settings.log_format) {
         return exit_with_error(EXIT_SYSTEM, &reason);
     }
-    if let Err(reason) = descriptors.check(settings.fronts) {
+    if let Err(reason) = descriptors.check(settings.workers) {
         return exit_with_error(EXIT_SYSTEM, &reason);
     }
     let signals = match Signals::listen() {
@@ -102,7 +102,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     if let Err(reason) = install_fault_plan() {
         return exit_with_error(EXIT_SETTINGS, &reason);
     }
-    let (address, listeners) = match bind(*settings.listen, settings.fronts) {
+    let (address, listeners) = match bind(*settings.listen, settings.workers) {
         Ok(bound) => bound,
         Err(error) => {
             return exit_with_error(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
@@ -270,7 +270,7 @@ impl ValidatedInputs {
         settings.check()?;
         let root_token_output = RootTokenOutput::from_settings(settings);
         root_token_output.check()?;
-        let filter = log::parse_filter(&settings.log)?;
+        let filter = log::parse_filter(&settings.log_filter)?;
         let peer_tls = PeerCertificates::load([&settings.peer_cert, &settings.peer_key, &settings.peer_ca])?;
         Ok(Self {
             filter,
@@ -292,7 +292,7 @@ struct FittedSettings {
 fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, node: &Node) -> FittedSettings {
     let report = node.report();
     let shards = report.placement.shards_count;
-    let users = DescriptorUsers { workers: settings.fronts, shards, segments_max: report.segments_max };
+    let users = DescriptorUsers { workers: settings.workers, shards, segments_max: report.segments_max };
     let requested = settings.connections_max;
     let description = descriptors.describe(requested, users);
     if descriptors.limits_connections(requested, users) {
@@ -501,7 +501,7 @@ fn start_workers(
     let (sender, receiver) = watch::channel(ShutdownPhase::Serving);
     let recovery_time = node.report().recovery_duration;
     let contexts = match (shared.cluster, node.leaders()) {
-        (Some(cluster), Some(leaders)) => cluster.worker_contexts(settings.fronts, &leaders)?,
+        (Some(cluster), Some(leaders)) => cluster.worker_contexts(settings.workers, &leaders)?,
         (Some(_), None) | (None, _) => Vec::new(),
     };
     let traffic: Vec<Arc<Traffic>> = contexts.iter().map(|context| Arc::clone(&context.peers.traffic)).collect();
@@ -546,7 +546,7 @@ fn start_workers(
             phase: receiver.clone(),
         };
         let settings = settings.clone();
-        let thread = std::thread::Builder::new().name(format!("front-{index}"));
+        let thread = std::thread::Builder::new().name(format!("worker-{index}"));
         workers.push(thread.spawn(move || worker::run(worker_config, &settings))?);
     }
     Ok((ShutdownControl { sender, metrics }, workers))
@@ -567,7 +567,7 @@ fn print_banner(
     }
     outln!("millrace {}", version::FULL);
     outln!("{}", node.report());
-    outln!("workers: {}, each with up to {} of memory for client buffers", settings.fronts, settings.front_bytes_max);
+    outln!("workers: {}, each with up to {} of memory for client buffers", settings.workers, settings.worker_bytes_max);
     let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);
     if tier_bytes > 0 {
         outln!("tier: {}, with up to {} MiB of memory", settings.tier, tier_bytes >> 20);
@@ -582,7 +582,7 @@ fn print_banner(
     if let Some(cluster) = shared.cluster {
         outln!("{}", cluster.describe());
     }
-    if let (Some(tls), true) = (shared.tls, settings.tls_self) {
+    if let (Some(tls), true) = (shared.tls, settings.tls_self_signed) {
         outln!("clients must trust {}", tls.cert_path().display());
     }
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];

@@ -42,17 +42,17 @@ pub(crate) fn apply(mut loaded: LoadedSettings) -> Result<LoadedSettings, String
 #[must_use]
 pub(crate) fn engine_config(settings: &Settings) -> NodeConfig {
     let mut config = NodeConfig::new(settings.data.clone());
-    config.workers = settings.fronts;
+    config.workers = settings.workers;
     config.cache_bytes_max = settings.cache_bytes_max.as_usize();
     config.index_bytes_max = settings.index_bytes_max.as_usize();
-    config.outstanding_max = usize::from(settings.fronts) * (settings.readers_max + REQUESTS_MAX);
+    config.outstanding_max = usize::from(settings.workers) * (settings.readers_max + REQUESTS_MAX);
     config
 }
 
 /// Returns the worst-case memory of the process in bytes, without stream metadata and connections.
 #[must_use]
 pub(crate) fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget) -> u64 {
-    let workers_bytes = settings.front_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.fronts));
+    let workers_bytes = settings.worker_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.workers));
     workers_bytes.saturating_add(engine.total_bytes() + tier::bytes_max(settings, shards_count) + PROGRAM_BYTES)
 }
 
@@ -102,13 +102,13 @@ impl Plan {
         let workers_fit = |workers: u16| fits(workers, fixed_shards.unwrap_or(workers.div_ceil(2).min(shards_max)));
         // Shards take far more memory than workers, so little is saved by running existing shards on fewer workers.
         let workers_min = machine.recorded_shards.unwrap_or(1).min(cores);
-        let workers = if given.fronts > 0 { given.fronts } else { largest(cores, workers_fit).max(workers_min) };
+        let workers = if given.workers > 0 { given.workers } else { largest(cores, workers_fit).max(workers_min) };
         let shards = fixed_shards.unwrap_or_else(|| largest(shards_max.min(workers), |shards| fits(workers, shards)));
         let mut plan = Self::new(given, machine, workers, shards);
-        if given.front_bytes_max.0 == 0 {
-            plan.settings.front_bytes_max = ByteSize(0);
+        if given.worker_bytes_max.0 == 0 {
+            plan.settings.worker_bytes_max = ByteSize(0);
             let share = budget_bytes.saturating_sub(plan.bytes()) / WORKER_OVERHEAD / u64::from(workers);
-            plan.settings.front_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
+            plan.settings.worker_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
         }
         plan
     }
@@ -121,11 +121,11 @@ impl Plan {
         let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_bytes_min);
         let streams = usize::try_from(memory_bytes / STREAMS_SHARE / STREAM_BYTES).unwrap_or(usize::MAX);
         let settings = Settings {
-            fronts: workers,
+            workers: workers,
             memory_bytes_max: ByteSize(memory_bytes),
             cache_bytes_max: or_default(given.cache_bytes_max, whole_mib(cache_bytes)),
             index_bytes_max: or_default(given.index_bytes_max, whole_mib(index_bytes)),
-            front_bytes_max: or_default(given.front_bytes_max, WORKER_BYTES_WANTED),
+            worker_bytes_max: or_default(given.worker_bytes_max, WORKER_BYTES_WANTED),
             streams_max: if given.streams_max > 0 { given.streams_max } else { streams },
             ..given.clone()
         };
@@ -153,7 +153,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
     let smallest = Settings {
         cache_bytes_max: unset,
         index_bytes_max: unset,
-        front_bytes_max: WORKER_BYTES_MIN,
+        worker_bytes_max: WORKER_BYTES_MIN,
         ..settings.clone()
     };
     let needed_bytes = Plan::new(&smallest, machine, 1, settings.shards.max(1)).bytes();
@@ -244,7 +244,7 @@ mod tests {
     /// Returns the numbers of workers and shards.
     fn counts(arguments: &[&str], machine: Machine) -> (u16, u16) {
         let plan = plan(arguments, machine);
-        (plan.settings.fronts, plan.shards_count)
+        (plan.settings.workers, plan.shards_count)
     }
 
     #[test]
@@ -252,12 +252,12 @@ mod tests {
         assert_eq!(counts(&[], LARGE), (16, 16));
         assert_eq!(counts(&[], Machine { cores: 1, ..LARGE }), (1, 1));
         assert_eq!(counts(&["--driver", "threads"], LARGE), (8, 8));
-        assert_eq!(plan(&[], LARGE).settings.front_bytes_max, ByteSize(512 * MIB));
+        assert_eq!(plan(&[], LARGE).settings.worker_bytes_max, ByteSize(512 * MIB));
     }
 
     #[test]
     fn explicit_and_recorded_counts_are_kept() {
-        assert_eq!(counts(&["--fronts", "3"], LARGE), (3, 3));
+        assert_eq!(counts(&["--workers", "3"], LARGE), (3, 3));
         assert_eq!(counts(&["--shards", "40"], LARGE), (16, 40));
         assert_eq!(counts(&[], Machine { recorded_shards: Some(2), ..LARGE }), (16, 2));
     }

@@ -89,7 +89,7 @@ mod tests {
         assert!(started.elapsed() >= Duration::from_millis(150), "one at once and three at 50 ms");
         assert!(
             crate::telemetry::metrics::render(&[&metrics], (&[], &[]), Duration::ZERO)
-                .contains("millrace_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n")
+                .contains("millrace_rate_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n")
         );
     }
 

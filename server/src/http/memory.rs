@@ -80,7 +80,7 @@ impl MemoryPool {
         match self {
             Self::Received => "received",
             Self::Inbound => "in",
-            Self::Responses => "answers",
+            Self::Responses => "responses",
             Self::Sessions => "sessions",
             Self::Requests => "requests",
         }

@@ -124,7 +124,7 @@ const ROWS: [Row; 2] = [
         |sample| sample.round_trip.as_secs_f64(),
     ),
     (
-        "millrace_peer_clock_ahead_seconds",
+        "millrace_peer_clock_offset_seconds",
         "Offset of the peer's system clock from this node's, in seconds. Positive if the peer is ahead.",
         |sample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0,
     ),

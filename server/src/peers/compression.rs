@@ -75,8 +75,8 @@ impl FrameWriter {
     /// Compresses a message. Returns it unchanged if compression saves less than an eighth.
     async fn compress(&mut self, message: EncodedFrame) -> io::Result<(FrameEncoding, EncodedFrame)> {
         let mut compressor = std::mem::replace(&mut self.compressor, Compressor::new(Compression::Zstd));
-        let plain_bytes = message.bytes();
-        let (compressor, message, compressed) = offload_if_large(plain_bytes, move || {
+        let uncompressed_bytes = message.bytes();
+        let (compressor, message, compressed) = offload_if_large(uncompressed_bytes, move || {
             let pieces: Vec<&[u8]> =
                 once(&message.head[..]).chain(message.payload.iter().map(|piece| &piece[..])).collect();
             let compressed = compressor.compress(&pieces);
@@ -84,7 +84,7 @@ impl FrameWriter {
         })
         .await?;
         self.compressor = compressor;
-        let compressed = compressed.filter(|compressed| compressed.len() <= plain_bytes / 8 * 7);
+        let compressed = compressed.filter(|compressed| compressed.len() <= uncompressed_bytes / 8 * 7);
         self.policy.record_attempt(compressed.is_some());
         Ok(match compressed {
             Some(head) => (FrameEncoding::Compressed, EncodedFrame { head, payload: Vec::new() }),

@@ -22,7 +22,7 @@ async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duratio
         let (head, record) = message.split_at(message.len() / 3);
         outbox.enqueue(EncodedFrame { head: head.to_vec(), payload: vec![Bytes::copy_from_slice(record)] });
     }
-    let plain_bytes = messages.iter().map(|message| message.len() as u64).sum::<u64>();
+    let uncompressed_bytes = messages.iter().map(|message| message.len() as u64).sum::<u64>();
     let receiving = async {
         for message in messages {
             tokio::time::sleep(pause).await;
@@ -30,7 +30,7 @@ async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duratio
         }
         // The last message is counted once its write returns, which may be after it was received.
         for _ in 0..1000 {
-            if sent.plain_bytes.get() >= plain_bytes {
+            if sent.uncompressed_bytes.get() >= uncompressed_bytes {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -40,7 +40,7 @@ async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duratio
         ended = outbox.write_to(sender, None) => panic!("{ended:?}"),
         () = receiving => {}
     }
-    assert_eq!(sent.plain_bytes.get(), plain_bytes);
+    assert_eq!(sent.uncompressed_bytes.get(), uncompressed_bytes);
     sent.bytes.get()
 }
 
@@ -60,9 +60,9 @@ fn noise(bytes: usize) -> Vec<u8> {
 #[tokio::test]
 async fn large_messages_are_compressed_when_enabled() {
     let messages = [100, LARGE_BYTES_MIN, INLINE_BYTES_MAX + 1, 1 << 20, 200].map(text);
-    let plain_bytes = messages.iter().map(|message| message.len() as u64).sum::<u64>();
-    assert!(transmit(PeerCompression::Always, &messages, Duration::ZERO).await < plain_bytes / 4);
-    assert_eq!(transmit(PeerCompression::Never, &messages, Duration::ZERO).await, plain_bytes);
+    let uncompressed_bytes = messages.iter().map(|message| message.len() as u64).sum::<u64>();
+    assert!(transmit(PeerCompression::Always, &messages, Duration::ZERO).await < uncompressed_bytes / 4);
+    assert_eq!(transmit(PeerCompression::Never, &messages, Duration::ZERO).await, uncompressed_bytes);
     let small = vec![text(LARGE_BYTES_MIN - 1); 3];
     assert_eq!(transmit(PeerCompression::Always, &small, Duration::ZERO).await, 3 * (LARGE_BYTES_MIN as u64 - 1));
     assert_eq!(transmit(PeerCompression::Always, &[noise(100_000), noise(5000)], Duration::ZERO).await, 105_000);
@@ -71,9 +71,9 @@ async fn large_messages_are_compressed_when_enabled() {
 #[tokio::test(start_paused = true)]
 async fn auto_compresses_only_on_a_slow_connection() {
     let messages = vec![text(INLINE_BYTES_MAX); 40];
-    let plain_bytes = 40 * INLINE_BYTES_MAX as u64;
-    assert!(transmit(PeerCompression::Auto, &messages, Duration::from_millis(20)).await < plain_bytes / 2);
-    assert_eq!(transmit(PeerCompression::Auto, &messages, Duration::ZERO).await, plain_bytes);
+    let uncompressed_bytes = 40 * INLINE_BYTES_MAX as u64;
+    assert!(transmit(PeerCompression::Auto, &messages, Duration::from_millis(20)).await < uncompressed_bytes / 2);
+    assert_eq!(transmit(PeerCompression::Auto, &messages, Duration::ZERO).await, uncompressed_bytes);
 }
 
 #[test]

@@ -99,12 +99,12 @@ impl Outbox {
         loop {
             let next = self.queue.borrow_mut().pop_front();
             if let Some(message) = next {
-                let plain_bytes = message.bytes();
+                let uncompressed_bytes = message.bytes();
                 let sent_bytes = writer.write(&mut out, message).await?;
                 self.sent.count.add(1);
-                self.sent.plain_bytes.add(plain_bytes as u64);
+                self.sent.uncompressed_bytes.add(uncompressed_bytes as u64);
                 self.sent.bytes.add(sent_bytes as u64);
-                self.queued_bytes.set(self.queued_bytes.get().saturating_sub(plain_bytes));
+                self.queued_bytes.set(self.queued_bytes.get().saturating_sub(uncompressed_bytes));
                 self.message_sent.notify_one();
             } else {
                 out.flush().await?;

@@ -21,7 +21,7 @@ pub(crate) struct SentCounters {
     /// Bytes after compression and delta encoding.
     pub(super) bytes: Counter,
     /// Bytes before compression and delta encoding.
-    pub(super) plain_bytes: Counter,
+    pub(super) uncompressed_bytes: Counter,
 }
 
 impl Traffic {
@@ -60,9 +60,9 @@ const ROWS: [Row; 3] = [
         |sent| &sent.bytes,
     ),
     (
-        "millrace_peer_plain_bytes_total",
+        "millrace_peer_uncompressed_bytes_total",
         "Size of the messages sent to the peer, before compression and delta encoding, in bytes.",
-        |sent| &sent.plain_bytes,
+        |sent| &sent.uncompressed_bytes,
     ),
 ];
 
@@ -75,13 +75,13 @@ mod tests {
         let workers = [(); 2].map(|()| Arc::new(Traffic::new([ReplicaId(10), ReplicaId(11)].into_iter())));
         workers[0].counters(ReplicaId(10)).bytes.add(3);
         workers[1].counters(ReplicaId(10)).bytes.add(4);
-        workers[1].counters(ReplicaId(11)).plain_bytes.add(5);
+        workers[1].counters(ReplicaId(11)).uncompressed_bytes.add(5);
         let mut page = String::new();
         render(&mut page, &workers);
         for line in [
             "# TYPE millrace_peer_sent_bytes_total counter",
             "millrace_peer_sent_bytes_total{node=\"000000000000000a\"} 7",
-            "millrace_peer_plain_bytes_total{node=\"000000000000000b\"} 5",
+            "millrace_peer_uncompressed_bytes_total{node=\"000000000000000b\"} 5",
         ] {
             assert!(page.lines().any(|found| found == line), "{page}");
         }

@@ -70,18 +70,18 @@ impl Settings {
         if !(1..=CLASS_SHARDS_MAX).contains(&self.class_shards) {
             return Err(format!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards));
         }
-        if self.tier_strays_age_secs < ORPHAN_AGE_SECS_MIN {
+        if self.tier_orphan_age_secs < ORPHAN_AGE_SECS_MIN {
             return Err(format!(
                 "tier-orphan-age-secs is {}, but must be at least {ORPHAN_AGE_SECS_MIN}, so that uploads in \
                  progress are not deleted",
-                self.tier_strays_age_secs
+                self.tier_orphan_age_secs
             ));
         }
         self.check_bounds()?;
-        if self.front_bytes_max < WORKER_BYTES_MIN {
+        if self.worker_bytes_max < WORKER_BYTES_MIN {
             return Err(format!(
                 "worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}",
-                self.front_bytes_max
+                self.worker_bytes_max
             ));
         }
         Ok(())
@@ -92,7 +92,7 @@ impl Settings {
     /// Returns whether the client port uses TLS.
     #[must_use]
     pub(crate) fn has_tls(&self) -> bool {
-        self.tls_self || !self.tls_cert.as_os_str().is_empty()
+        self.tls_self_signed || !self.tls_cert.as_os_str().is_empty()
     }
 
     fn check_peer_listen(&self) -> Result<(), String> {
@@ -123,7 +123,7 @@ impl Settings {
 
     /// Checks the engine's limits early. The engine itself would check them only after the port is bound.
     fn check_bounds(&self) -> Result<(), String> {
-        for (name, value) in [("fronts", self.fronts), ("shards", self.shards)] {
+        for (name, value) in [("workers", self.workers), ("shards", self.shards)] {
             if value > THREADS_MAX {
                 return Err(format!("{name} is {value}, but must be at most {THREADS_MAX}"));
             }
@@ -157,7 +157,7 @@ impl Settings {
         if has_cert != has_key {
             return Err("tls-cert and tls-key must be set together".to_owned());
         }
-        if self.tls_self && has_cert {
+        if self.tls_self_signed && has_cert {
             return Err("tls-self-signed cannot be combined with tls-cert and tls-key. Use one or the other".to_owned());
         }
         if !self.tls_client_ca.as_os_str().is_empty() && !self.has_tls() {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{File, LOG_FILTER_DEFAULT};
+use super::{File, LOG_FILTER_DEFAULT, OLD_KEYS};
 
 /// Reads and parses a settings file.
 ///
@@ -23,6 +23,8 @@ fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
     let key = text.lines().nth(index).and_then(|line| line.split('=').next()).unwrap_or_default();
     let is_secret = key.trim().trim_matches(['"', '\'']) == "root-token";
     let reason = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
+    // serde lists aliases among the expected keys.
+    let reason = OLD_KEYS.iter().fold(reason.to_owned(), |reason, old| reason.replace(&format!(", `{old}`"), ""));
     format!("line {}: {reason}", index + 1)
 }
 
@@ -64,8 +66,9 @@ impl SettingsFile {
         let file = read_file(&self.path)?;
         let pairs = self.texts.iter().zip(file.texts());
         let changed =
-            pairs.filter(|(before, now)| before.0 != "log" && **before != *now).map(|(_, now)| now.0).collect();
-        let log_filter = self.controls_log_filter.then(|| file.log.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()));
+            pairs.filter(|(before, now)| before.0 != "log-filter" && **before != *now).map(|(_, now)| now.0).collect();
+        let log_filter =
+            self.controls_log_filter.then(|| file.log_filter.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()));
         Ok(ReloadedSettings { log_filter, changed })
     }
 }

@@ -12,9 +12,20 @@ use crate::http::origin::AllowedOrigins;
 use crate::peers::compression::PeerCompression;
 use crate::rate_limit::setting::NameLimits;
 use crate::settings::listen_address::{ListenAddress, PeerListen};
+use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
+
+/// Parses the value of the setting `name`.
+///
+/// # Errors
+///
+/// A message with the name, the value unless it is secret, the source and the allowed values.
+pub(super) fn parse_setting<T: ParseSetting>(name: &str, raw: &OsStr, source: Source) -> Result<T, String> {
+    let shown = if T::IS_SECRET { "***".into() } else { raw.to_string_lossy() };
+    T::read(raw).map_err(|error| format!("{name} is `{shown}` ({source}): {error}"))
+}
 
 /// A setting value that can be parsed from a flag or an environment variable.
 pub(super) trait ParseSetting: Sized {

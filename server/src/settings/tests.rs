@@ -5,9 +5,17 @@ use clap::{Command, FromArgMatches};
 use super::*;
 
 fn load(args: &[&str]) -> Result<LoadedSettings, String> {
+    load_with(args, &[])
+}
+
+fn load_with(args: &[&str], variables: &[(&str, &str)]) -> Result<LoadedSettings, String> {
+    let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
     let matches = command.try_get_matches_from(args).map_err(|e| e.to_string())?;
-    ServeArgs::from_arg_matches(&matches).map_err(|e| e.to_string())?.load().and_then(crate::cli::sizing::apply)
+    ServeArgs::from_arg_matches(&matches)
+        .map_err(|e| e.to_string())?
+        .load_with(&environment)
+        .and_then(crate::cli::sizing::apply)
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {
@@ -25,13 +33,67 @@ fn source_of(loaded: &LoadedSettings, name: &str) -> Source {
 #[test]
 fn flag_overrides_file_and_file_overrides_default() {
     let (_dir, path) = file("listen = \"127.0.0.1:9000\"\nfronts = 3\nsegment-bytes = \"64MiB\"\n");
-    let loaded = load(&["--config", &path, "--fronts", "7"]).expect("valid settings");
-    assert_eq!(loaded.settings.fronts, 7);
+    let loaded = load(&["--config", &path, "--workers", "7"]).expect("valid settings");
+    assert_eq!(loaded.settings.workers, 7);
     assert_eq!(loaded.settings.listen.port(), 9000);
     assert_eq!(loaded.settings.segment_bytes, ByteSize(64 << 20));
-    assert_eq!(source_of(&loaded, "fronts"), Source::Flag("--fronts"));
+    assert_eq!(source_of(&loaded, "workers"), Source::Flag("--workers"));
     assert_eq!(source_of(&loaded, "listen"), Source::File);
     assert_eq!(source_of(&loaded, "data"), Source::Default);
+}
+
+#[test]
+fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
+    let (_dir, path) = file("workers = 1\n");
+    let workers = |args: &[&str], value| {
+        let args = [&["--config", &path], args].concat();
+        load_with(&args, &[("MILLRACE_WORKERS", value)]).expect("valid").settings.workers
+    };
+    assert_eq!([workers(&["--workers", "3"], "2"), workers(&[], "2"), workers(&[], "")], [3, 2, 1]);
+    assert!(load_with(&[], &[("MILLRACE_ROOT_TOKEN", "")]).expect_err("empty").contains("given but empty"));
+}
+
+#[test]
+fn old_names_are_hidden_aliases() {
+    let help = ServeArgs::augment_args(Command::new("serve")).render_long_help().to_string();
+    let (_dir, unknown_key) = file("unknown = 1\n");
+    let known_keys = load(&["--config", &unknown_key]).expect_err("an unknown key");
+    for (old, new, toml) in [
+        ("fronts", "workers", "3"),
+        ("front-bytes-max", "worker-bytes-max", "\"48MiB\""),
+        ("log", "log-filter", "\"debug\""),
+        ("open-metrics", "metrics-no-auth", "true"),
+        ("tier-strays-age-secs", "tier-orphan-age-secs", "777"),
+        ("tls-self", "tls-self-signed", "true"),
+    ] {
+        let (text, variable) = (toml.trim_matches('"'), format!("MILLRACE_{}", old.to_uppercase().replace('-', "_")));
+        let (_dir, path) = file(&format!("{old} = {toml}\n"));
+        for loaded in
+            [load(&[&format!("--{old}={text}")]), load_with(&[], &[(&variable, text)]), load(&["--config", &path])]
+        {
+            let loaded = loaded.expect(old);
+            assert_eq!(loaded.resolved.iter().find(|s| s.name == new).expect(new).value, toml, "{old}");
+            assert!(!loaded.warnings.iter().any(|warning| warning.contains(&variable)), "{:?}", loaded.warnings);
+        }
+        assert!(!help.split([' ', '[', '=', ']', '\n']).any(|word| word == format!("--{old}") || word == variable));
+        assert!(known_keys.contains(&format!("`{new}`")) && !known_keys.contains(&format!("`{old}`")), "{known_keys}");
+    }
+}
+
+#[test]
+fn new_variable_overrides_the_old_one_with_a_warning() {
+    let loaded = load_with(&[], &[("MILLRACE_FRONTS", "2"), ("MILLRACE_WORKERS", "3")]).expect("valid");
+    assert_eq!((loaded.settings.workers, source_of(&loaded, "workers")), (3, Source::Environment("MILLRACE_WORKERS")));
+    assert!(loaded.warnings.iter().any(|warning| warning.contains("MILLRACE_FRONTS is ignored, because")));
+    let loaded = load_with(&[], &[("MILLRACE_FRONTS", "2"), ("MILLRACE_WORKERS", "")]).expect("valid");
+    assert_eq!((loaded.settings.workers, source_of(&loaded, "workers")), (2, Source::Environment("MILLRACE_FRONTS")));
+}
+
+#[test]
+fn both_names_as_flags_or_as_keys_are_rejected() {
+    assert!(load(&["--fronts", "2", "--workers", "3"]).expect_err("both flags").contains("multiple times"));
+    let (_dir, path) = file("fronts = 2\nworkers = 3\n");
+    assert!(load(&["--config", &path]).expect_err("both keys").contains("duplicate field `workers`"));
 }
 
 #[test]
@@ -49,7 +111,7 @@ fn parse_error_gives_the_line_number_without_leaking_secrets() {
         ("root-token = \"s3cret-s3cret-s3cret", "in quotes"),
         ("root-token = 33333333333333333", "in quotes"),
         ("root-token = \"s3cret-s3cret-s3cret\"\nroot-token = \"s3cret-s3cret-s3cret\"", "once"),
-        ("fronts = \"many\"", "\"many\""),
+        ("workers = \"many\"", "\"many\""),
     ] {
         let (_dir, path) = file(&format!("shards = 1\n{mistake}\n"));
         let error = load(&["--config", &path]).expect_err(mistake);
@@ -117,7 +179,7 @@ fn token_requirement_follows_the_address_and_auth_mode() {
         (&["--auth", "required"][..], true),
         (&["--listen", "0.0.0.0:80", "--insecure"], true),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], false),
-        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required", "--open-metrics"], true),
+        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required", "--metrics-no-auth"], true),
     ] {
         assert_eq!(load(args).expect("valid").settings.serves_metrics_without_auth(), expected, "{args:?}");
     }
@@ -137,7 +199,7 @@ fn printed_config_is_a_valid_settings_file() {
 #[test]
 fn parse_error_names_the_setting_its_source_and_the_allowed_values() {
     for (args, expected) in [
-        (["--fronts", "many"], ["fronts is `many` (flag --fronts)", "whole number from 0 to 65535"]),
+        (["--workers", "many"], ["workers is `many` (flag --workers)", "whole number from 0 to 65535"]),
         (["--driver", "fast"], ["driver is `fast` (flag --driver)", "auto, inline, glommio, threads"]),
         (["--cache-bytes-max", "lots"], ["cache-bytes-max is `lots`", "GiB"]),
         (["--listen", "nowhere"], ["listen is `nowhere`", "PORT"]),
@@ -166,17 +228,17 @@ fn printed_config_shows_effective_values() {
     let line = |name: &str| loaded.resolved.iter().find(|s| s.name == name).expect("a setting").to_string();
     assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
     assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
-    assert!(line("fronts").contains("effective: "));
+    assert!(line("workers").contains("effective: "));
 }
 
 #[test]
 fn reload_reports_the_changed_keys() {
-    let (_dir, path) = file("log = \"info\"\nfronts = 1\n");
+    let (_dir, path) = file("log-filter = \"info\"\nfronts = 1\n");
     let before = load(&["--config", &path]).expect("valid").file.expect("there is one");
-    std::fs::write(&path, "log = \"debug\"\nfronts = 2\n").expect("the file is written");
+    std::fs::write(&path, "log-filter = \"debug\"\nfronts = 2\n").expect("the file is written");
     let again = before.reload().expect("valid");
-    assert_eq!((again.log_filter.as_deref(), again.changed), (Some("debug"), vec!["fronts"]));
-    let overridden = load(&["--config", &path, "--log", "warn"]).expect("valid").file.expect("there is one");
+    assert_eq!((again.log_filter.as_deref(), again.changed), (Some("debug"), vec!["workers"]));
+    let overridden = load(&["--config", &path, "--log-filter", "warn"]).expect("valid").file.expect("there is one");
     assert_eq!(overridden.reload().expect("valid").log_filter, None, "the flag wins");
 }
 
@@ -198,7 +260,7 @@ fn validation_error_names_the_source() {
     let data = dir.path().join("new").display().to_string();
     let (_dir, path) = file("location = \"rack 7\"\n");
     for (args, expected) in [
-        (["--fronts", "257"], ["fronts is 257", "at most 256", "flag --fronts"]),
+        (["--workers", "257"], ["workers is 257", "at most 256", "flag --workers"]),
         (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
         (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
         (["--config", &path], ["location is `rack 7`", "letters", "file"]),

@@ -46,7 +46,7 @@ impl MemoryCategory {
             Self::Inputs => "inputs",
             Self::Appends => "appends",
             Self::Acks => "acks",
-            Self::Responses => "answers",
+            Self::Responses => "responses",
             Self::Reads => "reads",
             Self::Sessions => "sessions",
             Self::Requests => "requests",

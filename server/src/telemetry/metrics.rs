@@ -79,13 +79,13 @@ pub(crate) struct WorkerMetrics {
     append_stages: [Histogram; STAGES.len()],
     /// Rate limit counters by scope and kind.
     rate_limited_total: ByLimit,
-    limit_waits_total: ByLimit,
+    rate_limit_waits_total: ByLimit,
     /// Open client connections.
     pub(crate) connections: Counter,
     /// Client connections accepted since start-up.
     pub(crate) connections_total: Counter,
     /// Connections rejected because the worker had `connections-max` open.
-    pub(crate) connections_refused_total: Counter,
+    pub(crate) connections_rejected_total: Counter,
     /// Failed accepts, caused by a lack of file descriptors or memory.
     pub(crate) accept_failures_total: Counter,
     /// Connections closed because the client neither sent nor read data for too long.
@@ -99,7 +99,7 @@ pub(crate) struct WorkerMetrics {
     /// Panics caught while serving a connection. Each one closed that connection.
     pub(crate) panics_total: Counter,
     /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
-    pub(crate) connections_cut_for_memory_total: Counter,
+    pub(crate) connections_evicted_total: Counter,
     /// Bytes charged to the worker's memory budget, by category.
     buffered_bytes: [Counter; MemoryCategory::ALL.len()],
 }
@@ -111,17 +111,17 @@ impl Default for WorkerMetrics {
             request_times: ROUTE_NAMES.iter().map(|_| Histogram::default()).collect(),
             append_stages: Default::default(),
             rate_limited_total: Default::default(),
-            limit_waits_total: Default::default(),
+            rate_limit_waits_total: Default::default(),
             connections: Counter::default(),
             connections_total: Counter::default(),
-            connections_refused_total: Counter::default(),
+            connections_rejected_total: Counter::default(),
             accept_failures_total: Counter::default(),
             connections_stalled_total: Counter::default(),
             connections_flooding_total: Counter::default(),
             sessions: Counter::default(),
             requests_open: Counter::default(),
             panics_total: Counter::default(),
-            connections_cut_for_memory_total: Counter::default(),
+            connections_evicted_total: Counter::default(),
             buffered_bytes: Default::default(),
         }
     }
@@ -130,8 +130,8 @@ impl Default for WorkerMetrics {
 impl WorkerMetrics {
     /// Returns the gauge of the bytes that are buffered in a category.
     #[must_use]
-    pub(crate) const fn buffered_bytes(&self, purpose: MemoryCategory) -> &Counter {
-        &self.buffered_bytes[purpose as usize]
+    pub(crate) const fn buffered_bytes(&self, category: MemoryCategory) -> &Counter {
+        &self.buffered_bytes[category as usize]
     }
 
     /// Records a request by route and response status, with its latency in microseconds.
@@ -149,8 +149,8 @@ impl WorkerMetrics {
 
     /// Returns the counter of batches that a rate limit has delayed.
     #[must_use]
-    pub(crate) const fn limit_waits_total(&self, limited: LimitExceeded) -> &Counter {
-        &self.limit_waits_total[limited.scope as usize][limited.kind as usize]
+    pub(crate) const fn rate_limit_waits_total(&self, limited: LimitExceeded) -> &Counter {
+        &self.rate_limit_waits_total[limited.scope as usize][limited.kind as usize]
     }
 
     /// Records the stage latencies of an append that is acknowledged at `now_us`.
@@ -238,7 +238,7 @@ pub(crate) fn render_replication(shards: &[ReplicationStatus]) -> String {
      leadership for a read).";
     page.header(name, "histogram", help);
     let stages: [(&str, Wait); 3] =
-        [("own_disk", |w| &w.local_sync), ("quorum", |w| &w.quorum), ("barrier", |w| &w.read_index)];
+        [("local_sync", |w| &w.local_sync), ("quorum", |w| &w.quorum), ("read_index", |w| &w.read_index)];
     for (stage, get) in stages {
         page.histogram(name, &format!("stage=\"{stage}\""), shards.iter().map(|shard| get(&shard.latencies).clone()));
     }
@@ -256,7 +256,7 @@ pub(crate) fn render_replication(shards: &[ReplicationStatus]) -> String {
             |g| seconds(g.lag_us),
         ),
         (
-            "millrace_group_disks",
+            "millrace_group_in_sync_replicas",
             "Replicas that are reachable and at most 2 s behind, for each group that this node leads.",
             |g| g.in_sync_count.to_string(),
         ),
@@ -267,7 +267,7 @@ pub(crate) fn render_replication(shards: &[ReplicationStatus]) -> String {
             let _ = writeln!(page.0, "{name}{{group=\"{}\"}} {}", group.id.0, get(group));
         }
     }
-    let name = "millrace_groups_copying";
+    let name = "millrace_snapshots_installing";
     page.header(name, "gauge", "Groups for which this node is currently installing a snapshot.");
     page.sample(name, "", shards.iter().filter_map(|shard| shard.installing).count() as u64);
     page.0
@@ -355,10 +355,10 @@ impl MetricsPage {
                 f.connections_total.get()
             }),
             (
-                "connections_refused_total",
+                "connections_rejected_total",
                 "counter",
                 "Client connections rejected because the worker had reached connections-max.",
-                |f| f.connections_refused_total.get(),
+                |f| f.connections_rejected_total.get(),
             ),
             (
                 "accept_failures_total",
@@ -387,11 +387,11 @@ impl MetricsPage {
                 |f| f.panics_total.get(),
             ),
             (
-                "connections_cut_for_memory_total",
+                "connections_evicted_total",
                 "counter",
                 "Idle client connections evicted because they held the most memory while the memory budget was \
                  full.",
-                |f| f.connections_cut_for_memory_total.get(),
+                |f| f.connections_evicted_total.get(),
             ),
         ];
         for (name, kind, help, get) in rows {
@@ -399,11 +399,11 @@ impl MetricsPage {
             self.header(&name, kind, help);
             self.sample(&name, "", workers.iter().map(|f| get(f)).sum());
         }
-        let name = "millrace_front_buffered_bytes";
-        self.header(name, "gauge", "Memory that the workers use to buffer client data, in bytes, by purpose.");
-        for purpose in MemoryCategory::ALL {
-            let sum = workers.iter().map(|f| f.buffered_bytes(purpose).get()).sum();
-            self.sample(name, &format!("{{purpose=\"{}\"}}", purpose.as_str()), sum);
+        let name = "millrace_worker_buffered_bytes";
+        self.header(name, "gauge", "Memory that the workers use to buffer client data, in bytes, by category.");
+        for category in MemoryCategory::ALL {
+            let sum = workers.iter().map(|f| f.buffered_bytes(category).get()).sum();
+            self.sample(name, &format!("{{category=\"{}\"}}", category.as_str()), sum);
         }
     }
 
@@ -411,14 +411,14 @@ impl MetricsPage {
         type Get = fn(&WorkerMetrics) -> &ByLimit;
         let rows: [(&str, &str, Get); 2] = [
             (
-                "millrace_limited_total",
+                "millrace_rate_limited_total",
                 "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.",
                 |f| &f.rate_limited_total,
             ),
             (
-                "millrace_limit_waits_total",
+                "millrace_rate_limit_waits_total",
                 "Append session batches delayed by a token, basin or stream limit, by scope and kind.",
-                |f| &f.limit_waits_total,
+                |f| &f.rate_limit_waits_total,
             ),
         ];
         for (name, help, get) in rows {
@@ -496,7 +496,7 @@ const SHARD_ROWS: [ShardRow; 57] = [
     }),
     ("log_reads_total", "counter", "Log reads that missed the tail cache and went to the disk.", |s| s.log_reads_total),
     (
-        "read_looks_total",
+        "read_frames_scanned_total",
         "counter",
         "Log frames of any stream that reads have scanned, plus the searches for them. A measure of read work.",
         |s| s.read_frames_scanned_total,
@@ -514,7 +514,7 @@ const SHARD_ROWS: [ShardRow; 57] = [
         s.index_full
     }),
     ("tables", "gauge", "Index tables on disk, which hold the index entries flushed from memory.", |s| s.tables_count),
-    ("tables_damaged", "gauge", "Corrupt index tables. The log segments that they cover cannot be reclaimed.", |s| {
+    ("tables_corrupt", "gauge", "Corrupt index tables. The log segments that they cover cannot be reclaimed.", |s| {
         s.tables_corrupt_count
     }),
     ("tables_bytes", "gauge", "Memory used by index tables, excluding cached blocks, in bytes.", |s| s.tables_bytes),
@@ -523,10 +523,13 @@ const SHARD_ROWS: [ShardRow; 57] = [
     ("table_merges_total", "counter", "Index tables created by merging other tables (compactions).", |s| {
         s.table_merges_total
     }),
-    ("moved_bytes_total", "counter", "Live data that the log cleaner relocated to reclaim segments, in bytes.", |s| {
-        s.cleaner_moved_bytes_total
-    }),
-    ("unmovable_rows_total", "counter", "Index entries whose records the log cleaner failed to relocate.", |s| {
+    (
+        "cleaner_moved_bytes_total",
+        "counter",
+        "Live data that the log cleaner relocated to reclaim segments, in bytes.",
+        |s| s.cleaner_moved_bytes_total,
+    ),
+    ("cleaner_failed_rows_total", "counter", "Index entries whose records the log cleaner failed to relocate.", |s| {
         s.cleaner_failed_rows_total
     }),
     ("pending_bytes", "gauge", "Appended data that is admitted but not yet durable, in bytes.", |s| s.pending_bytes),
@@ -555,7 +558,7 @@ const SHARD_ROWS: [ShardRow; 57] = [
         |s| s.rejected_full_total,
     ),
     (
-        "trims_hastened_total",
+        "trim_grace_aborts_total",
         "counter",
         "Trims whose 10 s grace period for active readers ended early because the log was short of space.",
         |s| s.trim_grace_aborts_total,
@@ -566,14 +569,14 @@ const SHARD_ROWS: [ShardRow; 57] = [
         s.tier_merged_total
     }),
     (
-        "tier_through_total",
+        "tier_write_through_total",
         "counter",
         "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).",
         |s| s.tier_write_through_total,
     ),
     ("tier_deleted_total", "counter", "Objects deleted from the tier by garbage collection.", |s| s.tier_deleted_total),
     ("tier_reads_total", "counter", "Reads of records that exist only in the tier.", |s| s.tier_reads_total),
-    ("tier_waiting_bytes", "gauge", "Log data that has not been uploaded to the tier yet, in bytes.", |s| {
+    ("tier_pending_upload_bytes", "gauge", "Log data that has not been uploaded to the tier yet, in bytes.", |s| {
         s.tier_pending_upload_bytes
     }),
     (
@@ -597,7 +600,7 @@ const SHARD_ROWS: [ShardRow; 57] = [
         |s| s.tier_lost_rows_total,
     ),
     (
-        "tier_slowed_total",
+        "tier_throttled_appends_total",
         "counter",
         "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).",
         |s| s.tier_throttled_appends_total,
@@ -612,7 +615,7 @@ const SHARD_ROWS: [ShardRow; 57] = [
         |s| s.groups.leading_count,
     ),
     (
-        "replicas_unheard",
+        "replicas_unreachable",
         "gauge",
         "Unreachable replicas of groups that this node leads. Each means one copy fewer of newly acknowledged \
          records.",
@@ -629,24 +632,24 @@ const SHARD_ROWS: [ShardRow; 57] = [
         s.leaders_changed_total
     }),
     (
-        "groups_copied_total",
+        "snapshots_installed_total",
         "counter",
         "Snapshots installed from another node because this replica was behind the retained log.",
         |s| s.snapshots_installed_total,
     ),
-    ("damaged_reads_total", "counter", "Reads that found corrupt records on the local disk.", |s| {
+    ("corrupt_reads_total", "counter", "Reads that found corrupt records on the local disk.", |s| {
         s.corrupt_reads_total
     }),
-    ("borrowed_reads_total", "counter", "Reads of corrupt records that were served by another replica.", |s| {
+    ("peer_served_reads_total", "counter", "Reads of corrupt records that were served by another replica.", |s| {
         s.peer_served_reads_total
     }),
     (
-        "mended_rows_total",
+        "repaired_rows_total",
         "counter",
         "Corrupt record ranges rewritten with data from another replica (read repair).",
         |s| s.repaired_rows_total,
     ),
-    ("peers_refused_total", "counter", "Peer messages that were invalid and were ignored.", |s| {
+    ("invalid_peer_messages_total", "counter", "Peer messages that were invalid and were ignored.", |s| {
         s.invalid_peer_messages_total
     }),
     (

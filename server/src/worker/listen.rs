@@ -87,7 +87,7 @@ impl ClientListener {
         tls: Option<Tls>,
         settings: &Settings,
     ) -> Self {
-        let http = builder(worker, FlowControlWindows::for_memory_budget(settings.front_bytes_max.as_usize()));
+        let http = builder(worker, FlowControlWindows::for_memory_budget(settings.worker_bytes_max.as_usize()));
         Self {
             worker: Rc::clone(worker),
             protocols: Rc::new(Protocols { http, tonic_services }),
@@ -153,7 +153,7 @@ impl ClientListener {
     fn start_connection(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = Rc::clone(&self.worker);
         let rejection = if worker.connections.len() >= self.connections_max {
-            worker.metrics.connections_refused_total.add(1);
+            worker.metrics.connections_rejected_total.add(1);
             Some(TOO_MANY_CONNECTIONS)
         } else if self.is_clock_valid.get() || clock::now_ms() > 0 {
             self.is_clock_valid.set(true);

@@ -42,7 +42,7 @@ impl Tls {
     /// # Errors
     /// Fails if the certificate cannot be generated or read.
     pub(crate) fn load_self_signed(settings: &Settings) -> Result<Option<Self>, String> {
-        if !settings.tls_self {
+        if !settings.tls_self_signed {
             return Ok(None);
         }
         let (cert, key) = ensure_self_signed(settings)?;
@@ -62,7 +62,7 @@ impl Tls {
     /// # Errors
     /// Fails if the certificate cannot be read or generated.
     pub(crate) fn self_signed_for_startup(settings: &Settings) -> Result<Option<TlsAcceptor>, String> {
-        if !settings.tls_self {
+        if !settings.tls_self_signed {
             return Ok(None);
         }
         let (cert, key) = self_signed_paths(settings);

@@ -46,9 +46,9 @@ struct GroupSummary {
     term: Option<u64>,
     lag_entries: Option<u64>,
     lag_ms: Option<u64>,
-    disks: Option<u64>,
-    goes_to: Option<NodeId>,
-    copied_by: Vec<NodeId>,
+    in_sync_replicas: Option<u64>,
+    transferring_to: Option<NodeId>,
+    snapshot_receivers: Vec<NodeId>,
 }
 
 impl GroupSummary {
@@ -64,9 +64,9 @@ impl GroupSummary {
             term: led.map(|led| led.term),
             lag_entries: led.map(|led| led.lag_entries),
             lag_ms: led.map(|led| led.lag_ms),
-            disks: led.map(|led| led.in_sync_replicas),
-            goes_to: led.and_then(|led| led.transferring_to),
-            copied_by: statuses()
+            in_sync_replicas: led.map(|led| led.in_sync_replicas),
+            transferring_to: led.and_then(|led| led.transferring_to),
+            snapshot_receivers: statuses()
                 .filter(|node_status| node_status.installing_snapshots.contains(&group))
                 .map(|node_status| node_status.id)
                 .collect(),
@@ -74,11 +74,12 @@ impl GroupSummary {
     }
 
     fn table_row(&self) -> String {
-        let [term, entries, ms, disks] = [self.term, self.lag_entries, self.lag_ms, self.disks].map(or_dash);
+        let [term, entries, ms, in_sync] =
+            [self.term, self.lag_entries, self.lag_ms, self.in_sync_replicas].map(or_dash);
         let mut line =
-            format!("{:>5}  {:16}  {term:>8}  {entries:>11}  {ms:>6}  {disks:>7}", self.group, or_dash(self.leader));
-        line.extend(self.goes_to.map(|node| format!("  transferring to {node}")));
-        line.extend(self.copied_by.iter().map(|node| format!("  sending snapshot to {node}")));
+            format!("{:>5}  {:16}  {term:>8}  {entries:>11}  {ms:>6}  {in_sync:>7}", self.group, or_dash(self.leader));
+        line.extend(self.transferring_to.map(|node| format!("  transferring to {node}")));
+        line.extend(self.snapshot_receivers.iter().map(|node| format!("  sending snapshot to {node}")));
         line + "\n"
     }
 }
@@ -163,7 +164,7 @@ pub(crate) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
     let is_healthy = up == nodes && group_leaders.len() == groups && is_caught_up && !has_conditions;
     // A node that cannot be queried may be ready, and may lead the groups that seem to have no leader.
     let is_unavailable = !has_certificate_error && (group_leaders.len() < groups || is_none_ready);
-    let verdict = match quorum_critical_zone(&surveyed) {
+    let summary = match quorum_critical_zone(&surveyed) {
         Some((zone, count)) if is_healthy => {
             format!("HEALTHY: {summary}, but losing zone {zone} ({count} of {nodes} nodes) would lose the quorum")
         }
@@ -176,14 +177,14 @@ pub(crate) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
         .map(|group| GroupSummary::from_survey(group, &surveyed, group_leaders.get(&group).copied()))
         .collect();
     let text = if args.json {
-        render_json(&membership, &surveyed, &group_leaders, (groups, &listed), &verdict)
+        render_json(&membership, &surveyed, &group_leaders, (groups, &listed), &summary)
     } else {
         let mut lines = node_conditions(&surveyed, &foreign_nodes);
         lines.extend(faults);
         // The nodes report a tier mismatch themselves once they have detected it.
         let unreported = tier_mismatch.filter(|mismatch| !lines.iter().any(|line| line.contains(&mismatch.text)));
         lines.extend(unreported.map(|mismatch| mismatch.text));
-        let mut text = verdict;
+        let mut text = summary;
         text.extend(lines.iter().map(|line| format!("\n- {line}")));
         let _ = write!(text, "\n\n{}", render_tables(&membership, &surveyed, &group_leaders, &listed).trim_end());
         text
@@ -300,7 +301,7 @@ fn render_tables(
     let zone_of =
         |zone: &str| if zones_width == 0 { String::new() } else { format!("{zone:0$}  ", zones_width.max(4)) };
     let _ = writeln!(out, "{:16}  {:width$}  {}{:8}  leads", "node", "address", zone_of("zone"), "version");
-    for SurveyedNode { member, status: node_status, error: refusal } in surveyed {
+    for SurveyedNode { member, status: node_status, error } in surveyed {
         let leads = leaders.values().filter(|leader| **leader == member.id).count();
         let (version, leads) = match node_status {
             Some(NodeStatus { version, non_voting_count: 1.., .. }) => (version.as_str(), "catching up".to_owned()),
@@ -308,7 +309,7 @@ fn render_tables(
                 (node_status.version.as_str(), format!("{leads} groups (drained)"))
             }
             Some(node_status) => (node_status.version.as_str(), format!("{leads} groups")),
-            None if refusal.is_some() => ("-", "certificate error".to_owned()),
+            None if error.is_some() => ("-", "certificate error".to_owned()),
             None => ("-", "unreachable".to_owned()),
         };
         let zone = zone_of(&zone(node_status));
@@ -326,16 +327,16 @@ fn render_json(
     surveyed: &[SurveyedNode<'_>],
     leaders: &BTreeMap<u32, NodeId>,
     (groups_count, groups): (usize, &[GroupSummary]),
-    verdict: &str,
+    summary: &str,
 ) -> String {
-    let node = |SurveyedNode { member, status: node_status, error: refusal }: &SurveyedNode<'_>| {
+    let node = |SurveyedNode { member, status: node_status, error }: &SurveyedNode<'_>| {
         serde_json::json!({
             "id": member.id,
             "address": member.address,
             "is_up": node_status.is_some(),
-            "refusal": refusal,
+            "error": error,
             "zone": node_status.as_ref().map(|node_status| &node_status.zone),
-            "lacks_groups": node_status.as_ref().map(|node_status| node_status.non_voting_count),
+            "recovering_groups": node_status.as_ref().map(|node_status| node_status.non_voting_count),
             "lag_entries": node_status.as_ref().and_then(|node_status| node_status.lag_entries),
             "is_drained": node_status.as_ref().map(|node_status| node_status.is_drained),
             "version": node_status.as_ref().map(|node_status| &node_status.version),
@@ -351,7 +352,7 @@ fn render_json(
         "groups": groups,
         "groups_count": groups_count,
         "leaders_count": leaders.len(),
-        "verdict": verdict,
+        "summary": summary,
     });
     all.to_string()
 }

@@ -242,7 +242,7 @@ impl ConnectionMonitor {
                         held_bytes,
                         pool = pool.as_str(),
                         pool_bytes = self.budget.usage(pool).1,
-                        closed_total = self.metrics.connections_cut_for_memory_total.get(),
+                        closed_total = self.metrics.connections_evicted_total.get(),
                         "worker memory is full; closed the largest connection with a slow client (see --worker-bytes-max)"
                     );
                 }
@@ -264,7 +264,7 @@ impl ConnectionMonitor {
             let connection = &connections[&victim.connection];
             connection.is_aborted.set(true);
             connection.wake();
-            self.metrics.connections_cut_for_memory_total.add(1);
+            self.metrics.connections_evicted_total.add(1);
         }
         victims.first().map(|largest| (connections[&largest.connection].peer, largest.held))
     }
