@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import signal
 import subprocess
 import time
@@ -49,7 +50,8 @@ class Cluster:
         """Starts a node and returns once it is waiting to join a cluster."""
         node.spawn()
         deadline = time.monotonic() + READY_SECONDS_MAX
-        while "waits on" not in node.log_end():
+        # The previous release prints "waits on".
+        while not re.search("waiting on|waits on", node.log_end()):
             self.sleep_and_check(deadline)
 
     def command(self, *arguments):
@@ -70,7 +72,11 @@ class Cluster:
             result = self.command("status", "--json", *arguments, node.peer)
             if result.stdout:
                 return json.loads(result.stdout)
-        return {"verdict": "no node responded", "nodes": []}
+        return {"summary": "no node responded", "nodes": []}
+
+    def is_healthy(self):
+        """Returns whether `cluster status` reports a healthy cluster without any reservation."""
+        return re.fullmatch(r"HEALTHY: all \d+ nodes are up and in sync", self.status()["summary"]) is not None
 
     def leads(self, node, stream):
         """Returns whether `node` leads the group of `stream`, which is given as BASIN/STREAM."""

@@ -69,10 +69,16 @@ def has_io_uring():
 
 def memory_bound(server):
     """Returns the resident memory limit in bytes from the startup banner, plus the allowance for connections so far."""
-    matches = re.findall(r"in all at most (\d+) MiB, and up to (\d+) KiB for each connection", server.log_path.read_text("utf-8", "replace"))
+    matches = re.findall(r"total memory: up to (\d+) MiB, plus up to (\d+) KiB per connection", server.log_path.read_text("utf-8", "replace"))
     assert matches, server.log_end()
     mib, kib = map(int, matches[-1])
     return (mib << 20) + (kib << 10) * int(server.metric("millrace_connections_total"))
+
+
+def metric_names(page):
+    """Returns the names of the metrics on an OpenMetrics page, where a counter's TYPE line omits `_total`."""
+    declared = re.findall(r"^# TYPE (\w+) (\w+)$", page, re.M)
+    return {f"{name}_total" if kind == "counter" else name for name, kind in declared}
 
 
 class Millrace:

@@ -17,7 +17,7 @@ RUNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 def bench(node, scenario, *arguments, repeat=1, seconds=2):
     """Runs `millrace bench` and returns its result rows."""
     out = node.data.with_name(f"{scenario}.json")
-    command = [os.environ["MILLRACE_BIN"], "bench", "--endpoint", node.target, "--scenario", scenario, "--json", out, "--floor-dir", out.parent]
+    command = [os.environ["MILLRACE_BIN"], "bench", "--endpoint", node.target, "--scenario", scenario, "--json", out, "--baseline-dir", out.parent]
     subprocess.run([*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=True, capture_output=True)
     return json.loads(out.read_text())["rows"]
 

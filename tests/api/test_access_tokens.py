@@ -520,7 +520,7 @@ def test_unsafe_settings_are_rejected_and_secrets_are_not_printed(tmp_path):
 
 
 def test_no_secret_is_in_the_log_or_the_metrics(tmp_path):
-    server = make_server(tmp_path / "data", "--log", "trace", MILLRACE_ROOT_TOKEN=ROOT)
+    server = make_server(tmp_path / "data", "--log-filter", "trace", MILLRACE_ROOT_TOKEN=ROOT)
     with server:
         root = TokenClient(server.target, "a-basin-of-root", ROOT)
         assert root.send("POST", "/basins", {"basin": root.name}).status == 201
@@ -531,6 +531,6 @@ def test_no_secret_is_in_the_log_or_the_metrics(tmp_path):
         assert_error(wrong.send("GET", "/streams"), 401, "authn")
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         log = server.log_path.read_text()
-        assert "answered" in log
+        assert "request handled" in log
         for secret in (ROOT, client.secret, wrong.secret):
             assert secret not in metrics and secret not in log

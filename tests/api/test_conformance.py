@@ -236,7 +236,7 @@ def test_row_19_no_frame_advises_a_reconnect_in_normal_service(stream):
 
 @pytest.mark.ours
 def test_row_19_draining_server_advises_a_reconnect_and_returns_server_draining(tmp_path):
-    server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--fronts", "1"])
+    server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--workers", "1"])
     with server:
         stream = raw_http.Account(server.target).create_basin().create_stream()
         with Session.append(stream) as session:

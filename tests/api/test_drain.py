@@ -264,7 +264,7 @@ class EventReader(Reader):
 
 @pytest.fixture
 def server(tmp_path):
-    with millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--fronts", "2"]) as server:
+    with millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--workers", "2"]) as server:
         yield server
 
 
@@ -440,9 +440,9 @@ def run(*arguments, **options):
 def test_the_command_drains_and_waits(server):
     drained = run("drain", "--data", server.data)
     assert (drained.returncode, server.process.wait(5)) == (0, 0), drained
-    assert f"asked process {server.pid} to drain" in drained.stdout and "ended cleanly" in drained.stdout
+    assert f"draining process {server.pid}" in drained.stdout and "has exited cleanly" in drained.stdout
     repeated = run("drain", "--data", server.data)
-    assert repeated.returncode == 3 and "no server uses" in repeated.stderr
+    assert repeated.returncode == 3 and "no server is using" in repeated.stderr
 
 
 def test_drain_command_reports_a_stopped_server_and_a_wrong_directory(server, tmp_path):
@@ -454,7 +454,7 @@ def test_drain_command_reports_a_stopped_server_and_a_wrong_directory(server, tm
         assert server.process.wait(5) == 1, late
     assert run("drain", "--data", server.data).returncode == 3
     missing = run("drain", "--data", tmp_path / "nothing")
-    assert missing.returncode == 2 and "no data directory" in missing.stderr
+    assert missing.returncode == 2 and "is not a data directory" in missing.stderr
 
 
 def test_locked_and_invalid_directories_have_distinct_exit_statuses(server, tmp_path):

@@ -208,7 +208,7 @@ def test_too_many_tokens_trigger_quota_exhausted(start):
 
 
 def test_too_many_sessions_trigger_rate_limited(start):
-    server = start("--sessions-max", "1", "--fronts", "1")
+    server = start("--sessions-max", "1", "--workers", "1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Session.read(stream) as session:
         assert session.read_head() == 200
@@ -240,7 +240,7 @@ def test_full_log_triggers_hot_server_and_corrupt_log_triggers_storage(start):
 
 def test_draining_server_returns_server_draining(start):
     # Each worker starts draining independently. With one worker, every request after the first 503 also gets a 503.
-    server = start("--fronts", "1")
+    server = start("--workers", "1")
     account = raw_http.Account(server.target)
     stream = account.create_basin().create_stream()
     # An open session keeps the server from exiting immediately.

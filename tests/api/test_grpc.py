@@ -545,7 +545,7 @@ def test_grpc_appends_are_visible_over_rest(account, api, client, basin_name, st
 # Tests that need a dedicated server.
 
 skip_for_other_drivers = pytest.mark.skipif(
-    os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="the same with every driver"
+    os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"
 )
 
 
@@ -646,7 +646,7 @@ def test_access_tokens(tmp_path):
 
 @skip_for_other_drivers
 def test_worker_at_its_session_limit_returns_retry_after(tmp_path):
-    with make_server(tmp_path, "--fronts", "1", "--sessions-max", "1") as server, plain(server.target) as channel:
+    with make_server(tmp_path, "--workers", "1", "--sessions-max", "1") as server, plain(server.target) as channel:
         api = ReflectionClient(channel)
         api.CreateBasin(basin="crowded-basin")
         client = api.with_metadata(("s2-basin", "crowded-basin"))
@@ -666,7 +666,7 @@ def test_worker_at_its_session_limit_returns_retry_after(tmp_path):
 def test_over_tls(tmp_path):
     from test_tls import TlsServer
 
-    with TlsServer(tmp_path / "data", ["--tls-self"]) as server:
+    with TlsServer(tmp_path / "data", ["--tls-self-signed"]) as server:
         trust = grpc.ssl_channel_credentials((server.data / "tls-self.crt").read_bytes())
         with grpc.secure_channel(f"localhost:{server.port}", trust) as channel:
             api = ReflectionClient(channel)

@@ -229,7 +229,7 @@ def test_call_past_its_deadline_has_no_effect(stream, timeout):
     before = stream.tail()["seq_num"]
     for _ in range(5):
         response = call(stream, "StreamService/Append", append, timeout)
-        assert response.status == 4 and "nothing has happened" in response.message
+        assert response.status == 4 and "the operation was not applied" in response.message
     name = raw_http.unique("too-late")
     assert call(stream, "BasinService/CreateStream", raw_http.block(1, name.encode()), timeout).status == 4
     assert stream.tail()["seq_num"] == before == 1

@@ -58,7 +58,7 @@ def get(server, path, basin=None):
 
 
 def test_start_creates_the_listed_resources_and_a_restart_changes_nothing(server):
-    assert start(server, SPEC) == "4 made, 0 changed, 0 as they were"
+    assert start(server, SPEC) == "4 created, 0 updated, 0 unchanged"
     assert get(server, "/basins/init-first") == {
         "default_stream_config": {
             "storage_class": "express", "retention_policy": {"age": 86400}, "timestamping": None, "delete_on_empty": None,
@@ -72,7 +72,7 @@ def test_start_creates_the_listed_resources_and_a_restart_changes_nothing(server
     assert (plain["retention_policy"], plain["storage_class"]) == ({"age": 86400}, "express")
     basins = get(server, "/basins")
     assert server.terminate() == 0
-    assert start(server, SPEC) == "0 made, 0 changed, 4 as they were"
+    assert start(server, SPEC) == "0 created, 0 updated, 4 unchanged"
     assert get(server, "/basins") == basins
 
 
@@ -85,7 +85,7 @@ def test_start_reconfigures_listed_resources_and_leaves_others_unchanged(server)
     server.terminate()
     changed = json.loads(json.dumps(SPEC))
     changed["basins"][0]["streams"][0]["config"] = {"retention_policy": "3days"}
-    assert start(server, changed) == "0 made, 1 changed, 3 as they were"
+    assert start(server, changed) == "0 created, 1 updated, 3 unchanged"
     assert get(server, "/streams/kept", "init-first")["retention_policy"] == {"age": 3 * 86400}
     assert get(server, "/streams/kept", "init-first")["delete_on_empty"] == {"min_age_secs": 0}
     assert get(server, "/basins/" + other.name)["create_stream_on_append"] is False
@@ -99,7 +99,7 @@ def test_resource_pending_deletion_is_recreated_after_the_deletion(server):
     assert basin.stream("kept").send("DELETE").status == 202
     assert raw_http.Account(server.target).send("DELETE", "/basins/init-second").status == 202
     server.kill()
-    assert start(server, SPEC).startswith("2 made, ")
+    assert start(server, SPEC).startswith("2 created, ")
     assert raw_http.Basin(server.target, "init-first").stream("kept").tail()["seq_num"] == 0
 
 
@@ -152,7 +152,7 @@ def test_start_up_fails_if_a_resource_cannot_be_created(server):
     status, message = start_and_expect_exit(server)
     elapsed = time.monotonic() - started_at
     assert status == 73, message
-    assert "cannot make stream `new-" in message and "`init-second`" in message and "the log is full" in message, message
+    assert "cannot create or update stream `new-" in message and "`init-second`" in message and "the log is full" in message, message
     assert elapsed < 15, elapsed
     server.arguments = server.arguments[2:]
     server.start()

@@ -6,6 +6,7 @@ import re
 import pytest
 
 import raw_http
+from millrace_process import metric_names
 
 pytestmark = pytest.mark.ours
 
@@ -17,7 +18,7 @@ def page(target):
 
 
 def test_alert_rules_use_only_existing_metrics(target):
-    exported = {line.split()[2] for line in page(target).splitlines() if line.startswith("# TYPE ")}
+    exported = metric_names(page(target))
     # The later rule groups need a cluster or TLS: see cluster/test_observability.py.
     rules = ALERTS.read_text().partition("- name: millrace-replication")[0]
     referenced = set(re.findall(r"\b(?:millrace|process)_[a-z_]+(?=[{\[])", rules))

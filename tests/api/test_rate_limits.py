@@ -118,7 +118,7 @@ def test_without_limits_nothing_is_rejected_or_counted(start):
         assert stream.append("x" * 1000).status == 200
     for scope in SCOPES:
         for kind in ("appends", "bytes", "sessions"):
-            assert server.counter_value("limited_total", scope, kind) == server.counter_value("limit_waits_total", scope, kind) == 0
+            assert server.counter_value("rate_limited_total", scope, kind) == server.counter_value("rate_limit_waits_total", scope, kind) == 0
 
 
 @pytest.mark.parametrize("scope", SCOPES)
@@ -137,7 +137,7 @@ def test_limit_rejects_every_append_format_within_its_scope_only(start, scope):
     ):
         assert 0 < assert_rate_limited(response, scope, "10 metered bytes") <= 110
     assert limited.tail()["seq_num"] == 1, "a rejected append must have no effect"
-    assert server.counter_value("limited_total", scope, "bytes") == 3
+    assert server.counter_value("rate_limited_total", scope, "bytes") == 3
     others = {
         "token": server.with_new_token(limited)[0],
         "basin": server.stream(),
@@ -180,7 +180,7 @@ def test_batch_larger_than_the_burst_is_admitted_and_delays_the_next(start):
 
 
 def test_all_workers_share_one_limit(start):
-    server = start("--fronts", "2", "--stream-limits", "appends-per-second=50, burst-ms=20")
+    server = start("--workers", "2", "--stream-limits", "appends-per-second=50, burst-ms=20")
     stream = server.stream()
     started_at = time.monotonic()
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
@@ -207,12 +207,12 @@ def test_session_is_throttled_without_losing_records(start, scope):
         assert writer.read_frame() is None
     assert starts == list(range(12))
     assert time.monotonic() - started_at >= 11 / 20
-    assert server.counter_value("limit_waits_total", scope, "appends") > 0
-    assert server.counter_value("limited_total", scope, "appends") == 0
+    assert server.counter_value("rate_limit_waits_total", scope, "appends") > 0
+    assert server.counter_value("rate_limited_total", scope, "appends") == 0
 
 
 def test_sessions_on_all_workers_share_one_limit_with_unary_appends(start):
-    server = start("--fronts", "2", "--basin-limits", "bytes-per-second=10KiB, burst-ms=100")
+    server = start("--workers", "2", "--basin-limits", "bytes-per-second=10KiB, burst-ms=100")
     stream = server.stream()
     streams = [stream.basin.create_stream() for _ in range(6)]
 
@@ -271,7 +271,7 @@ def test_throttled_session_does_not_block_shutdown(start):
 
 @pytest.mark.parametrize("scope", SCOPES)
 def test_sessions_beyond_the_limit_are_rejected_until_one_ends(start, scope):
-    server = start("--fronts", "2", f"--{scope}-limits", "sessions=2")
+    server = start("--workers", "2", f"--{scope}-limits", "sessions=2")
     stream, _ = server.with_new_token(server.stream())
     headers = {"authorization": f"Bearer {stream.basin.secret}"}
 
@@ -289,8 +289,8 @@ def test_sessions_beyond_the_limit_are_rejected_until_one_ends(start, scope):
             assert third.read_head() == 429
             assert third.headers["retry-after-ms"] == "1000"
             error = json.loads(third.read_rest() if "content-length" not in third.headers else read_body(third))
-        assert error["code"] == "rate_limited" and f"this {scope} may have 2 open sessions" in error["message"]
-    assert server.counter_value("limited_total", scope, "sessions") == 2
+        assert error["code"] == "rate_limited" and f"this {scope} reached its limit of 2 open sessions" in error["message"]
+    assert server.counter_value("rate_limited_total", scope, "sessions") == 2
     # Unary requests do not count as sessions.
     assert stream.append("x").status == 200 and stream.read(seq_num=0).status == 200
     first.finish_body()
@@ -313,7 +313,7 @@ def read_body(conversation):
 
 
 def test_connection_beyond_the_limit_gets_a_429(start):
-    server = start("--fronts", "1", "--connections-max", "2")
+    server = start("--workers", "1", "--connections-max", "2")
     address = raw_http.host_and_port(server.target)
     sockets = [socket.create_connection(address, timeout=RETRY_SECONDS_MAX) for _ in range(4)]
     try:
@@ -333,9 +333,9 @@ def test_connection_beyond_the_limit_gets_a_429(start):
 
 @pytest.mark.parametrize("text, message", [
     ("200", "appends-per-second=200"),
-    ("appends=200", "there are appends-per-second, bytes-per-second, burst-ms and sessions"),
+    ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
     ("appends-per-second=lots", "must be a whole number"),
-    ("burst-ms=100", "give appends-per-second or bytes-per-second"),
+    ("burst-ms=100", "set appends-per-second or bytes-per-second"),
 ])
 def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
     config = tmp_path / "millrace.toml"
@@ -354,8 +354,8 @@ def test_banner_lists_the_active_limits(start):
     while "access tokens:" not in (banner := server.log_path.read_text()):
         assert time.monotonic() < deadline, banner
         time.sleep(0.02)
-    lines = [line for line in banner.splitlines() if line.startswith("limits of each")]
-    assert lines == ["limits of each token: sessions=7", "limits of each stream: bytes-per-second=4MiB, burst-ms=50"]
+    lines = [line for line in banner.splitlines() if line.startswith("limits per")]
+    assert lines == ["limits per token: sessions=7", "limits per stream: bytes-per-second=4MiB, burst-ms=50"]
 
 
 def test_limits_round_trip_through_the_config_file(tmp_path):

@@ -16,7 +16,7 @@ import millrace_process
 # TLS does not depend on the I/O driver, so these tests run with only one.
 pytestmark = [
     pytest.mark.ours,
-    pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="the same with every driver"),
+    pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"),
 ]
 
 
@@ -74,7 +74,7 @@ class TlsServer(millrace_process.Millrace):
 
 @pytest.fixture
 def tls_server(tmp_path):
-    with TlsServer(tmp_path / "data", ["--tls-self"]) as server:
+    with TlsServer(tmp_path / "data", ["--tls-self-signed"]) as server:
         yield server
 
 
@@ -185,9 +185,9 @@ def test_valid_certificates_are_reloaded_and_invalid_ones_are_ignored(tmp_path):
         active_files[0].write_text("no certificate")
         server.process.send_signal(signal.SIGHUP)
         deadline = time.monotonic() + 10
-        while "stay in force" not in server.log_end() and time.monotonic() < deadline:
+        while "keeping the previous certificates" not in server.log_end() and time.monotonic() < deadline:
             time.sleep(0.1)
-        assert "stay in force" in server.log_end() and str(active_files[0]) in server.log_end()
+        assert "keeping the previous certificates" in server.log_end() and str(active_files[0]) in server.log_end()
         assert server.certificate() == der(second)
         install(first)
         eventually(server.certificate, der(first))
@@ -210,11 +210,11 @@ def test_client_certificate_is_required_when_a_client_ca_is_set(tmp_path):
 
 
 INVALID_SETTINGS = [
-    (["--tls-cert", "a.crt"], "belong together"),
-    (["--tls-key", "a.key"], "belong together"),
+    (["--tls-cert", "a.crt"], "must be set together"),
+    (["--tls-key", "a.key"], "must be set together"),
     (["--tls-cert", "none.crt", "--tls-key", "none.key"], "none.crt"),
-    (["--tls-client-ca", "a.crt"], "needs TLS"),
-    (["--tls-self", "--tls-cert", "a", "--tls-key", "b"], "tls-self"),
+    (["--tls-client-ca", "a.crt"], "requires TLS"),
+    (["--tls-self-signed", "--tls-cert", "a", "--tls-key", "b"], "tls-self-signed cannot be combined"),
 ]
 
 

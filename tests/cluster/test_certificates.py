@@ -18,9 +18,9 @@ import raw_http
 from millrace_cluster import Cluster
 from millrace_process import binary
 
-pytestmark = pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="independent of the I/O driver")
+pytestmark = pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="independent of the I/O driver")
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 EXPIRY = 'millrace_certificate_expiry_timestamp_seconds{setting="peer-cert"'
 PEM = serialization.Encoding.PEM
 SERVERS, CLIENTS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
@@ -85,13 +85,13 @@ def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
         (tmp_path / "thief").mkdir()
         (tmp_path / "thief" / "cluster.toml").write_bytes((first.data / "cluster.toml").read_bytes())
         result = cluster.command("drain", "--undo", "--data", tmp_path / "thief", first.peer)
-        assert "only a node of the cluster" in result.stderr, "a certificate alone must not grant membership"
+        assert "only a cluster member" in result.stderr, "a certificate alone must not grant membership"
         for cluster.certificate_flags in ([], CertificateAuthority(tmp_path, "theirs").issue("127.0.0.2"), ca.issue("127.0.0.3", days=-1)):
             for command in (["status"], ["drain", "--undo", "--data", first.data]):
-                assert "wants a valid certificate" in cluster.command(*command, first.peer).stderr
+                assert "requires a valid certificate" in cluster.command(*command, first.peer).stderr
         with socket.create_connection(first.peer.split(":")) as plaintext:
             plaintext.sendall(b"m")
-            wait_for(lambda: "it does not speak TLS" in first.log_end())
+            wait_for(lambda: "the caller does not use TLS" in first.log_end())
 
 
 def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
@@ -103,7 +103,7 @@ def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
     days_left = lambda: [round((node.metric(EXPIRY) - time.time()) / 86400) for node in cluster.nodes]
     with cluster:
         first = cluster.nodes[0]
-        assert "the certificate of peer-cert expires within 48 h" in cluster.command("status", first.peer).stdout
+        assert "the certificate in peer-cert expires within 48 h" in cluster.command("status", first.peer).stdout
         for issue_invalid, reason in ((new.issue, "UnknownIssuer"), (lambda host: old.issue(host, subject_address="10.0.0.1"), "not valid for name")):
             issue_invalid(first.host)
             first.process.send_signal(signal.SIGHUP)
@@ -126,9 +126,9 @@ def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
     with cluster:
         first, _, expired = cluster.nodes
         ca.issue(expired.host, days=6 / 86400)
-        wait_for(lambda: "cannot be asked, and may well serve" in cluster.command("status", first.peer).stdout)
+        wait_for(lambda: "because of a certificate error, but may be serving" in cluster.command("status", first.peer).stdout)
         assert b"peer-cert has expired" in raw_http.request(expired.target, "GET", "/health").body
-        wait_for(lambda: "links to another node could not be opened again" in first.log_end())
+        wait_for(lambda: "open connections could not be re-established" in first.log_end())
 
         new = cluster.node(4)
         cluster.nodes.append(new)
@@ -147,7 +147,7 @@ def test_node_with_corrupt_certificate_files_can_be_removed(tmp_path):
         first, *_, leaving = cluster.nodes
         (tmp_path / f"{leaving.host}.pem").write_text("no certificate")
         removed = cluster.command("remove", "--data", first.data, leaving.peer)
-        assert removed.returncode == 0 and "with 4 it bears" in removed.stdout, removed
+        assert removed.returncode == 0 and "its 4 voters tolerate" in removed.stdout, removed
         wait_for(lambda: not leaving.alive())
 
 
@@ -157,14 +157,14 @@ def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
         intended.kill()
         intended.data = tmp_path / "impostor"
         intended.spawn()
-        wait_for(lambda: "another node, or somebody between" in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr)
+        wait_for(lambda: "it is a different node, or the connection is intercepted" in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr)
 
 
 def test_node_cannot_join_at_an_address_that_its_certificate_does_not_cover(tmp_path):
     ca, cluster = CertificateAuthority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS)
     for node in cluster.nodes:
         node.arguments += ca.issue(node.host, subject_address="10.0.0.1")
-    with pytest.raises(RuntimeError, match="its peer-cert is not for that address"), cluster:
+    with pytest.raises(RuntimeError, match="--peer-cert is not valid for that address"), cluster:
         pass
 
 
@@ -173,4 +173,4 @@ def test_node_does_not_start_with_a_certificate_that_peers_would_reject(tmp_path
     ca = CertificateAuthority(tmp_path, "ours")
     command = [binary(), "serve", "--check-config", *ca.issue("127.0.0.1", **flaw), *ca.trust()]
     checked = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert checked.returncode == 2 and "other nodes would refuse" in checked.stderr
+    assert checked.returncode == 2 and "other nodes would reject" in checked.stderr

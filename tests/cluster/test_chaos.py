@@ -20,7 +20,7 @@ import raw_http
 import writers
 from millrace_cluster import Cluster
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB", "--log-bytes-max", "1GiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB", "--log-bytes-max", "1GiB"]
 DISRUPTIONS = ["kill", "cut", "slow", "stall", "pause", "kill", "stop"]
 # The MILLRACE_FAULTS specification for each disruption that needs fault injection.
 FAULTS = {"cut": "peers:cut", "slow": "sync:slow=8", "stall": "sync:slow=3000"}

@@ -21,7 +21,7 @@ import millrace_process
 import raw_http
 from millrace_cluster import Cluster
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
 # Enough streams that each node leads some.
 STREAMS = [f"s{number}" for number in range(24)]
 # A node whose disk stalls twice, as on a busy machine, receives no groups for a minute.
@@ -51,7 +51,7 @@ def leads(cluster):
 
 
 def wait_until_healthy(cluster):
-    wait_until(lambda: cluster.status()["verdict"] == "all is well", 60)
+    wait_until(cluster.is_healthy, 60)
 
 
 class AppendPipeline(threading.Thread):
@@ -148,7 +148,7 @@ def test_an_init_file_waits_for_a_majority(cluster, tmp_path):
     for is_stopped in (True, False):
         first.log_path.unlink()
         first.spawn()
-        wait_until(lambda: "waits for a majority" in first.log_end())
+        wait_until(lambda: "waiting for a quorum" in first.log_end())
         assert not is_stopped or first.terminate() == 0
     second.spawn()
     cluster.wait([first, second])
@@ -221,7 +221,7 @@ def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
     client = basins(cluster)[0]
     client.create_basin(name=client.name)
     ids = [node["id"] for node in cluster.status()["nodes"]]
-    assert "leads nothing" in cluster.command("drain", "--data", str(first.data), ids[0]).stdout
+    assert "is drained" in cluster.command("drain", "--data", str(first.data), ids[0]).stdout
     pipelines = [AppendPipeline(client.create_stream(name=name)) for name in STREAMS]
     for pipeline in pipelines:
         pipeline.start()
@@ -255,10 +255,10 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
     assert stream.send("GET", "/records/tail").status in (502, 503)
     assert [raw_http.request(cluster.nodes[0].target, "GET", path).status for path in ("/livez", "/health")] == [200, 503]
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[0].peer)
-    assert drained.returncode == 2 and "nobody is served now" in drained.stderr, drained
+    assert drained.returncode == 2 and "the cluster already has no quorum" in drained.stderr, drained
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[1].peer)
-    assert drained.returncode == 2 and "leads nothing now" in drained.stderr, drained
-    assert "it takes more than half" in cluster.command("status", cluster.nodes[0].peer).stdout
+    assert drained.returncode == 2 and "is unreachable, so it leads no groups" in drained.stderr, drained
+    assert "an election needs a majority" in cluster.command("status", cluster.nodes[0].peer).stdout
     cluster.nodes[1].spawn()
     cluster.wait(cluster.nodes[:2])
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
@@ -362,7 +362,7 @@ def test_metric_sets_aggregate_all_nodes(cluster):
     assert time.monotonic() - started_at < 5, "the paused node should delay only one query"
     third.kill()
     assert_all_report(expected_metrics(3, 5), nodes[:2])
-    assert first.log_end().count("metric sets are without") <= 2
+    assert first.log_end().count("usage query to another node failed") <= 2
 
 
 class Writer:
@@ -437,7 +437,7 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
     data, ids = ["--data", str(second.data)], [node["id"] for node in cluster.status()["nodes"]]
     with Writer(client) as writer:
         wait_until(lambda: leads(cluster)[0] > 15, LEAD_SECONDS)
-        assert "leads nothing" in cluster.command("drain", *data, ids[0]).stdout
+        assert "is drained" in cluster.command("drain", *data, ids[0]).stdout
         count_before = writer.count
         wait_until(lambda: writer.count > count_before + 200)
         time.sleep(1)
@@ -445,7 +445,7 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
         assert cluster.status()["nodes"][0]["is_drained"]
         assert first.terminate() == 0
         needed = cluster.command("drain", *data, ids[2])
-        assert needed.returncode != 0 and "only 1 of 3 nodes are there" in needed.stderr
+        assert needed.returncode != 0 and "only 1 of 3 voters are available" in needed.stderr
         time.sleep(1)
         first.spawn()
         wait_until_healthy(cluster)
@@ -453,7 +453,7 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
         assert not cluster.status()["nodes"][0]["is_drained"]
         # Move a single group away from its clients.
         wait_until(lambda: move_leader_and_check(cluster, data, ids[2]), 40)
-        assert "there is no group" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
+        assert "group 3000 does not exist" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
     writer.verify(third)
 
 
@@ -461,15 +461,15 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     first, _, third = cluster.nodes
     stream = raw_http.Account(first.target).create_basin().create_stream()
     assert stream.append("x").status == 200 and stream.tail()["seq_num"] == 1
-    replication_state = lambda: [(group["disks"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]]
+    replication_state = lambda: [(group["in_sync_replicas"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]]
     metric_sum = lambda name: sum(node.metric(name) for node in cluster.nodes)
     wait_until(lambda: replication_state() == [(3, 0, 0)] * 31)
-    for stage in ("own_disk", "quorum", "barrier"):
+    for stage in ("local_sync", "quorum", "read_index"):
         wait_until(lambda: metric_sum(f'millrace_replication_seconds_count{{stage="{stage}"') > 0)
     assert 0 < metric_sum("millrace_peer_round_trip_seconds") < 30
     third.kill()
     wait_until(lambda: replication_state() == [(2, 0, 0)] * 31)
-    assert cluster.command("status", "--groups", first.peer).stdout.split("disks\n")[1].split("\n\n")[0].count("\n") == 30
+    assert cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0].count("\n") == 30
 
 
 def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
@@ -480,7 +480,7 @@ def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
             node.data.with_suffix(".secret").write_text(secret * 32)
             node.arguments += ["--join", ",".join(each.peer for each in cluster.nodes), "--join-secret-file", node.data.with_suffix(".secret")]
             node.spawn()
-        wait_until(lambda: f"{third.peer} has another secret" in first.log_end())
+        wait_until(lambda: f"{third.peer} has a different join secret" in first.log_end())
         third.kill()
         third.data.with_suffix(".secret").write_text("a" * 32)
         third.spawn()
@@ -489,8 +489,8 @@ def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
         first.kill()
         shutil.rmtree(first.data)
         first.spawn()
-        wait_until(lambda: "some of them belong to cluster" in first.log_end())
-        join_code = first.log_end().rsplit("`replace` it is ", 1)[1].split()[0]
+        wait_until(lambda: "some of the nodes already belong to cluster" in first.log_end())
+        join_code = first.log_end().rsplit("`replace` instead, pass ", 1)[1].split()[0]
         replaced = cluster.command("replace", "--data", third.data, first.peer, join_code)
         assert replaced.returncode == 0, replaced
         wait_until_healthy(cluster)
@@ -506,7 +506,7 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
     for _ in range(200):
         writer.append()
     refused = cluster.command("replace", "--data", first.data, lost.peer, lost.peer)
-    assert refused.returncode == 2 and "part of a cluster already" in refused.stderr, refused
+    assert refused.returncode == 2 and "already belongs to a cluster" in refused.stderr, refused
     lost.kill()
     successor = cluster.node(4)
     cluster.spawn_new(successor)
@@ -520,7 +520,7 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
     assert cluster.command("replace", "--data", first.data, lost.peer, successor.peer).returncode == 0
     lost.spawn()
     wait_until_healthy(cluster)
-    wait_until(lambda: "must not run any more" in lost.log_end())
+    wait_until(lambda: "A removed or replaced node must be stopped" in lost.log_end())
     lost.kill()
     first.kill()
     cluster.wait([second, successor])
@@ -548,7 +548,7 @@ def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
             cluster.spawn_new(node)
         with writer:
             initialized = cluster.command("init", "--encrypt", *(node.peer for node in cluster.nodes))
-            assert initialized.returncode == 0 and "The others get what node" in initialized.stdout, initialized
+            assert initialized.returncode == 0 and "The other nodes are replicating the data of node" in initialized.stdout, initialized
             # One learner is lost before it has any data or a vote.
             third.kill()
             successor = cluster.node(4)
@@ -563,7 +563,7 @@ def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
         writer.verify(third)
         assert raw_http.Basin(third.target, basin_client.name).stream(STREAMS[0]).append("after it").status == 200
         first.spawn()
-        wait_until(lambda: not (first.data / "first").exists() and cluster.status()["verdict"] == "all is well", 60)
+        wait_until(lambda: not (first.data / "first").exists() and cluster.is_healthy(), 60)
     finally:
         cluster.__exit__()
 
@@ -603,7 +603,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
         cluster.spawn_new(node)
     with writer:
         added = cluster.command("add", "--data", data, *(node.peer for node in new))
-        assert added.returncode == 0 and "with 5 it bears the loss of 2" in added.stdout, added
+        assert added.returncode == 0 and "its 5 voters tolerate 2 failures" in added.stdout, added
         cluster.nodes += new
         wait_until_healthy(cluster)
         again = cluster.command("add", "--data", data, new[0].peer)
@@ -616,20 +616,20 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
         writer.verify(new[1])
         lost[1].spawn()
         removed = cluster.command("remove", "--data", data, lost[0].peer)
-        assert removed.returncode == 0 and "with 4 it bears the loss of 1" in removed.stdout, removed
+        assert removed.returncode == 0 and "its 4 voters tolerate 1 failure" in removed.stdout, removed
         unknown = cluster.command("remove", "--data", data, lost[0].peer)
         assert unknown.returncode == 2 and "the cluster has no node" in unknown.stderr, unknown
         cluster.nodes.remove(lost[0])
         wait_until_healthy(cluster)
         # A running node transfers its leadership and exits.
         removed = cluster.command("remove", "--data", data, new[0].peer)
-        assert removed.returncode == 0 and "with 3 it bears the loss of 1" in removed.stdout, removed
+        assert removed.returncode == 0 and "its 3 voters tolerate 1 failure" in removed.stdout, removed
         cluster.nodes.remove(new[0])
         wait_until(lambda: new[0].process.poll() not in (None, 0))
-        assert "can come back only with a new directory" in new[0].log_end()
+        assert "can rejoin only with an empty data directory" in new[0].log_end()
     wait_until_healthy(cluster)
     last = cluster.command("remove", "--data", data, new[1].peer)
-    assert last.returncode == 2 and "bears the loss of none" in last.stderr, last
+    assert last.returncode == 2 and "cannot tolerate any failure" in last.stderr, last
     # The quorum now needs the new node in place of the former leader.
     cluster.nodes[0].kill()
     cluster.wait(cluster.nodes[1:])
@@ -646,7 +646,7 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
             writer.append()
         data, lost = cluster.nodes[0].data, cluster.nodes[3:]
         refused = cluster.command("remove", "--data", data, lost[0].peer, "--also-lost", lost[1].peer)
-        assert refused.returncode == 2 and "never start it again" in refused.stderr, refused
+        assert refused.returncode == 2 and "is still running. Stop it permanently" in refused.stderr, refused
         for node in lost:
             node.kill()
         successor = cluster.node(6)
@@ -654,9 +654,9 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
         replaced = cluster.command("replace", "--data", data, "--also-lost", lost[1].peer, lost[0].peer, successor.peer)
         assert replaced.returncode == 0, replaced
         cluster.nodes = [*cluster.nodes[:3], successor]
-        wait_until(lambda: cluster.status()["verdict"] == "serves, with 4 of 5 nodes: bring the others back", 60)
+        wait_until(lambda: cluster.status()["summary"].startswith("DEGRADED: serving with 4 of 5 nodes"), 60)
         removed = cluster.command("remove", "--data", data, lost[1].peer)
-        assert removed.returncode == 0 and "with 4 it bears the loss of 1" in removed.stdout, removed
+        assert removed.returncode == 0 and "its 4 voters tolerate 1 failure" in removed.stdout, removed
         wait_until_healthy(cluster)
         cluster.nodes[0].kill()
         cluster.wait(cluster.nodes[1:])
@@ -678,7 +678,7 @@ def test_node_lost_while_being_added_can_be_removed_or_replaced(cluster, command
     done = cluster.command(command, "--data", data, lost.peer, *([successor.peer] if command == "replace" else []))
     assert done.returncode == 0, done
     if command == "replace":
-        assert "`millrace cluster add` gives it one" in done.stdout, done
+        assert "run `millrace cluster add` to promote it" in done.stdout, done
         cluster.nodes.append(successor)
         added = cluster.command("add", "--data", data, successor.peer)
         assert added.returncode == 0, added
@@ -695,7 +695,7 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
     try:
         for node in cluster.nodes[:2]:
             cluster.spawn_new(node)
-        for other, reported in ((arguments[: -len(right)], "has no tier"), (arguments[: -len(right)] + wrong, "are different places")):
+        for other, reported in ((arguments[: -len(right)], "has no tier"), (arguments[: -len(right)] + wrong, "use different tier buckets")):
             third.arguments = other
             cluster.spawn_new(third)
             refused = cluster.command("init", *peers)
@@ -710,9 +710,9 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
         third.kill()
         third.arguments = arguments[: -len(right)] + wrong
         third.spawn()
-        wait_until(lambda: "are different places" in cluster.command("status", peers[0]).stdout, 60)
+        wait_until(lambda: "use different tier buckets" in cluster.command("status", peers[0]).stdout, 60)
         assert cluster.command("status", peers[0]).returncode == 1
-        wait_until(lambda: "are different places" in third.log_end())
+        wait_until(lambda: "use different tier buckets" in third.log_end())
     finally:
         cluster.__exit__()
 
@@ -720,12 +720,12 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
 def test_a_copy_of_a_directory_is_refused_while_its_node_runs(cluster):
     original, copy = cluster.nodes[0], cluster.node(4)
     shutil.copytree(original.data, copy.data)
-    with pytest.raises(RuntimeError, match="runs already"):
+    with pytest.raises(RuntimeError, match="is already running"):
         copy.start()
     wait_until_healthy(cluster)
     assert original.terminate() == 0
     inspected = subprocess.run([millrace_process.binary(), "inspect", original.data], capture_output=True, text=True, check=False)
-    assert inspected.returncode == 0 and "a start would replay" in inspected.stdout, inspected
+    assert inspected.returncode == 0 and "recovery would replay" in inspected.stdout, inspected
 
 
 def test_peer_port_rejects_unauthenticated_clients(cluster):
@@ -751,10 +751,10 @@ def test_peer_port_rejects_unauthenticated_clients(cluster):
     with socket.create_connection((host, int(port)), timeout=10) as plain, tls_context.wrap_socket(plain) as intruder:
         # Only members may query usage counts. The payload is preceded by its length and CRC-32C.
         intruder.sendall(struct.pack("<II", 17, 0xF081F5FD) + b'{"hello":"count"}')
-        assert b"only a node of the cluster" in intruder.makefile("rb").read()
+        assert b"only a cluster member" in intruder.makefile("rb").read()
     for number in range(50):
         started_at = time.monotonic()
         assert stream.append("x").status == 200 and time.monotonic() - started_at < 2
-    assert cluster.status()["verdict"] == "all is well"
+    assert cluster.is_healthy()
     for intruder in connections:
         intruder.close()

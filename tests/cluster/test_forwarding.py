@@ -15,7 +15,7 @@ from millrace_cluster import Cluster
 from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 # The server's limits on cached append outcomes and on forwarded requests.
 OUTCOMES_MAX = 32_768
 FORWARDED_REQUESTS_MAX = 16_384

@@ -10,7 +10,7 @@ from millrace_cluster import Cluster
 from test_cluster import Writer, wait_until_healthy, wait_until
 
 # A small cache, so that old records are read from disk.
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB", "--cache-bytes-max", "16MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB", "--cache-bytes-max", "16MiB"]
 MIB = 1 << 20
 
 
@@ -51,7 +51,7 @@ def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
             flip_bits(path, [offset])
             corrupted.spawn()
             wait_until_healthy(cluster)
-            assert "a part of the log is damaged" in corrupted.log_end()
+            assert "log is partly corrupt" in corrupted.log_end()
             assert not (corrupted.data / "damaged").exists()
     # Stop each intact node in turn. The repaired node must hold every acknowledged record.
     for node in cluster.nodes[:2]:
@@ -85,9 +85,9 @@ def test_corrupt_old_records_are_read_from_another_replica(cluster):
 
     with concurrent.futures.ThreadPoolExecutor(4) as readers:
         list(readers.map(read_all, range(4)))
-    peer_served = sum(each.metric("millrace_shard_borrowed_reads_total") for each in cluster.nodes)
+    peer_served = sum(each.metric("millrace_shard_peer_served_reads_total") for each in cluster.nodes)
     print("reads served by another replica:", peer_served)
     assert peer_served > 0
     # Read repair rewrites the corrupt records.
-    wait_until(lambda: sum(each.metric("millrace_shard_mended_rows_total") for each in cluster.nodes) > 30, 60)
+    wait_until(lambda: sum(each.metric("millrace_shard_repaired_rows_total") for each in cluster.nodes) > 30, 60)
     read_all()

@@ -17,7 +17,7 @@ from acknowledged import Acknowledged
 from millrace_cluster import Cluster
 from millrace_process import free_port, wait_until
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
 STREAMS = {f"s{number}": {} for number in range(8)}
 
 
@@ -77,11 +77,11 @@ def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
     acknowledged = Acknowledged(a, STREAMS)
     acknowledged.append_to_all(a)
     with unwritable(b, "cluster.toml"):
-        fail(cluster, "cannot record", "remove", "--data", a.data, d.peer)
+        fail(cluster, "cannot write the new membership", "remove", "--data", a.data, d.peer)
     status_while_interrupted = cluster.command("status", b.peer).stdout
     a.kill()
     with unwritable(c, "cluster.toml"):
-        fail(cluster, "cannot record", "remove", "--data", b.data, a.peer)
+        fail(cluster, "cannot write the new membership", "remove", "--data", b.data, a.peer)
     b.kill()
 
     # A and C would be a majority of (A, B, C), and B and D a majority of (B, C, D).
@@ -93,7 +93,7 @@ def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
         acknowledged.try_append(b, name, timeout=1)
     assert all("conflicting cluster configurations" in log(node) for node in (a, b))
     assert "run its command again" in status_while_interrupted
-    fail(cluster, "only a node of the cluster", "remove", "--data", a.data, d.peer)
+    fail(cluster, "only a cluster member", "remove", "--data", a.data, d.peer)
 
     succeed(cluster, "remove", "--data", b.data, a.peer)
     fail(cluster, "is no longer a member", "status", a.peer)
@@ -113,7 +113,7 @@ def test_an_interrupted_replacement_can_be_resumed_on_another_node(cluster):
     successor = add_waiting_node(cluster, 4)
     replace = ("replace", "--data", second.data, lost.peer, successor.peer)
     with unwritable(second, "cluster.toml"):
-        fail(cluster, "cannot record", *replace)
+        fail(cluster, "cannot write the new membership", *replace)
     first.kill()
     first.spawn()
     wait_until(lambda: cluster.command("status", first.peer).stdout, "the node has restarted with the change")
@@ -127,7 +127,7 @@ def test_replace_does_not_report_changes_that_it_did_not_make(cluster):
     lost.kill()
     successor = add_waiting_node(cluster, 4)
     succeed(cluster, "replace", "--data", first.data, lost.peer, successor.peer)
-    fail(cluster, "part of a cluster already", "replace", "--data", first.data, second.peer, successor.peer)
+    fail(cluster, "already belongs to a cluster", "replace", "--data", first.data, second.peer, successor.peer)
 
     lost.spawn()
     wait_until(lambda: "is no longer a member" in cluster.command("status", lost.peer).stderr, "the removal is shown")
@@ -194,8 +194,8 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
     # The node cannot restart as non-voting before the leader's heartbeats have reached it.
     with unwritable(restored, "damaged"):
         restored.spawn()
-        wait_until(lambda: "lacks entries that this node had acknowledged" in log(restored), "lost state is detected")
-    wait_until(lambda: "has its say again" in log(restored) or "caught up" in log(restored), "the node rejoins", 90)
+        wait_until(lambda: "entries that this node acknowledged are missing" in log(restored), "lost state is detected")
+    wait_until(lambda: "node caught up" in log(restored), "the node rejoins", 90)
     wait_until_healthy(cluster)
     move_leader(cluster, stream, restored)
     acknowledged.check(restored)

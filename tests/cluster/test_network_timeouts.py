@@ -11,7 +11,7 @@ from millrace_cluster import Cluster
 from millrace_process import Millrace, free_port, wait_until
 from tcp_proxy import PeerProxy
 
-SMALL = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "96MiB"]
+SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "96MiB"]
 RESOLVER = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -69,7 +69,7 @@ def test_node_waits_for_its_own_name(tmp_path, driver, records):
         wait_until(lambda: "node.test cannot be resolved" in server.log_end(), "the warning")
         assert raw_http.request(server.target, "GET", "/livez").status == 200
         dns.publish({"node.test": "127.0.0.1"})
-        wait_until(lambda: "waits on 127.0.0.1" in server.log_end(), "the node to listen")
+        wait_until(lambda: "waiting on 127.0.0.1" in server.log_end(), "the node to listen")
     finally:
         server.kill()
 

@@ -52,7 +52,7 @@ def test_node_with_a_stale_directory_is_non_voting_until_it_catches_up(cluster, 
         node.spawn()
     time.sleep(4)
     assert not cluster.ready(behind), "two stale nodes serve without the up-to-date node"
-    wait_until(lambda: "is an old copy" in restored.log_end(20_000))
+    wait_until(lambda: "stale data directory" in restored.log_end(20_000))
     first.spawn()
     wait_until_healthy(cluster)
     first.kill()
@@ -75,8 +75,8 @@ def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster)
         node.data.with_suffix(".copy").rename(node.data)
     for node in restored:
         node.spawn()
-    wait_until(lambda: all("is an old copy" in node.log_end(20_000) for node in restored))
-    wait_until(lambda: "too few nodes have a say" in status_text(cluster, first))
+    wait_until(lambda: all("stale data directory" in node.log_end(20_000) for node in restored))
+    wait_until(lambda: "no quorum: too few voters" in status_text(cluster, first))
     restored[-1].kill()
     (restored[-1].data / "damaged").unlink()
     restored[-1].spawn()
@@ -96,7 +96,7 @@ def test_directories_moved_while_stopped_are_not_considered_stale(cluster, tmp_p
         node.spawn()
     wait_until_healthy(cluster)
     writer.verify(cluster.nodes[1])
-    assert not any("old copy" in node.log_end(20_000) for node in cluster.nodes)
+    assert not any("stale data directory" in node.log_end(20_000) for node in cluster.nodes)
 
 
 @needs_fault_injection
@@ -120,7 +120,7 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     assert [record["body"] for record in records] == ["before", "after"]
     assert abs(records[1]["timestamp"] / 1000 - time.time()) < 60
     wait_until(lambda: "s ahead of the other nodes" in status_text(cluster, skewed))
-    assert skewed.metric("millrace_peer_clock_ahead_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
+    assert skewed.metric("millrace_peer_clock_offset_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
     fault.unlink()
     wait_until_healthy(cluster)
 
@@ -136,7 +136,7 @@ def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
     fault.touch()
     for node in (skewed, correct):
         node.spawn()
-    wait_until(lambda: "no majority says which is right" in correct.log_end())
+    wait_until(lambda: "no majority confirms either" in correct.log_end())
     time.sleep(2)
     assert not cluster.ready(correct)
     third.spawn()
@@ -154,8 +154,8 @@ def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     for _ in range(200):
         wait_until(lambda: large.append("x" * 900_000).status == 200)
     wait_until(lambda: leads(cluster)[0] == 0)
-    assert "its log is full" in status_text(cluster, other)
-    wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["disks"] == 2)
+    assert "the log is full" in status_text(cluster, other)
+    wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["in_sync_replicas"] == 2)
     for _ in range(100):
         writer.append()
     small.kill_running()

@@ -14,7 +14,7 @@ def test_nodes_of_different_sizes_serve_every_stream_and_survive_a_failure(tmp_p
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     small, default, large = cluster.nodes
     small.arguments += ["--memory-bytes-max", "256MiB"]
-    large.arguments += ["--fronts", "3", "--shards", "4"]
+    large.arguments += ["--workers", "3", "--shards", "4"]
     with cluster:
         name = raw_http.Account(small.target).create_basin({"create_stream_on_append": True}).name
 

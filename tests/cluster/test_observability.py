@@ -13,11 +13,11 @@ import raw_grpc
 import raw_http
 from fake_s3 import Bucket
 from millrace_cluster import Cluster
-from millrace_process import ROOT, Millrace, free_port, wait_until
+from millrace_process import ROOT, Millrace, free_port, metric_names, wait_until
 from tcp_proxy import PeerProxy
 
 SMALL_LOG = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
-ARGUMENTS = [*SMALL_LOG, "--fronts", "1"]
+ARGUMENTS = [*SMALL_LOG, "--workers", "1"]
 
 
 def get(node, path, is_tls=False):
@@ -53,7 +53,7 @@ def waiting_node(tmp_path, driver, *arguments):
     node = Millrace(tmp_path / "data", driver, [*ARGUMENTS, "--peer-listen", f"127.0.0.1:{free_port()}", *arguments])
     node.spawn()
     try:
-        wait_until(lambda: "waits on" in node.log_end(), "the node waits for a cluster")
+        wait_until(lambda: "waiting on" in node.log_end(), "the node waits for a cluster")
         yield node
     finally:
         node.kill()
@@ -61,7 +61,7 @@ def waiting_node(tmp_path, driver, *arguments):
 
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_node_that_waits_for_its_cluster_is_live_and_not_ready(tmp_path, driver, is_tls):
-    with waiting_node(tmp_path, driver, *["--tls-self"] * is_tls) as node:
+    with waiting_node(tmp_path, driver, *["--tls-self-signed"] * is_tls) as node:
         assert get(node, "/livez", is_tls) == (200, "OK")
         for path in ("/health", "/readyz", "/caughtupz"):
             assert get(node, path, is_tls) == (503, "the server is starting: waiting to join a cluster\n")
@@ -77,7 +77,7 @@ def test_api_request_during_startup_gets_a_retryable_error(tmp_path, driver):
 
 
 def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--fronts", "2"])
+    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--workers", "2"])
     isolated, second, third = cluster.nodes
     with PeerProxy(cluster, second) as to_second, PeerProxy(cluster, third) as to_third, cluster:
         ids = node_ids(cluster)
@@ -175,18 +175,19 @@ def test_growing_cluster_logs_its_self_restarts_and_snapshots(tmp_path, driver):
 def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
     with Cluster(tmp_path, driver, ARGUMENTS) as cluster:
         pages = get(cluster.nodes[0], "/metrics")[1]
-    server = Millrace(tmp_path / "tls", driver, [*ARGUMENTS, "--tls-self"])
+    server = Millrace(tmp_path / "tls", driver, [*ARGUMENTS, "--tls-self-signed"])
     server.healthy = lambda: get(server, "/health", is_tls=True)[0] == 200
     with server:
         pages += get(server, "/metrics", is_tls=True)[1]
     used = re.findall(r"\b(millrace_[a-z_]+?)(?:_bucket)?{", (ROOT / "deploy" / "alerts.yml").read_text())
     assert "millrace_certificate_reload_failed" in used
-    assert set(used) <= set(re.findall(r"^# TYPE (\w+) ", pages, re.M))
+    assert set(used) <= metric_names(pages)
 
 
 @pytest.mark.full
 def test_health_checks_work_while_nodes_of_the_previous_version_lead(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    # The previous release knows only the old name of --workers.
+    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--fronts", "1"])
     upgraded, *previous = cluster.nodes
     for node in cluster.nodes:
         node.binary = os.environ["PREVIOUS_RELEASE_BIN"]

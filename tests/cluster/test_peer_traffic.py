@@ -6,7 +6,7 @@ import os
 import raw_http
 from millrace_cluster import Cluster
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
 # Enough streams that each node leads some.
 STREAMS = [f"s{number}" for number in range(12)]
 
@@ -29,7 +29,7 @@ def test_records_are_compressed_between_nodes_and_arrive_unchanged(tmp_path):
                     found += [record["body"] for record in client.stream(name).read(seq_num=len(found)).json()["records"]]
                 assert found == written[name]
         sent_bytes, plain_bytes = (
-            sum(node.metric(f"millrace_peer_{which}_bytes_total") for node in cluster.nodes) for which in ("sent", "plain")
+            sum(node.metric(f"millrace_peer_{which}_bytes_total") for node in cluster.nodes) for which in ("sent", "uncompressed")
         )
         print("bytes sent", sent_bytes, "of", plain_bytes)
         assert plain_bytes > 2 * sum(len(body) for bodies in written.values() for body in bodies)

@@ -11,7 +11,7 @@ from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
 LOG_MIB = 160
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
 BODY = "x" * (1 << 19)
 # A node whose disk stalls twice, as on a busy machine, receives no groups for a minute.
 BALANCE_SECONDS = 120

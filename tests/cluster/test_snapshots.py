@@ -14,6 +14,7 @@ from millrace_cluster import Cluster
 from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
+# Some nodes run the previous release, which knows only the old name of --workers.
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB"]
 BASIN = "snapshots"
 # A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
@@ -109,12 +110,14 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
         replaced = cluster.command("replace", "--data", first.data, lost.peer, new.peer)
         assert replaced.returncode == 0, replaced
         wait_until(lambda: cluster.command("status", first.peer).returncode == 0, "the new node catches up", 180, 0.5)
-    assert new.metric("millrace_shard_groups_copied_total") > 0
+    is_previous_release = new.binary is not None
+    installed, corrupt = ("groups_copied", "damaged_reads") if is_previous_release else ("snapshots_installed", "corrupt_reads")
+    assert new.metric(f"millrace_shard_{installed}_total") > 0
     move_leader(cluster, names[0], new)
     for name in names[:: max(1, streams_count // 100)]:
         bodies = dict(enumerate(read_all(raw_http.Basin(new.target, BASIN).stream(name))))
         assert load.acknowledged[name].items() <= bodies.items(), name
-    assert new.metric("millrace_shard_damaged_reads_total") == 0
+    assert new.metric(f"millrace_shard_{corrupt}_total") == 0
 
 
 @pytest.mark.exclusive

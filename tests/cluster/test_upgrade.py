@@ -1,6 +1,7 @@
 """Upgrades from the previous release, whose binary is named by `PREVIOUS_RELEASE_BIN`."""
 
 import os
+import re
 import shutil
 import subprocess
 
@@ -14,6 +15,7 @@ from millrace_process import Millrace, wait_until
 pytestmark = pytest.mark.full
 
 LOG = ["--shards", "1", "--segment-bytes", "16MiB"]
+# The previous release knows only the old name of --workers.
 ARGUMENTS = [*LOG, "--fronts", "1", "--log-bytes-max", "256MiB", "--tier-flush-secs", "1"]
 STREAMS = {**{f"native-{number}": {} for number in range(12)}, "standard": {"storage_class": "standard"}}
 LARGE = "x" * 500_000
@@ -55,8 +57,9 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
                     acknowledged.append_to_all(node)
                     acknowledged.check(node)
         for node in cluster.nodes:
-            assert node.alive() and node.metric("millrace_shard_peers_refused_total") == 0, node.log_end()
-            assert "old copy" not in node.log_end(1 << 24)
+            assert node.alive() and node.metric("millrace_shard_invalid_peer_messages_total") == 0, node.log_end()
+            # The log holds lines of both versions, which word a stale data directory differently.
+            assert not re.search("old copy|stale copy|stale data directory", node.log_end(1 << 24))
         cluster.nodes[0].kill()
         acknowledged.check(cluster.nodes[1])
 
@@ -78,7 +81,7 @@ def test_learners_catch_up_from_a_node_of_the_other_version(tmp_path, driver, pr
             cluster.spawn_new(node)
         initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
         assert initialized.returncode == 0, initialized
-        wait_until(lambda: not (origin.data / "first").exists(), "all nodes have their votes", 120)
+        wait_until(lambda: not (origin.data / "first").exists(), "all learners are promoted", 120)
         wait_until_healthy(cluster)
         origin.kill()
         acknowledged.append_to_all(learners[0])

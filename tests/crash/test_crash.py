@@ -27,7 +27,6 @@ def test_acknowledged_records_survive_crashes(tmp_path, driver, seed, rounds):
     run_rounds(tmp_path / "data", driver, seed, rounds(default=6, full=12))
 
 
-@pytest.mark.parametrize("other_driver", ["glommio", "threads"])
-def test_the_other_drivers_recover_from_a_crash(tmp_path, other_driver, seed):
-    skip_unless_driver_works(other_driver)
-    run_rounds(tmp_path / "data", other_driver, seed, 2)
+def test_the_glommio_driver_recovers_from_a_crash(tmp_path, seed):
+    skip_unless_driver_works("glommio")
+    run_rounds(tmp_path / "data", "glommio", seed, 2)

@@ -4,6 +4,7 @@ Appends succeed while there is free space, then fail with a clear error, and res
 No acknowledged record is lost.
 """
 
+import re
 import time
 
 import raw_http
@@ -13,7 +14,8 @@ from common import expect, server, until
 RECOVERY_SECONDS_MAX = 15
 BODY_BYTES = 250_000
 # Markers of the log lines in which a fault-injection build announces its plan and each injected fault.
-FAULT_LOG_MARKERS = ("this binary makes faults", "engine::driver::faults:")
+FAULT_LOG_MARKERS = ("fault injection is enabled", "fault injected")
+RETRY_WARNING = "storage operation failed; retrying"
 
 
 def file_system(directory, driver):
@@ -26,7 +28,7 @@ def file_system(directory, driver):
         log.append_until_full()
         expect(log.count * BODY_BYTES > 24 << 20, f"full after only {log.count} appends, although two segments were ready")
         warnings = warnings_with(node, "No space left on device")
-        expect(warnings and ".seg" in warnings[0] and "it is tried again" in warnings[0], node.log_end())
+        expect(warnings and ".seg" in warnings[0] and RETRY_WARNING in warnings[0], node.log_end())
         log.check_reads()
         is_full.unlink()
         log.append_after_space_is_freed()
@@ -61,18 +63,18 @@ def resource_exhaustion(directory, driver, errno, errno_message):
         first = log.stream.read(seq_num=min(log.acked), count=1)
         expect(first.status in (200, 429), f"a read while {errno}: {first}")
         log.check_reads()
-        expect(any("it is tried again" in line for line in warnings_with(node, errno_message)), node.log_end())
+        expect(any(RETRY_WARNING in line for line in warnings_with(node, errno_message)), node.log_end())
         # Once files are readable, the liveness scan frees segments. Preparing those segments is then what fails.
         open_fails.unlink()
         while not (segment_warnings := [line for line in warnings_with(node, errno_message) if ".seg" in line]):
             append_until_busy(log, errno, deadline)
             time.sleep(0.05)
-        expect("it is tried again" in segment_warnings[0], segment_warnings[0])
+        expect(RETRY_WARNING in segment_warnings[0], segment_warnings[0])
         for _ in range(20):
             append_until_busy(log, errno, deadline)
         warnings = warnings_with(node, errno_message)
         expect(len(warnings) < 20, f"the log is flooded with {len(warnings)} lines")
-        expect("cannot be written" not in node.log_end(), node.log_end())
+        expect(not re.search("cannot write the log|cannot be written", node.log_end()), node.log_end())
         create_fails.unlink()
         for _ in range(3):
             for _ in range(60):
@@ -112,7 +114,7 @@ def checkpoint(directory, driver, plan):
         log = NumberedStream(node)
         log.append_until_full(trims=True)
         warnings = warnings_with(node, "checkpoint")
-        expect(warnings and "it is tried again" in warnings[0], node.log_end())
+        expect(warnings and RETRY_WARNING in warnings[0], node.log_end())
         log.check_reads()
         expect(len(warnings_with(node, "checkpoint")) < 40, f"the log is flooded with {len(warnings_with(node, 'checkpoint'))} lines")
         broken.unlink()

@@ -26,14 +26,14 @@ pytestmark = pytest.mark.every_driver
 
 # Each fatal fault of the log device, with a pattern that the final log line must match.
 FATAL_FAULTS = [
-    ("write:eio", "write .* Input/output error"),
-    ("sync:eio", "sync .* Input/output error"),
-    ("write:short", "write .* only [0-9]+ of [0-9]+ bytes"),
-    ("write:enospc", "write .* No space left on device"),
+    ("write:eio", "error=.*write .* Input/output error"),
+    ("sync:eio", "error=.*sync .* Input/output error"),
+    ("write:short", "error=.*write .* only [0-9]+ of [0-9]+ bytes"),
+    ("write:enospc", "error=.*write .* No space left on device"),
 ]
 EXHAUSTION_ERRORS = [("emfile", "Too many open files"), ("enfile", "Too many open files"), ("enomem", "Cannot allocate memory")]
 # The error for an unknown plan, which only a build with the feature contains. The variable's name is in every build.
-UNKNOWN_PLAN_ERROR = b"MILLRACE_FAULTS: `"
+UNKNOWN_PLAN_ERROR = b"invalid MILLRACE_FAULTS rule"
 
 
 @pytest.mark.full
@@ -46,7 +46,7 @@ def test_an_unknown_plan_is_rejected(tmp_path, driver):
     node = server(tmp_path, driver, "write:oops")
     node.spawn()
     assert node.process.wait(30) == EXIT_SETTINGS
-    assert "`oops` of `write:oops` is not known" in node.log_end()
+    assert "rule `write:oops`: cannot parse `oops`" in node.log_end()
 
 
 @pytest.mark.parametrize(("plan", "message"), full_except_first(FATAL_FAULTS))
@@ -119,7 +119,7 @@ def check_fatal_fault(directory, driver, plan, logged, seed):
         if worker.problem:
             raise worker.problem
     expect(node.process.returncode == EXIT_DEVICE, f"exit status {node.process.returncode}")
-    error_output = [line for line in node.log_end().splitlines() if "the log cannot be written" in line]
+    error_output = [line for line in node.log_end().splitlines() if "cannot write the log" in line]
     expect(len(error_output) == 1 and re.search(logged, error_output[0]) and ".seg" in error_output[0], f"unexpected error lines: {error_output}")
     expect("panicked" not in node.log_end(), node.log_end())
     node.environment["MILLRACE_FAULTS"] = ""
@@ -168,7 +168,7 @@ def check_unreadable_at_startup(directory, driver):
     node.spawn()
     expect(node.process.wait(30) == EXIT_CORRUPT, f"exit status {node.process.returncode}: {node.log_end()}")
     error_output = node.log_end().splitlines()[-1]
-    expect(re.search(r"does not give back .*\.seg at offset \d+: Input/output error", error_output), error_output)
+    expect(re.search(r"cannot read .*\.seg at offset \d+: Input/output error", error_output), error_output)
     inspected = subprocess.run([BINARY, "inspect", str(node.data)], capture_output=True, text=True, timeout=60)
     expect(inspected.returncode == 0, f"inspect should ignore the fault plan: {inspected}")
     node.environment["MILLRACE_FAULTS"] = ""

@@ -20,7 +20,7 @@ SECTOR_BYTES = 512
 SYNC_MS = 600
 TRIALS = 6
 BATCHES = 400
-EXTENT = re.compile(r"extent at offset (\d+): lsn (\d+), (\d+) bytes, .* durable before (\d+), good")
+EXTENT = re.compile(r"extent at offset (\d+): lsn (\d+), (\d+) bytes, .* durable before (\d+), valid")
 
 
 def check_torn_writes(directory, driver, seed):
@@ -118,7 +118,7 @@ def check_corruption_is_detected(directory, driver, rng, extents, durable, trial
     node.spawn()
     expect(node.process.wait(30) == EXIT_CORRUPT, f"exit status {node.process.returncode}: {node.log_end()}")
     error_line = next(line for line in node.log_end().splitlines() if line.startswith("millrace: shard"))
-    expect(f"segment {extent.path.name}" in error_line and "is damaged" in error_line, error_line)
+    expect(f"segment {extent.path.name}" in error_line and "is corrupt" in error_line, error_line)
     shutil.rmtree(directory / f"lost-{trial}")
     return error_line[:90]
 

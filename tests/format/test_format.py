@@ -68,7 +68,7 @@ def test_old_format_is_readable_and_writable(directory):
         server.terminate()
         assert f"format = {FORMAT}\n" in (data / "millrace.toml").read_text()
         inspected = subprocess.run([millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60)
-        assert inspected.returncode == 0 and ", format 1, checksums good" in inspected.stdout, inspected
+        assert inspected.returncode == 0 and ", format 1, checksums valid" in inspected.stdout, inspected
         server.start()
         check(server, expected)
 
@@ -86,7 +86,7 @@ def test_failed_start_does_not_upgrade_the_format(directory):
     before = (data / "millrace.toml").read_bytes()
     for checkpoint in data.glob("log/*/checkpoint*"):
         checkpoint.unlink()
-    assert "the server does not start on damaged data" in failed_start_log(data)
+    assert "the server does not start on corrupt data" in failed_start_log(data)
     assert (data / "millrace.toml").read_bytes() == before
 
 
@@ -96,7 +96,7 @@ def test_newer_format_is_rejected_with_the_version_that_reads_it(directory):
     text = re.sub(r"format = \d+\n", 'format = 99\nversion = "7.1.0"\n', file.read_text())
     covered = text[: text.rindex("crc32c")]
     file.write_text(f'{covered}crc32c = "{crc32c(covered.encode()):08x}"\n')
-    assert "it has format 99" in (output := failed_start_log(data)) and "use version 7.1.0" in output
+    assert "it uses format 99" in (output := failed_start_log(data)) and "Run version 7.1.0" in output
 
 
 def crc32c(data):

@@ -38,7 +38,7 @@ def fill(client, count, path=HEALTH_WATCH):
 def authorised(serve):
     """A server with required authentication and few session slots, and the headers for its root token."""
     secret = "mr_" + "a" * 40
-    arguments = ["--fronts", "1", "--auth", "required", "--sessions-max", "8"]
+    arguments = ["--workers", "1", "--auth", "required", "--sessions-max", "8"]
     server = serve(*arguments, environment={"MILLRACE_ROOT_TOKEN": secret})
     return server, {"authorization": f"Bearer {secret}"}
 

@@ -246,7 +246,7 @@ def test_configured_root_token_revokes_the_generated_one(serve, tmp_path):
     assert server.terminate() == 0
     (tmp_path / "root").write_text(ROOT + "\n")
     server = serve("--root-token-file", str(tmp_path / "root"))
-    assert "was revoked" in printed_after(server, "the root token that was made at an earlier start")
+    assert "was revoked" in printed_after(server, "the previously generated root token")
     assert [send(server, token, "GET", "/basins").status for token in (lost, other, ROOT)] == [401, 200, 200]
     # A configured root token prevents lockout, so the last stored token can be revoked.
     assert send(server, ROOT, "DELETE", "/access-tokens/other").status == 204
@@ -268,8 +268,8 @@ def test_root_token_file_is_removed_when_its_token_is_revoked(serve, tmp_path):
     assert server.terminate() == 0
     (tmp_path / "root").write_text(ROOT + "\n")
     server = serve("--root-token-file", str(tmp_path / "root"))
-    printed_after(server, "the root token that was made at an earlier start")
-    assert "root-token held a root token that was revoked, and was removed" in server.log_end(1 << 20)
+    printed_after(server, "the previously generated root token")
+    assert f"removed the file of a revoked root token path={file}" in server.log_end(1 << 20)
     assert not file.exists() and (tmp_path / "root").exists()
 
 
@@ -293,5 +293,5 @@ def test_empty_root_token_prevents_startup(tmp_path, given):
         pytest.fail("the server started without authentication")
     finally:
         server.kill()
-    assert "given but empty" in server.log_end()
+    assert "is set but empty" in server.log_end()
     assert not (tmp_path / "data").exists()

@@ -92,7 +92,7 @@ ATTACKS = {
 
 @pytest.fixture
 def stream(serve):
-    server = serve("--fronts", "1", "--shards", "1")
+    server = serve("--workers", "1", "--shards", "1")
     stream = raw_http.Account(server.target).create_basin({"create_stream_on_append": True}).create_stream(name="s")
     stream.server = server
     return stream

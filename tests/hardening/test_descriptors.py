@@ -38,10 +38,10 @@ def test_the_soft_limit_is_raised_to_the_hard_one(serve):
 def test_idle_connections_leave_descriptors_for_the_log(serve, descriptors):
     """Appends continue, although segments must be opened and recycled meanwhile."""
     server = serve(
-        "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB", "--fronts", "1", "--shards", "1", descriptors=descriptors
+        "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB", "--workers", "1", "--shards", "1", descriptors=descriptors
     )
     deadline = time.monotonic() + 10
-    while not (capacity_match := re.search(rf"carries (\d+) connections.*descriptor limit {descriptors[1]}", server.log_end())):
+    while not (capacity_match := re.search(rf"accepts up to (\d+) connections: file descriptor limit {descriptors[1]}", server.log_end())):
         assert time.monotonic() < deadline, server.log_end()
         time.sleep(0.02)
     capacity = int(capacity_match.group(1))
@@ -73,7 +73,7 @@ def test_idle_connections_leave_descriptors_for_the_log(serve, descriptors):
 
 
 def test_descriptor_exhaustion_is_logged_once_and_accepting_resumes(serve):
-    server = serve("--fronts", "1", "--shards", "1")
+    server = serve("--workers", "1", "--shards", "1")
     # Lower the limit below the one that the server planned for.
     open_now = len(os.listdir(f"/proc/{server.pid}/fd"))
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (open_now + 5, open_now + 5))
@@ -91,5 +91,5 @@ def test_descriptor_exhaustion_is_logged_once_and_accepting_resumes(serve):
 
 
 def test_server_does_not_start_with_too_low_a_descriptor_limit(serve):
-    with pytest.raises(RuntimeError, match="the descriptor limit is 40, and a server needs"):
-        serve("--fronts", "1", descriptors=(40, 40))
+    with pytest.raises(RuntimeError, match="the file descriptor limit is 40, but the server needs"):
+        serve("--workers", "1", descriptors=(40, 40))

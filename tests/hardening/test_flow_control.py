@@ -64,7 +64,7 @@ def test_rate_limited_sessions_do_not_block_other_requests(serve, limit, kind, c
 
 def test_unread_body_is_bounded_by_the_stream_window(serve):
     """A throttled session stops reading its body, so flow control must also stop the client."""
-    server = serve("--stream-limits=appends-per-second=1", "--front-bytes-max=64MiB")
+    server = serve("--stream-limits=appends-per-second=1", "--worker-bytes-max=64MiB")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Client(server.target) as client:
         session = client.open("POST", f"/v1{stream.path}/records", {"s2-basin": stream.basin.name, **S2S}, ends=False)

@@ -32,12 +32,12 @@ def test_full_log_is_reported_everywhere(serve):
     assert server.metric("millrace_shard_log_bytes_used") > 0.7 * 32 * MIB
     for path in ("/health", "/readyz"):
         response = health(path)
-        assert response.status == 200 and response.body.startswith(b"OK\nshard 0: its log is full"), response
+        assert response.status == 200 and response.body.startswith(b"OK\nshard 0: the log is full"), response
     assert health("/livez").body == b"OK"
-    assert eventually(lambda: "WARN" in server.log_end() and "its log is full" in server.log_end())
+    assert eventually(lambda: "WARN" in server.log_end() and "shard 0: the log is full" in server.log_end())
     assert stream.read(seq_num=0, count=1).status == 200
     assert stream.trim(stream.tail()["seq_num"]).status == 200
-    assert eventually(lambda: "its log has room again" in server.log_end())
+    assert eventually(lambda: "the log has free space again" in server.log_end())
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
     assert stream.append("after").status == 200
-    assert server.log_end(100_000).count("its log is full") == 1, "the condition should be logged once"
+    assert server.log_end(100_000).count("shard 0: the log is full") == 1, "the condition should be logged once"

@@ -60,7 +60,7 @@ class Flood(threading.Thread):
 
 @pytest.mark.parametrize("kind", FLOODS)
 def test_control_frame_flood_closes_only_its_own_connection(serve, kind):
-    server = serve("--fronts=1")
+    server = serve("--workers=1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     stop = threading.Event()
     floods = [Flood(stream, FLOODS[kind], 250, stop) for _ in range(4)]

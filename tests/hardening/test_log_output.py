@@ -78,7 +78,7 @@ def serve_into(tmp_path):
 @pytest.mark.parametrize("level", ["info", "trace"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_blocked_log_output_neither_stops_nor_delays_the_server(serve_into, kind, level):
-    server, _ = serve_into(subprocess.DEVNULL, kind, "--log", level)
+    server, _ = serve_into(subprocess.DEVNULL, kind, "--log-filter", level)
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Probe(stream) as probe:
         until = time.monotonic() + float(os.environ.get("HOLD_SECONDS", 1))
@@ -95,7 +95,7 @@ def test_blocked_stdout_does_not_prevent_startup(serve_into, kind):
 
 
 def test_dropped_lines_are_counted_and_reported_when_output_resumes(serve_into):
-    server, outputs = serve_into(subprocess.DEVNULL, "an unread pipe", "--log", "trace")
+    server, outputs = serve_into(subprocess.DEVNULL, "an unread pipe", "--log-filter", "trace")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     deadline = time.monotonic() + 30
     connection = http.client.HTTPConnection(*raw_http.host_and_port(server.target), timeout=30)
@@ -107,12 +107,12 @@ def test_dropped_lines_are_counted_and_reported_when_output_resumes(serve_into):
     # Reading frees space in the pipe.
     reader, text = outputs["an unread pipe"].reader, b""
     os.set_blocking(reader, False)
-    while b"of this log were dropped" not in text:
+    while b"log lines dropped because" not in text:
         assert time.monotonic() < deadline, text[-2000:]
         with contextlib.suppress(BlockingIOError):
             text = text[-4096:] + os.read(reader, 1 << 16)
         raw_http.request_on(connection, "GET", f"/v1{stream.path}/records/tail", headers)
-    assert re.search(rb"lines=\d+", text.split(b"of this log were dropped")[1])
+    assert re.search(rb"lines=\d+", text.split(b"log lines dropped because")[1])
 
 
 def lines_of(server):
@@ -125,20 +125,20 @@ def test_lifecycle_events_are_logged_without_colour_codes(serve):
     text = server.log_path.read_text()
     assert "\x1b" not in text
     info_lines = [line for line in text.splitlines() if " INFO " in line]
-    for expected in ["millrace starts", "recovered", "listening", "SIGTERM: draining", "stopped: all that was accepted is durable"]:
+    for expected in ["millrace starting", "recovered", "listening", 'stop immediately signal="SIGTERM"', "stopped; all accepted writes are durable"]:
         assert any(expected in line for line in info_lines), (expected, info_lines)
-    start = next(line for line in info_lines if "millrace starts" in line)
+    start = next(line for line in info_lines if "millrace starting" in line)
     assert f"pid={server.pid}" in start and "version=" in start and "commit=" in start
 
 
 def test_startup_notice_is_logged_once(serve):
     assert serve().terminate() == 0
     server = serve("--segment-bytes", "16MiB")
-    assert server.log_path.read_text().count("segments of 134217728 bytes; that does not change") == 1
+    assert server.log_path.read_text().count("segments of 134217728 bytes; --segment-bytes is ignored") == 1
 
 
 def test_json_log_has_one_object_per_line(tmp_path):
-    server = millrace_process.Millrace(tmp_path / "data", arguments=["--log-format", "json", "--log", "debug"])
+    server = millrace_process.Millrace(tmp_path / "data", arguments=["--log-format", "json", "--log-filter", "debug"])
     server.port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
     with open(tmp_path / "stderr", "wb") as stderr:
@@ -158,9 +158,9 @@ def test_json_log_has_one_object_per_line(tmp_path):
         server.kill()
     events = [json.loads(line) for line in (tmp_path / "stderr").read_text().splitlines() + refused.stderr.decode().splitlines()]
     assert all({"timestamp", "level", "message", "target", "threadName"} <= set(event) for event in events)
-    start = next(event for event in events if event["message"] == "millrace starts")
+    start = next(event for event in events if event["message"] == "millrace starting")
     assert start["pid"] == server.pid and start["level"] == "INFO"
-    assert events[-1]["level"] == "ERROR" and "blocked" in events[-1]["message"]
+    assert events[-1]["level"] == "ERROR" and "blocked" in events[-1]["error"]
 
 
 @pytest.mark.parametrize("no_colour", [False, True])

@@ -21,7 +21,7 @@ from probe import Probe
 MIB = 1 << 20
 WORKER_MIB = 64
 CACHE_MIB = 32
-SETTINGS = ("--fronts", "1", "--front-bytes-max", f"{WORKER_MIB}MiB", "--cache-bytes-max", f"{CACHE_MIB}MiB")
+SETTINGS = ("--workers", "1", "--worker-bytes-max", f"{WORKER_MIB}MiB", "--cache-bytes-max", f"{CACHE_MIB}MiB")
 # The budget may be exceeded briefly. Extents in flight, connections and requests use additional memory.
 ALLOWANCE_MIB = WORKER_MIB * 5 // 4 + CACHE_MIB + 48
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "2"))
@@ -47,11 +47,11 @@ class AttackTarget:
     def client(self, releases_window=True):
         return self.stack.enter_context(Client(self.target, releases_window))
 
-    def held(self, purpose):
-        return self.server.metric(f'millrace_front_buffered_bytes{{purpose="{purpose}"')
+    def held(self, category):
+        return self.server.metric(f'millrace_worker_buffered_bytes{{category="{category}"')
 
     def total_buffered_bytes(self):
-        return self.server.metric("millrace_front_buffered_bytes")
+        return self.server.metric("millrace_worker_buffered_bytes")
 
 
 def push(client, stream_id, data, seconds=2):
@@ -217,7 +217,7 @@ def unread_http1_acks(victim):
 
 
 @pytest.mark.parametrize(
-    "attack,purpose",
+    "attack,category",
     [
         (declared_but_unsent_bodies, None),
         (incomplete_bodies, "bodies"),
@@ -226,14 +226,14 @@ def unread_http1_acks(victim):
         (unread_responses, "reads"),
         (stalled_read_sessions, "sessions"),
         (stalled_tailing_readers, "sessions"),
-        (unread_pages, "answers"),
+        (unread_pages, "responses"),
         (lease_waiters, None),
         (open_requests, "requests"),
         (unread_acks, "acks"),
         (unread_http1_acks, "appends"),
     ],
 )
-def test_memory_is_bounded_and_accounted_and_other_clients_are_served(serve, attack, purpose):
+def test_memory_is_bounded_and_accounted_and_other_clients_are_served(serve, attack, category):
     server = serve(*SETTINGS)
     with contextlib.ExitStack() as stack:
         victim = AttackTarget(server, stack)
@@ -246,18 +246,18 @@ def test_memory_is_bounded_and_accounted_and_other_clients_are_served(serve, att
             deadline = time.monotonic() + HOLD_SECONDS
             while attacker.is_alive() or time.monotonic() < deadline:
                 peak = max(peak, server.resident_bytes())
-                if purpose:
+                if category:
                     # The metrics response also needs memory, so it may be rejected briefly.
                     with contextlib.suppress(AssertionError):
-                        held = max(held, victim.held(purpose))
+                        held = max(held, victim.held(category))
                 time.sleep(0.05)
         grown = (peak - before) / MIB
         print(f"{attack.__name__}: grew by {grown:.0f} MiB, held {held / MIB:.1f} MiB, p99 {probe.p99_ms:.0f} ms")
         probe.check(P99_MS_MAX)
         assert grown <= ALLOWANCE_MIB, f"grew by {grown:.0f} MiB"
         assert peak <= millrace_process.memory_bound(server), f"{peak // MIB} MiB exceeds the limit in the banner"
-        if purpose:
-            assert held > 0, f"the memory budget shows no usage for {purpose}"
+        if category:
+            assert held > 0, f"the memory budget shows no usage for {category}"
     wait_until_memory_is_released(victim)
 
 
@@ -294,13 +294,13 @@ def test_stalled_client_is_evicted_for_a_reader_and_the_eviction_is_logged(serve
         victim = AttackTarget(server, stack)
         stalled_read_sessions(victim)
         deadline = time.monotonic() + 20
-        while not server.metric("millrace_connections_cut_for_memory_total"):
+        while not server.metric("millrace_connections_evicted_total"):
             assert time.monotonic() < deadline, "no connection was evicted"
             with victim.client() as reader, contextlib.suppress(EOFError):
                 path = victim.records + "?seq_num=0&count=12"
                 stream_id = reader.open("GET", path, {**victim.basin, "content-type": "s2s/proto"})
                 while stream_id not in reader.ended and time.monotonic() < deadline:
                     reader.receive(5)
-        while "the memory of its front is full" not in server.log_end(1 << 20):
+        while "worker memory is full" not in server.log_end(1 << 20):
             assert time.monotonic() < deadline, server.log_end()
             time.sleep(0.02)

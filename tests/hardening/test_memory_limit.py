@@ -29,7 +29,7 @@ WORKER_MIB = 32
 
 
 def test_all_attacks_at_once_stay_within_the_memory_limit(serve):
-    server = serve("--fronts", "1", "--front-bytes-max", f"{WORKER_MIB}MiB", "--cache-bytes-max", "16MiB")
+    server = serve("--workers", "1", "--worker-bytes-max", f"{WORKER_MIB}MiB", "--cache-bytes-max", "16MiB")
     peak, connections = 0, []
 
     def run(attack, *arguments):
@@ -65,7 +65,7 @@ def read_status(server, victim):
 @pytest.mark.parametrize("kind", ["bodies", "frames"])
 def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serve, kind):
     """A token may hold four times what it leaves free, which is four fifths of the memory that others do not use."""
-    server = serve("--auth", "required", "--root-token", ROOT, "--fronts", "1", "--front-bytes-max", "64MiB")
+    server = serve("--auth", "required", "--root-token", ROOT, "--workers", "1", "--worker-bytes-max", "64MiB")
     pool = 32 * MIB
     greedy, modest = issue(server, ROOT, "greedy"), issue(server, ROOT, "modest")
     basin = {token: raw_http.unique("basin") for token in (greedy, modest)}
@@ -74,7 +74,7 @@ def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serv
         created = raw_http.request(server.target, "POST", "/v1/basins", headers_of(token, None, "application/json"), value)
         assert created.status == 201, created
     path = "/v1/streams/some-stream/records"
-    purpose, content_type = {"bodies": ("bodies", "application/json"), "frames": ("inputs", "s2s/proto")}[kind]
+    category, content_type = {"bodies": ("bodies", "application/json"), "frames": ("inputs", "s2s/proto")}[kind]
     partial_body = b" " * 2 * MIB if kind == "bodies" else raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
     with contextlib.ExitStack() as stack:
         for _ in range(30):
@@ -83,7 +83,7 @@ def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serv
                 with contextlib.suppress(OSError, EOFError):
                     headers = headers_of(greedy, basin[greedy], content_type)
                     test_memory.push(client, client.open("POST", path, headers, ends=False), partial_body, 0.05)
-        held = server.metric(f'millrace_front_buffered_bytes{{purpose="{purpose}"')
+        held = server.metric(f'millrace_worker_buffered_bytes{{category="{category}"')
         assert held > pool / 4, f"{held / MIB:.1f} MiB of {pool // MIB}"
         started = time.monotonic()
         body = b'{"records":[{"body":"%s"}]}' % (b"y" * 900_000)

@@ -60,12 +60,12 @@ def server_with_data(serve):
 @pytest.mark.parametrize(
     "corrupt, message",
     [
-        (lambda data: shutil.rmtree(data / "log"), "directory log is missing"),
+        (lambda data: shutil.rmtree(data / "log"), "the log directory is missing"),
         (lambda data: shutil.rmtree(data / "log" / "01"), "directory log/01 is missing"),
         (lambda data: [path.unlink() for path in (data / "log" / "00").iterdir()], "log/00 has no segment"),
         (remove_segments, "log/01 has no segment"),
-        (truncate_segment, "has 1048576 bytes where 16777216 were written"),
-        (flip_a_byte_of_the_superblock, "millrace.toml is not as it was written"),
+        (truncate_segment, "has 1048576 bytes, but should have 16777216"),
+        (flip_a_byte_of_the_superblock, "millrace.toml is corrupt"),
         (lambda data: (data / "millrace.toml").unlink(), "millrace.toml is missing"),
         (remove_superblock_and_log, "millrace.toml is missing"),
     ],
@@ -118,7 +118,7 @@ def test_directory_stays_locked_without_its_lock_file(serve):
     drained = subprocess.run(
         [millrace_process.binary(), "drain", "--data", server.data], capture_output=True, text=True, timeout=60
     )
-    assert drained.returncode == 0 and f"asked process {server.pid}" in drained.stdout, drained
+    assert drained.returncode == 0 and f"draining process {server.pid}" in drained.stdout, drained
     assert server.process.wait(10) == 0
 
 
@@ -128,7 +128,7 @@ def test_a_drain_signals_servers_only(serve):
         refused = subprocess.run(
             [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)], capture_output=True, text=True, timeout=60
         )
-        assert refused.returncode != 0 and "no millrace server" in refused.stderr, refused
+        assert refused.returncode != 0 and "is not a Millrace server" in refused.stderr, refused
         assert unrelated_process.poll() is None
     finally:
         unrelated_process.kill()

@@ -124,5 +124,5 @@ def test_configured_origins_restrict_cors_when_authentication_is_required(serve)
 
 
 def test_invalid_origin_prevents_startup(serve):
-    with pytest.raises(RuntimeError, match="(?s)exited with 2.*is no origin"):
+    with pytest.raises(RuntimeError, match="(?s)exited with 2.*invalid origin"):
         serve("--cors-origin", "app.example")

@@ -15,6 +15,7 @@ import millrace_process
 import raw_http
 
 ROOT_TOKEN = "a-root-token-for-the-tests"
+DRAIN_STARTED = 'draining; repeat the signal to stop immediately signal="SIGTERM"'
 
 
 def run(*arguments, environment=None):
@@ -50,23 +51,23 @@ def test_sighup_is_logged_and_does_not_stop_the_server(serve):
     server = serve()
     for _ in range(2):
         server.process.send_signal(signal.SIGHUP)
-    wait_for_log(server, "no certificates and no settings file to read again")
+    wait_for_log(server, "no certificates or settings file to reload")
     assert server.healthy() and server.terminate() == 0
 
 
 def test_sighup_reloads_certificates_and_the_settings_file(serve, tmp_path):
     file = tmp_path / "millrace.toml"
-    file.write_text('log = "info"\nsessions-max = 100\n')
+    file.write_text('log-filter = "info"\nsessions-max = 100\n')
     server = serve("--config", str(file))
     assert "DEBUG" not in server.log_end(1 << 20)
-    file.write_text('log = "debug"\nsessions-max = 200\n')
+    file.write_text('log-filter = "debug"\nsessions-max = 200\n')
     server.process.send_signal(signal.SIGHUP)
-    wait_for_log(server, "the log's filter is `debug`; only a restart puts in force what else has changed: sessions-max")
+    wait_for_log(server, "the log filter is `debug`; these changed settings require a restart: sessions-max")
     raw_http.request(server.target, "GET", "/v1/basins")
     wait_for_log(server, "DEBUG")
-    file.write_text("log = 7\n")
+    file.write_text("log-filter = 7\n")
     server.process.send_signal(signal.SIGHUP)
-    wait_for_log(server, "the settings before stay in force")
+    wait_for_log(server, "keeping the previous settings")
     assert server.healthy() and server.terminate() == 0
 
 
@@ -74,23 +75,23 @@ def test_repeated_signal_within_two_seconds_is_ignored(serve):
     server = serve()
     session = open_session(server)
     server.process.send_signal(signal.SIGTERM)
-    wait_for_log(server, "SIGTERM: draining")
+    wait_for_log(server, DRAIN_STARTED)
     server.process.send_signal(signal.SIGTERM)
-    wait_for_log(server, "is taken for the same one")
+    wait_for_log(server, "duplicate signal ignored")
     session.close()
     assert server.process.wait(30) == 0
-    assert "stopped: all that was accepted is durable" in server.log_end()
+    assert "stopped; all accepted writes are durable" in server.log_end()
 
 
 def test_later_second_signal_stops_immediately_and_is_logged(serve):
     server = serve()
     session = open_session(server)
     server.process.send_signal(signal.SIGTERM)
-    wait_for_log(server, "SIGTERM: draining")
+    wait_for_log(server, DRAIN_STARTED)
     time.sleep(2.1)
     server.process.send_signal(signal.SIGINT)
     assert server.process.wait(10) == 1
-    assert re.search("ERROR .*SIGINT again .* stopped at once", server.log_end())
+    assert re.search('ERROR .*drain aborted by a second signal.* signal="SIGINT"', server.log_end())
     session.close()
 
 
@@ -98,7 +99,7 @@ def test_drain_by_pid_signals_only_a_server(serve):
     sleeper = subprocess.Popen(["sleep", "60"])
     try:
         refused = run("drain", "--pid", str(sleeper.pid))
-        assert refused.returncode == 2 and "is no millrace server" in refused.stderr
+        assert refused.returncode == 2 and "is not a Millrace server" in refused.stderr
         assert sleeper.poll() is None
     finally:
         sleeper.kill()
@@ -153,7 +154,7 @@ def printed_config(*arguments, environment=None):
         ("MILLRACE_NO_CORS", "0", "no-cors", "false"),
         ("MILLRACE_NO_CORS", "off", "no-cors", "false"),
         ("MILLRACE_AUTH", "Required", "auth", '"required"'),
-        ("MILLRACE_DRIVER", "THREADS", "driver", '"threads"'),
+        ("MILLRACE_DRIVER", "GLOMMIO", "driver", '"glommio"'),
         ("MILLRACE_CACHE_BYTES_MAX", "10 GB", "cache-bytes-max", '"10GB"'),
         ("MILLRACE_CACHE_BYTES_MAX", "10g", "cache-bytes-max", '"10GiB"'),
         ("MILLRACE_CACHE_BYTES_MAX", "", "cache-bytes-max", '"0B"'),
@@ -170,13 +171,13 @@ def test_environment_variable_accepts_common_forms(variable, value, name, expect
 @pytest.mark.parametrize(
     ("arguments", "environment", "named"),
     [
-        (["--fronts", "many"], {}, ["fronts", "`many`", "flag --fronts", "whole number from 0 to 65535"]),
-        ([], {"MILLRACE_FRONTS": "-1"}, ["fronts", "`-1`", "environment MILLRACE_FRONTS", "whole number"]),
+        (["--workers", "many"], {}, ["workers", "`many`", "flag --workers", "whole number from 0 to 65535"]),
+        ([], {"MILLRACE_WORKERS": "-1"}, ["workers", "`-1`", "environment MILLRACE_WORKERS", "whole number"]),
         ([], {"MILLRACE_INSECURE": "maybe"}, ["insecure", "`maybe`", "MILLRACE_INSECURE", "yes", "no"]),
-        (["--driver", "fast"], {}, ["driver", "`fast`", "--driver", "inline", "glommio", "threads"]),
+        (["--driver", "fast"], {}, ["driver", "`fast`", "--driver", "inline", "glommio"]),
         (["--cache-bytes-max", "lots"], {}, ["cache-bytes-max", "`lots`", "GiB", "GB"]),
         (["--listen", "nowhere"], {}, ["listen", "`nowhere`", "PORT"]),
-        (["--log", "a=b=c"], {}, ["log", "`a=b=c`"]),
+        (["--log-filter", "a=b=c"], {}, ["log-filter", "`a=b=c`"]),
         ([], {"MILLRACE_SHARDS": "257"}, ["shards is 257", "at most 256", "environment MILLRACE_SHARDS"]),
         (["--log-bytes-max", "1MiB"], {}, ["log-bytes-max is 1MiB", "at least", "flag --log-bytes-max"]),
     ],
@@ -190,7 +191,7 @@ def test_invalid_value_is_rejected_with_its_name_and_source(tmp_path, arguments,
 
 def test_invalid_value_in_the_file_is_rejected_with_its_line(tmp_path):
     file = tmp_path / "millrace.toml"
-    file.write_text('log = "info"\nfronts = "many"\n')
+    file.write_text('log-filter = "info"\nworkers = "many"\n')
     refused = run("serve", "--config", str(file))
     assert refused.returncode == 2 and str(file) in refused.stderr and "line 2" in refused.stderr
 
@@ -207,7 +208,7 @@ def test_unknown_variable_causes_a_warning_with_a_suggestion(tmp_path):
 def test_check_config_validates_everything_and_writes_nothing(tmp_path):
     data, key = tmp_path / "data", tmp_path / "tls.key"
     good = run("serve", "--check-config", "--data", str(data))
-    assert good.returncode == 0 and "good" in good.stdout
+    assert good.returncode == 0 and "the settings are valid" in good.stdout
     init, spec = tmp_path / "init.json", tmp_path / "missing.pem"
     init.write_text("{")
     key.write_text("no key")
@@ -216,7 +217,7 @@ def test_check_config_validates_everything_and_writes_nothing(tmp_path):
         ["--init-file", str(init)],
         ["--tls-cert", str(spec), "--tls-key", str(key)],
         ["--root-token-file", str(spec)],
-        ["--log", "a=b=c"],
+        ["--log-filter", "a=b=c"],
         ["--location", "a b"],
     ]:
         bad = run("serve", "--check-config", "--data", str(data), *arguments)
@@ -226,8 +227,8 @@ def test_check_config_validates_everything_and_writes_nothing(tmp_path):
 
 def test_print_config_shows_effective_values_as_a_valid_settings_file(tmp_path):
     lines = printed_config("--data", str(tmp_path / "data"), "--auth", "AUTO")
-    assert re.search(r"in force: \d+", lines["fronts"]) and re.search(r"in force: \d+", lines["shards"])
-    assert "in force: off" in lines["auth"]
+    assert re.search(r"effective: \d+", lines["workers"]) and re.search(r"effective: \d+", lines["shards"])
+    assert "effective: off" in lines["auth"]
     printed = run("serve", "--print-config", "--data", str(tmp_path / "data")).stdout
     file = tmp_path / "millrace.toml"
     file.write_text(printed)
@@ -341,7 +342,7 @@ def test_clock_before_1970_is_reported_until_it_is_corrected(tmp_path):
     wrong = tmp_path / "wrong"
     wrong.touch()
     # Each worker checks the clock until it has served a request, so all requests must reach the same worker.
-    server = millrace_process.Millrace(tmp_path / "data", arguments=["--fronts", "1"])
+    server = millrace_process.Millrace(tmp_path / "data", arguments=["--workers", "1"])
     server.environment = {"LD_PRELOAD": str(tmp_path / "clock.so"), "CLOCK_IS_WRONG": str(wrong)}
     server.spawn()
     try:

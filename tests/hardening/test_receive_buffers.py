@@ -87,12 +87,12 @@ class MemorySampler(threading.Thread):
 
 def held_bytes(server):
     """Sums all categories, because headers that were read immediately are accounted to their request."""
-    return server.metric("millrace_front_buffered_bytes")
+    return server.metric("millrace_worker_buffered_bytes")
 
 
 @pytest.mark.parametrize("attack", [headers_without_bodies, incomplete_http1_headers, unread_windows, one_byte_frames])
 def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
-    server = serve("--fronts=1", f"--front-bytes-max={WORKER_BYTES}", "--stream-limits=appends-per-second=100")
+    server = serve("--workers=1", f"--worker-bytes-max={WORKER_BYTES}", "--stream-limits=appends-per-second=100")
     account = raw_http.Account(server.target)
     stream, probed = account.create_basin().create_stream(), account.create_basin().create_stream()
     before = server.resident_bytes()

@@ -14,7 +14,7 @@ def assert_quota_error(response):
     """Asserts S2's quota error, with a message that gives the limit and the remedy."""
     assert (response.status, response.json()["code"]) == (403, "quota_exhausted"), response
     message = response.json()["message"]
-    assert f"no more than {BASINS_MAX} basins" in message and "basins-max" in message and "delete" in message, message
+    assert f"limit of {BASINS_MAX} basins reached" in message and "basins-max" in message and "delete" in message, message
 
 
 def legacy_append(server, basin):
@@ -72,4 +72,4 @@ def test_basin_limit_is_enforced_by_every_api(serve):
     names = [basin["name"] for basin in account.send("GET", "/basins").json()["basins"]]
     assert len(names) == BASINS_MAX and existing.name in names, names
     assert existing.stream(stream.name).append("still served").status == 200
-    assert "no more than 1 basins" in account.send("POST", "/basins", {"basin": "one-too-many"}).json()["message"]
+    assert "limit of 1 basins reached" in account.send("POST", "/basins", {"basin": "one-too-many"}).json()["message"]

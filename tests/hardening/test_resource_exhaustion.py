@@ -9,12 +9,14 @@ import http.client
 import json
 import os
 import socket
+import re
 import subprocess
 import time
 
 import millrace_process
 import pytest
 import raw_http
+from markers import skip_unless_driver_works
 
 BODY = "f" * 250_000
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
@@ -73,7 +75,7 @@ def test_idle_connections_up_to_the_limit_do_not_break_the_log(serve):
         assert time.monotonic() < deadline, "appends did not resume"
         time.sleep(0.1)
     assert append_and_trim(100) == {200: 100}
-    assert "cannot be written" not in server.log_end()
+    assert not re.search("cannot write the log|cannot be written", server.log_end())
     assert server.terminate() == 0
 
 
@@ -95,9 +97,10 @@ def fill(mount_point):
             filler.write(bytes(4096))
 
 
-@pytest.mark.parametrize("driver", ["inline", "threads"])
+@pytest.mark.parametrize("driver", ["inline", "glommio"])
 @pytest.mark.parametrize("stop", ["kill", "terminate"])
 def test_server_survives_a_completely_full_file_system(small_disk, driver, stop):
+    skip_unless_driver_works(driver)
     server = millrace_process.Millrace(small_disk / "data", driver, [*ARGUMENTS, "--log-bytes-max", "1GiB"])
     server.log_path = small_disk.parent / "server.log"
     try:
@@ -115,7 +118,7 @@ def test_server_survives_a_completely_full_file_system(small_disk, driver, stop)
         fill(small_disk)
         server.start()
         stream.target = stream.basin.target = server.target
-        assert "less than a segment takes" in server.log_end(), server.log_end()
+        assert "less than one segment" in server.log_end(), server.log_end()
         check_still_served(server, stream, count)
         assert stream.append(BODY).status in (200, 502)
         stopped = server.terminate()

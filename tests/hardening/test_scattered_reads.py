@@ -4,7 +4,7 @@ import raw_http
 
 
 def test_single_read_returns_records_that_are_far_apart(serve):
-    arguments = ["--segment-bytes", "16MiB", "--log-bytes-max", "256MiB", "--fronts", "1", "--shards", "1"]
+    arguments = ["--segment-bytes", "16MiB", "--log-bytes-max", "256MiB", "--workers", "1", "--shards", "1"]
     server = serve(*arguments)
     basin = raw_http.Account(server.target).create_basin()
     small, large = basin.create_stream(), basin.create_stream()

@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from markers import skip_unless_driver_works
 from millrace_process import Millrace, binary, wait_until
 
 CPUS = sorted(os.sched_getaffinity(0))
@@ -26,7 +27,7 @@ def run(tmp_path, *arguments, cpus=CPUS):
 def counts(tmp_path, *arguments, cpus):
     """Returns the effective numbers of workers and shards."""
     printed = run(tmp_path, "--print-config", "--memory-bytes-max", "8GiB", *arguments, cpus=cpus).stdout
-    return [int(re.search(rf"^{name} = .*in force: (\d+)", printed, re.M)[1]) for name in ("fronts", "shards")]
+    return [int(re.search(rf"^{name} = .*effective: (\d+)", printed, re.M)[1]) for name in ("workers", "shards")]
 
 
 @needs_two_cpus
@@ -41,7 +42,7 @@ def test_every_available_core_gets_a_worker_and_an_existing_directory_keeps_its_
 def test_the_defaults_fit_a_small_memory_limit(serve):
     server = serve(*SMALL_SEGMENTS, "--memory-bytes-max", "256MiB")
     assert server.terminate() == 0
-    assert int(re.search(r"in all at most (\d+) MiB", server.log_path.read_text())[1]) <= 192
+    assert int(re.search(r"total memory: up to (\d+) MiB", server.log_path.read_text())[1]) <= 192
 
 
 def test_too_little_memory_is_rejected_and_oversized_settings_cause_a_warning(tmp_path):
@@ -54,10 +55,11 @@ def test_too_little_memory_is_rejected_and_oversized_settings_cause_a_warning(tm
 
 @needs_two_cpus
 @pytest.mark.parametrize(
-    ("driver_name", "workers", "pinned"), [("inline", 2, ["front-0", "front-1"]), ("threads", 1, ["front-0", "shard-0"])]
+    ("driver_name", "workers", "pinned"), [("inline", 2, ["worker-0", "worker-1"]), ("glommio", 1, ["worker-0", "shard-0"])]
 )
 def test_pinning_gives_workers_and_shards_a_cpu_each_and_leaves_helpers_free(tmp_path, driver_name, workers, pinned):
-    arguments = [*SMALL_SEGMENTS, "--pin-threads", "--fronts", str(workers), "--shards", "1"]
+    skip_unless_driver_works(driver_name)
+    arguments = [*SMALL_SEGMENTS, "--pin-threads", "--workers", str(workers), "--shards", "1"]
     with Millrace(tmp_path / "data", driver_name, arguments) as server:
 
         def restricted():

@@ -16,7 +16,7 @@ from millrace_process import Millrace
 
 # Maximum growth of resident memory since before the first attack.
 GROWTH_BYTES_MAX = 400 << 20
-ARGUMENTS = ["--fronts", "1", "--cache-bytes-max", "64MiB", "--front-bytes-max", "128MiB"]
+ARGUMENTS = ["--workers", "1", "--cache-bytes-max", "64MiB", "--worker-bytes-max", "128MiB"]
 # Maximum response time for a well-behaved client during an attack.
 BYSTANDER_SECONDS_MAX = 10
 

@@ -22,7 +22,7 @@ class TlsServer(Millrace):
     """A server with a self-signed certificate."""
 
     def __init__(self, data, driver, arguments):
-        super().__init__(data, driver, [*arguments, "--tls-self"])
+        super().__init__(data, driver, [*arguments, "--tls-self-signed"])
 
     def context(self):
         return ssl.create_default_context(cafile=self.data / "tls-self.crt")

@@ -240,7 +240,7 @@ def last_extent(data):
     """Returns the file and offset of the last extent in the log."""
     output = subprocess.run([binary(), "inspect", "--extents", data], capture_output=True, text=True, timeout=60).stdout
     found = segment = None
-    for name, offset in re.findall(r"^  ([0-9a-f]{16}\.seg)|extent at offset (\d+): .*, good$", output, re.M):
+    for name, offset in re.findall(r"^  ([0-9a-f]{16}\.seg)|extent at offset (\d+): .*, valid$", output, re.M):
         segment = name or segment
         found = (next(data.glob(f"log/*/{segment}")), int(offset)) if offset else found
     return found

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.ours, pytest.mark.every_driver]
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    limits = ["--fronts", "2", "--stream-limits", "appends-per-second=20, burst-ms=1"]
+    limits = ["--workers", "2", "--stream-limits", "appends-per-second=20, burst-ms=1"]
     with millrace_process.Millrace(tmp_path_factory.mktemp("sdk-limits") / "data", arguments=limits) as server:
         yield server
 

@@ -15,7 +15,7 @@ import raw_http
 
 pytestmark = [
     pytest.mark.ours,
-    pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="the same with every driver"),
+    pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"),
 ]
 
 streamstore = pytest.importorskip("streamstore")

@@ -13,7 +13,7 @@ from fake_s3 import Bucket
 from millrace_cluster import Cluster
 from millrace_process import Millrace, wait_until
 
-SMALL = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "160MiB"]
+SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "160MiB"]
 TIERED = [*SMALL, "--tier", Bucket.URL, "--tier-flush-secs", "1"]
 MIB = 1 << 20
 
@@ -73,7 +73,7 @@ def test_late_bucket_without_conditional_writes_receives_no_data(server, endpoin
     stream = create_stream(server.start())
     endpoint.intercept = no_fault
     wait_until(lambda: "a bucket was rejected" in health(server), "the probe")
-    assert log_lines(server, "bucket rejected.*though there is one of that name")
+    assert log_lines(server, "bucket rejected.*ignores conditional PUT")
     before = failures(server, "put")
     assert stream.append("native streams keep working").status == 200
     wait_until(lambda: failures(server, "put") >= before + 3, "refused uploads")
@@ -151,7 +151,7 @@ def test_late_buckets_are_compared_before_a_cluster_uses_them(tmp_path, driver):
         endpoints[0].intercept = endpoints[1].intercept = no_fault
         wait_until(lambda: shared.keys("catalog/"), "the majority to use its bucket")
         endpoints[2].intercept = no_fault
-        wait_until(lambda: "are different places" in health(cluster.nodes[2]), "the comparison")
+        wait_until(lambda: "use different tier buckets" in health(cluster.nodes[2]), "the comparison")
         time.sleep(3)
         assert other.keys() == ["tier/place"]
 
@@ -205,7 +205,7 @@ def test_trickle_of_appends_does_not_fill_a_cluster_during_an_outage(tmp_path, d
             assert response.status == 200 or b"log is full" not in response.body
             time.sleep(0.5)
         for node in cluster.nodes:
-            assert node.metric("millrace_shard_tier_waiting_bytes") <= 5 * 16 * MIB
+            assert node.metric("millrace_shard_tier_pending_upload_bytes") <= 5 * 16 * MIB
 
 
 @pytest.mark.full

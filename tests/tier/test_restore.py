@@ -68,7 +68,7 @@ class TierFixture:
 
         def is_uploaded():
             chunks = set(self.bucket.keys(".chunk"))
-            is_idle = server.metric("millrace_shard_tier_waiting_bytes") == 0
+            is_idle = server.metric("millrace_shard_tier_pending_upload_bytes") == 0
             return is_idle and chunks and chunks <= self.listed_chunks() and len(self.newest_catalogs()) >= GROUPS_COUNT
 
         wait_until(is_uploaded, "the catalogs list every chunk", seconds=60)

@@ -3,6 +3,7 @@
 import concurrent.futures
 import http.client
 import itertools
+import re
 import shutil
 import signal
 import subprocess
@@ -169,7 +170,7 @@ def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     assert stream.append("first").status == 200
     correct = server.arguments
     other = [argument.replace("zone-", "other-") for argument in correct]
-    for arguments, message in ((other, "which does not answer"), ([*SMALL, *buckets(tmp_path)[:2]], "has no buckets for")):
+    for arguments, message in ((other, "in the tier, which is unreachable"), ([*SMALL, *buckets(tmp_path)[:2]], "is not configured on this server")):
         assert server.terminate() == 0
         server.arguments = arguments
         stream = reopen(stream, server.start())
@@ -197,9 +198,10 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
     else:
         last = max((tmp_path / "bucket/journal/standard").glob("*-*"))
         last.write_bytes(last.read_bytes()[::-1])
-        assert f"{last.name} is damaged" in tool("verify", tier).stderr
+        assert f"{last.name} is corrupt" in tool("verify", tier).stderr
     stream = reopen(stream, server.start())
-    assert stream.append("no").status == 502 and f"streams of the class {storage_class} are not served" in server.log_end()
+    assert stream.append("no").status == 502
+    assert f'storage class unavailable; retrying class="{storage_class}"' in server.log_end()
     assert server.terminate() == 0
     rebuild = ["rebuild", tier, "--class", storage_class, "--express", zones, "--skip-seq-nums", "100"]
     assert "--accept-data-loss" in tool(*rebuild).stderr
@@ -317,11 +319,11 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
             assert bodies(reopen(basin.stream(name), node)) == [name]
 
         lowered = subprocess.run([millrace_process.binary(), "serve", "--data", lost.data, *lost.arguments[:-2]], capture_output=True, text=True, timeout=60, check=False)
-        assert lowered.returncode == 2 and "say --class-shards 3" in lowered.stderr, lowered
+        assert lowered.returncode == 2 and "Set --class-shards to at least 3" in lowered.stderr, lowered
         lost.spawn()
         cluster.wait()
         wait_for("each node owns one shard again", 60, is_spread)
         assert basin.send("DELETE", f"/basins/{basin.name}").status == 202
         wait_for("the basin is deleted", 60, lambda: basin.send("GET", f"/basins/{basin.name}").status == 404)
         wait_for("all streams are deleted", 30, lambda: sum(map(sum, counts())) == 0)
-        assert not any("does not know" in node.log_end() for node in cluster.nodes)
+        assert not any(re.search("this version (cannot decode|does not)", node.log_end()) for node in cluster.nodes)

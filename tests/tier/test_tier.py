@@ -81,7 +81,7 @@ def is_uploaded(server, bucket, groups_count=1 + 8):
     """
     catalogs = {path.parent for path in (bucket / "catalog").rglob("*-*")}
     waiting_max = 0 if groups_count == 1 + 8 else SEGMENT_BYTES
-    return len(catalogs) == groups_count and server.metric("millrace_shard_tier_waiting_bytes") <= waiting_max
+    return len(catalogs) == groups_count and server.metric("millrace_shard_tier_pending_upload_bytes") <= waiting_max
 
 
 def new_stream(server, name="s"):
@@ -177,7 +177,7 @@ def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
         dead, live = new_stream(server), new_stream(server)
         append(dead, range(LOG_MIB))
         append(live, range(20))
-        wait_for("chunks are uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0 and objects(tmp_path / "bucket"))
+        wait_for("chunks are uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0 and objects(tmp_path / "bucket"))
         before = sum(path.stat().st_size for path in objects(tmp_path / "bucket"))
         assert dead.send("DELETE").status in (200, 202)
         held = 60 << 20
@@ -193,11 +193,11 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
     server.environment = s3.environment
     try:
         server.start()
-        assert re.search("the tier does not answer", server.log_end())
+        assert "tier bucket unreachable" in server.log_end()
         stream = new_stream(server)
         with pytest.raises(AssertionError) as refused:
             append(stream, range(2 * LOG_MIB), seconds_max=3)
-        assert "the tier has not taken yet" in str(refused.value)
+        assert "awaiting upload to the tier" in str(refused.value)
         written = stream.tail()["seq_num"]
         check(stream, 0, written)
         assert server.metric("millrace_shard_tier_lag_seconds") >= 3
@@ -244,7 +244,7 @@ def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
                 for fault, start in (("403", 0), ("404", 20), ("no response", 40)):
                     proxy.always = fault
                     append(stream, range(start, start + 20))
-                    wait_for(f"the health check reports {fault}", 60, lambda: "the tier takes nothing" in health())
+                    wait_for(f"the health check reports {fault}", 60, lambda: "tier uploads are failing" in health())
                     server.kill()
                     stream, proxy.always = reopen(stream, server.start()), None
                 append(stream, range(60, count), seconds_max=120)
@@ -287,7 +287,7 @@ def test_bucket_without_conditional_put_is_rejected(tmp_path):
     server.environment = location.environment
     location.start()
     try:
-        with pytest.raises(RuntimeError, match="though there is one of that name"), server:
+        with pytest.raises(RuntimeError, match="ignores conditional PUT"), server:
             pass
     finally:
         location.stop()
@@ -296,7 +296,7 @@ def test_bucket_without_conditional_put_is_rejected(tmp_path):
 def test_one_bucket_cannot_serve_as_two_zones(tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "a")
     for zones in (f"file:{tmp_path}/a,file:{tmp_path}/b,file:{tmp_path}/link", "s3://one/a,s3://other/b,s3://one/c"):
-        with pytest.raises(RuntimeError, match="names a bucket twice"):
+        with pytest.raises(RuntimeError, match="lists a bucket twice"):
             with Millrace(tmp_path / zones[:2], DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/tier", "--tier-express", zones]):
                 pass
 
@@ -348,7 +348,7 @@ def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
             stream = reopen(stream, server)
             check(stream, 0, count)
             assert server.metric("millrace_shard_tier_reads_total") > 0
-            wait_for("everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0)
+            wait_for("everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0)
             time.sleep(2.5)
             server.kill()
         shutil.rmtree(tmp_path / "data")
@@ -395,7 +395,7 @@ def test_records_corrupt_on_one_node_are_uploaded_from_another_replica(tmp_path)
                         segment.write(b"corrupt")
         append(stream, range(8, 2 * LOG_MIB))
         check(stream, 0, 2 * LOG_MIB)
-        assert first.metric("millrace_shard_mended_rows_total") >= 2
+        assert first.metric("millrace_shard_repaired_rows_total") >= 2
         assert first.metric("millrace_shard_tier_lost_rows_total") == 0
 
 
@@ -415,7 +415,7 @@ def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
         assert replaced.returncode == 0, replaced
         cluster.wait()
         append(stream, range(count, count + 20))
-        wait_for("the new node catches up", 60, lambda: cluster.status()["verdict"] == "all is well")
+        wait_for("the new node catches up", 60, cluster.is_healthy)
         second.kill()
         cluster.wait([first, successor])
         check(reopen(stream, successor), 0, count + 20)
@@ -431,14 +431,14 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
         time.sleep(3)
     old, cluster = cluster.nodes[0], Cluster(tmp_path / "again", DRIVER, arguments)
     restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
-    assert restored.returncode == 0 and "1000 numbers behind" in restored.stdout, restored
+    assert restored.returncode == 0 and "skips 1000 sequence numbers" in restored.stdout, restored
     with cluster:
         stream, resume_at = reopen(stream, cluster.nodes[0]), count + 1000
         assert stream.tail()["seq_num"] == resume_at
         assert stream.read(seq_num=count + 1).json() == {"records": []}, "the skipped range has no records"
         assert stream.read(seq_num=resume_at).json()["tail"]["seq_num"] == resume_at
         append(stream, range(resume_at, resume_at + 3))
-        wait_for("all nodes catch up", 60, lambda: cluster.status()["verdict"] == "all is well")
+        wait_for("all nodes catch up", 60, cluster.is_healthy)
         cluster.nodes[0].kill()
         cluster.wait(cluster.nodes[1:])
         stream = reopen(stream, cluster.nodes[1])
@@ -514,10 +514,10 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
         time.sleep(3)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         cost = tool("cost", bucket, input=metrics)
-        assert cost.returncode == 0 and "a month" in cost.stdout, cost
+        assert cost.returncode == 0 and "per month" in cost.stdout, cost
     listed = tool("ls", bucket)
-    assert listed.returncode == 0 and "it belongs to" in listed.stdout and "MiB" in listed.stdout, listed
-    assert "0 objects are older" in tool("gc", "--dry-run", bucket).stdout
+    assert listed.returncode == 0 and "owner: " in listed.stdout and "MiB" in listed.stdout, listed
+    assert "0 orphaned objects are older" in tool("gc", "--dry-run", bucket).stdout
     assert tool("verify", bucket).returncode == 0
     path = max(objects(tmp_path / "bucket"), key=lambda path: path.stat().st_size)
     elsewhere = path.rename(tmp_path / "elsewhere")
@@ -530,12 +530,12 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     verified = tool("verify", bucket)
     assert verified.returncode != 0 and path.name in verified.stderr, verified
     checked = restore(bucket, tmp_path / "doubted", "--force")
-    assert checked.returncode != 0 and path.name in checked.stderr and "can be started all the same" in checked.stderr, checked
+    assert checked.returncode != 0 and path.name in checked.stderr and "can still be started" in checked.stderr, checked
     assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
     path.unlink()
     restored = restore(bucket, tmp_path / "restored", "--force", "--streams")
     assert restored.returncode == 65 and f"{path.name} is missing" in restored.stderr, restored
-    lost = int(re.search(r"(\d+) records? of 1 stream are LOST", restored.stdout)[1])
+    lost = int(re.search(r"LOST: (\d+) records? in 1 stream,", restored.stdout)[1])
     with Millrace(tmp_path / "restored", DRIVER, [*SMALL, "--tier", bucket]) as server:
         stream = reopen(stream, server)
         found = [stream.read(seq_num=number, count=1).status for number in range(stream.tail()["seq_num"])]
@@ -558,11 +558,11 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         response = stream.read(seq_num=30, count=1)
-        assert response.status == 502 and "in the tier, which does not answer" in response.json()["message"], response
+        assert response.status == 502 and "in the tier, which is unreachable" in response.json()["message"], response
         append(stream, range(count, count + 20))
         time.sleep(3)
         health = raw_http.request(server.target, "GET", "/health").body.decode()
-        assert "the tier takes nothing" in health and "the tier does not give" in health, health
+        assert "tier uploads are failing" in health and "tier reads are failing" in health, health
         assert not objects(bucket) and not (bucket / "owner").exists()
         shutil.rmtree(bucket)
         (tmp_path / "not-mounted").rename(bucket)
@@ -583,7 +583,7 @@ def test_standard_append_is_acknowledged_only_once_it_is_in_the_tier(tmp_path):
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         response = stream.append("second")
-        assert response.status == 503 and "the tier has not taken" in response.json()["message"], response
+        assert response.status == 503 and "timed out uploading the records to the tier" in response.json()["message"], response
         assert not objects(bucket)
         bucket.rmdir()
         (tmp_path / "not-mounted").rename(bucket)

@@ -87,7 +87,7 @@ def test_a_killed_server_is_consistent(server, seed):
     output = run.expect_exit(0)
     assert find_line(output, "verdict: consistent")
     assert operation_count(output) > 0
-    assert any("without an answer " in text and " of " in text for text in output.splitlines()), output
+    assert any("with an unknown outcome, " in text and " of " in text for text in output.splitlines()), output
 
 
 def restart(server):

@@ -48,7 +48,7 @@ func withServer(binary string, run func() int) (int, error) {
 	}
 	endpoint := fmt.Sprintf("localhost:%d", port)
 	data := filepath.Join(folder, "data")
-	server := exec.Command(binary, "serve", "--listen", fmt.Sprintf("127.0.0.1:%d", port), "--data", data, "--tls-self")
+	server := exec.Command(binary, "serve", "--listen", fmt.Sprintf("127.0.0.1:%d", port), "--data", data, "--tls-self-signed")
 	log, err := os.Create(filepath.Join(folder, "log"))
 	if err != nil {
 		return 0, err
