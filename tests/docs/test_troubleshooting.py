@@ -1,20 +1,33 @@
-"""Checks that every message quoted in the troubleshooting guide occurs within a single string literal in the sources.
-"""
+"""Checks that every message that the documentation quotes occurs within a single string literal in the sources."""
 
-import pathlib
+import functools
 import re
 
 import pytest
 
-ROOT = pathlib.Path(__file__).parents[2]
+from millrace_process import ROOT
+
+CRATES = ("server", "api", "engine", "model", "tiering")
+# Each page, with the least number of messages that it quotes. A lower count means that the extraction is broken.
+PAGES = {
+    "guides/troubleshoot.md": 60,
+    "guides/monitor.md": 12,
+    "guides/resize-a-cluster.md": 1,
+    "concepts/tiered-storage.md": 3,
+}
 # Messages that come from the operating system or from a client.
 EXTERNAL_MESSAGES = {"Address already in use", "certificate verify failed", "unknown certificate"}
 
 
-def quoted_messages():
-    """Returns the backtick-quoted messages in the first column of the guide's tables."""
-    rows = re.findall(r"^\| (.*?) \| ", (ROOT / "docs" / "trouble.md").read_text(), re.M)
-    return [message for row in rows for message in re.findall(r"``? ?(.*?) ?``?(?=[ ,|]|$)", row)]
+def quoted_messages(page):
+    """Returns the code spans in the `Message` column of each table, and those in a sentence after the verb "logs"."""
+    text = (ROOT / "docs" / page).read_text()
+    tables = re.findall(r"^\| Message \|.*\n((?:\|.*\n)+)", text, re.M)
+    cells = [cell for table in tables for cell in re.findall(r"^\| (.*?) \| ", table, re.M)]
+    sentences = re.findall(r"\blogs\s+(`[^.|]*)", text)
+    spans = [span for part in cells + sentences for span in re.findall(r"`([^`]+)`", part)]
+    # In a sentence, a span without a space is a path or a flag.
+    return [" ".join(span.split()) for span in spans if len(span.split()) > 1]
 
 
 def string_literals(source):
@@ -25,24 +38,35 @@ def string_literals(source):
         yield re.sub(r"\{[^{}\"]*\}", "…", text).replace("`", "")
 
 
-ALL_LITERALS = [text for crate in ("server", "api", "engine", "model", "tiering") for path in (ROOT / crate / "src").rglob("*.rs") for text in string_literals(path.read_text())]
+@functools.cache
+def source_literals():
+    """Returns the string literals of the server and its libraries, without those of their tests."""
+    paths = [path for crate in CRATES for path in (ROOT / crate / "src").rglob("*.rs")]
+    sources = [path.read_text() for path in paths if "tests" not in str(path.relative_to(ROOT))]
+    without_tests = [re.split(r"#\[cfg\(test\)\]\s*mod \w+ \{", source)[0] for source in sources]
+    return [text for source in without_tests for text in string_literals(source)]
 
 
 def matches(message, text):
     """Returns whether the parts of `message` occur in `text` in order. `…` matches any text."""
     parts = [part.strip(" :") for part in message.split("…")]
-    pattern = ".*".join(re.escape(part) for part in parts if part not in EXTERNAL_MESSAGES)
+    pattern = ".*".join(re.escape(part) for part in parts if part and part not in EXTERNAL_MESSAGES)
     return re.search(pattern, text, re.S) is not None
 
 
-@pytest.mark.parametrize("message", [message for message in quoted_messages() if message not in EXTERNAL_MESSAGES])
-def test_quoted_message_exists_in_the_sources(message):
-    assert any(matches(message, text) for text in ALL_LITERALS)
+def exists(message):
+    return message in EXTERNAL_MESSAGES or any(matches(message, text) for text in source_literals())
+
+
+@pytest.mark.parametrize(("page", "count_min"), PAGES.items())
+def test_quoted_messages_exist_in_the_sources(page, count_min):
+    messages = quoted_messages(page)
+    assert len(messages) >= count_min
+    assert [message for message in messages if not exists(message)] == []
 
 
 def test_unknown_message_is_detected():
-    assert len(quoted_messages()) > 30 and len(ALL_LITERALS) > 1000
-    assert not any(matches("the log is half full", text) for text in ALL_LITERALS)
+    assert not exists("the log is half full")
     assert matches("cannot listen on …: Address already in use", "cannot listen on …: …")
     assert not matches("cannot listen on …", "cannot speak on …")
     assert list(string_literals('a("one \\\n   two {x}", r#"a "b" `c`"#)')) == ["one two …", 'a "b" c']
