@@ -19,9 +19,10 @@ def test_health(target):
         assert response.status == 200 and response.body == b"OK"
 
 
-def test_metrics_are_prometheus_text(target):
+def test_metrics_are_openmetrics_text(target):
     response = raw_http.request(target, "GET", "/metrics")
-    assert response.status == 200 and response.headers["content-type"].startswith("text/plain")
+    assert response.status == 200 and response.headers["content-type"].startswith("application/openmetrics-text")
+    assert response.body.endswith(b"\n# EOF\n")
 
 
 def test_an_unknown_route_is_404_and_a_wrong_method_405(account, target):
