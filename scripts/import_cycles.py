@@ -10,7 +10,6 @@ are not detected, because no path names them, but the type that has the methods 
 """
 
 import collections
-import pathlib
 import re
 
 KEYWORDS = {"crate", "self", "super"}

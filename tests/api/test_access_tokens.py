@@ -1,7 +1,6 @@
 """Tests access tokens: authentication, permitted operations, scopes and expiry, and that secrets do not leak."""
 
 import datetime
-import json
 import pathlib
 import subprocess
 import time

@@ -67,7 +67,7 @@ class Appender(threading.Thread):
                     # Back off, so that a rejected client does not spin.
                     time.sleep(0.005)
             self.disconnect()
-        except BaseException as error:  # noqa: BLE001: any exception is a violation
+        except BaseException as error:  # Any exception is a violation.
             self.violation = f"{self.name} after {len(self.acked)} acks: {error!r}"
 
     def body(self):
@@ -412,7 +412,7 @@ class ReconnectingClient(threading.Thread):
                     self.outcomes.append(status)
                 except ConnectionRefusedError:
                     self.outcomes.append("refused")
-        except BaseException as error:  # noqa: BLE001: any exception is a violation
+        except BaseException as error:  # Any exception is a violation.
             self.violation = repr(error)
 
 

@@ -12,7 +12,6 @@ import os
 import pathlib
 import select
 import socket
-import time
 
 import pytest
 

@@ -2,10 +2,8 @@
 
 import contextlib
 import http.client
-import random
 import socket
 import ssl
-import time
 
 import attacks
 from millrace_process import Millrace

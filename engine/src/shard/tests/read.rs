@@ -287,7 +287,7 @@ fn span_without_its_records_is_reported_as_corrupt() {
 }
 
 #[test]
-fn disk_reads_are_bounded_by_the_replys_record_limit() {
+fn disk_reads_are_bounded_by_the_record_limit_of_the_reply() {
     let mut rig = rig(1);
     for _ in 0..60 {
         rig.append("small", &[&[7; 100][..]; 1000]);

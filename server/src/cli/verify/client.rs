@@ -22,7 +22,7 @@ impl OperationResult {
         Self { outcome, has_response: true, violation: None }
     }
 
-    /// Creates the result for a missing, indefinite or unparseable response.
+    /// Creates the result for a missing, indefinite or unparsable response.
     fn no_response(outcome: Outcome, violation: Option<ProtocolViolation>) -> Self {
         Self { outcome, has_response: false, violation }
     }
