@@ -221,20 +221,8 @@ impl fmt::Display for StartError {
     }
 }
 
-impl std::error::Error for StartError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } | Self::Unreadable { source, .. } => Some(source),
-            Self::Recovery { error, .. } => Some(error),
-            Self::Settings(_)
-            | Self::InUse { .. }
-            | Self::Directory { .. }
-            | Self::NewerFormat { .. }
-            | Self::Corrupt { .. }
-            | Self::Driver(_) => None,
-        }
-    }
-}
+// There is no `source`, because each message already includes its cause.
+impl std::error::Error for StartError {}
 
 impl StartError {
     /// Returns a function for `map_err` that wraps an error in [`StartError::Io`].
