@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, anyhow, bail};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -44,7 +45,7 @@ pub(crate) struct Certificates<T> {
 }
 
 /// Builds a TLS configuration from the files. The error is a message for the operator.
-type BuildConfig<T> = fn(&CertificateFiles, CertificateContents) -> Result<T, String>;
+type BuildConfig<T> = fn(&CertificateFiles, CertificateContents) -> anyhow::Result<T>;
 
 /// Reloadable certificates, independent of the type of configuration that is built from them.
 pub(crate) trait ReloadableCertificates: Send + Sync {
@@ -55,7 +56,7 @@ pub(crate) trait ReloadableCertificates: Send + Sync {
     fn validity(&self) -> Validity;
 
     /// Reads the files again and activates their contents.
-    fn try_reload(&self) -> Result<(), String>;
+    fn try_reload(&self) -> anyhow::Result<()>;
 
     /// Returns the error of the last reload, if it failed.
     fn reload_error(&self) -> Option<String>;
@@ -77,7 +78,7 @@ impl<T> Certificates<T> {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn read(files: CertificateFiles, build: BuildConfig<T>) -> Result<Arc<Self>, String> {
+    pub(crate) fn read(files: CertificateFiles, build: BuildConfig<T>) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self { active: RwLock::new(files.read(build)?), reload_error: RwLock::default(), files, build }))
     }
 
@@ -96,9 +97,10 @@ impl<T: Send + Sync> ReloadableCertificates for Certificates<T> {
         self.active.read().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    fn try_reload(&self) -> Result<(), String> {
+    fn try_reload(&self) -> anyhow::Result<()> {
         let read = self.files.read(self.build);
-        *self.reload_error.write().unwrap_or_else(PoisonError::into_inner) = read.as_ref().err().cloned();
+        *self.reload_error.write().unwrap_or_else(PoisonError::into_inner) =
+            read.as_ref().err().map(|error| format!("{error:#}"));
         *self.active.write().unwrap_or_else(PoisonError::into_inner) = read?;
         Ok(())
     }
@@ -113,7 +115,7 @@ impl CertificateWatcher {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn add(&mut self, certificates: Arc<dyn ReloadableCertificates>) -> Result<(), String> {
+    pub(crate) fn add(&mut self, certificates: Arc<dyn ReloadableCertificates>) -> anyhow::Result<()> {
         self.0.push(Arc::clone(&certificates));
         let mut last_modified = certificates.files().modification_times();
         let watch_files = move || {
@@ -130,10 +132,7 @@ impl CertificateWatcher {
             }
         };
         let thread = std::thread::Builder::new().name("tls".to_owned());
-        thread
-            .spawn(watch_files)
-            .map(drop)
-            .map_err(|error| format!("cannot start the certificate watcher thread: {error}"))
+        thread.spawn(watch_files).map(drop).context("cannot start the certificate watcher thread")
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -149,8 +148,8 @@ impl CertificateWatcher {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn check_restart(&self) -> Result<(), String> {
-        self.0.iter().try_for_each(|certificates| certificates.try_reload().map_err(restart_error))
+    pub(crate) fn check_restart(&self) -> anyhow::Result<()> {
+        self.0.iter().try_for_each(|certificates| certificates.try_reload().context(RESTART_WOULD_FAIL))
     }
 
     /// Returns one status line for each certificate that is overdue for renewal or failed to reload.
@@ -160,7 +159,8 @@ impl CertificateWatcher {
             let (setting, warning) = (certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
             Some(format!("the certificate in {setting} {warning}; renew it"))
         });
-        expiry_warnings.chain(self.0.iter().filter_map(|certificates| certificates.reload_error()).map(restart_error))
+        let reload_errors = self.0.iter().filter_map(|certificates| certificates.reload_error());
+        expiry_warnings.chain(reload_errors.map(|error| format!("{RESTART_WOULD_FAIL}: {error}")))
     }
 
     /// Appends the certificate metrics to a Prometheus page.
@@ -190,7 +190,10 @@ impl CertificateWatcher {
 fn reload(certificates: &dyn ReloadableCertificates) {
     match certificates.try_reload() {
         Ok(()) => log_reloaded(certificates),
-        Err(error) => tracing::error!(error = %error, "certificate reload failed; keeping the previous certificates"),
+        Err(error) => {
+            let error = format!("{error:#}");
+            tracing::error!(%error, "certificate reload failed; keeping the previous certificates");
+        }
     }
 }
 
@@ -198,23 +201,19 @@ fn log_reloaded(certificates: &dyn ReloadableCertificates) {
     tracing::info!(setting = certificates.files().setting, "certificates reloaded; new connections use them");
 }
 
-fn restart_error(error: String) -> String {
-    format!("a restart would fail: {error}")
-}
-
 impl CertificateFiles {
-    /// Returns the error message for a certificate and key that cannot be used together.
-    pub(crate) fn mismatch_error(&self, error: impl std::fmt::Display) -> String {
-        format!("cannot use the certificate in {} with the key in {}: {error}", self.cert.display(), self.key.display())
+    /// Returns the error context for a certificate and key that cannot be used together.
+    pub(crate) fn mismatch_context(&self) -> String {
+        format!("cannot use the certificate in {} with the key in {}", self.cert.display(), self.key.display())
     }
 
-    fn read<T>(&self, build: BuildConfig<T>) -> Result<(Arc<T>, Validity), String> {
+    fn read<T>(&self, build: BuildConfig<T>) -> anyhow::Result<(Arc<T>, Validity)> {
         let chain = load_chain(&self.cert)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
-            .map_err(|e| format!("cannot read a private key from {}: {e}", self.key.display()))?;
+            .with_context(|| format!("cannot read a private key from {}", self.key.display()))?;
         let roots = self.ca.as_deref().map(load_roots).transpose()?;
         let validity =
-            Validity::from_der(&chain[0]).map_err(|_| format!("{} has no usable certificate", self.cert.display()))?;
+            Validity::from_der(&chain[0]).map_err(|_| anyhow!("{} has no usable certificate", self.cert.display()))?;
         Ok((Arc::new(build(self, CertificateContents { chain, key, roots })?), validity))
     }
 
@@ -234,20 +233,20 @@ pub(crate) fn optional_path(path: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Fails if the file is unreadable, has no certificate, or has an invalid one.
-pub(crate) fn load_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
+pub(crate) fn load_roots(path: &Path) -> anyhow::Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     for certificate in load_chain(path)? {
-        roots.add(certificate).map_err(|e| format!("{} has no usable certificate: {e}", path.display()))?;
+        roots.add(certificate).with_context(|| format!("{} has no usable certificate", path.display()))?;
     }
     Ok(Arc::new(roots))
 }
 
-fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn load_chain(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let certificates = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .map_err(|e| format!("cannot read certificates from {}: {e}", path.display()))?;
+        .with_context(|| format!("cannot read certificates from {}", path.display()))?;
     if certificates.is_empty() {
-        return Err(format!("no certificate found in {}", path.display()));
+        bail!("no certificate found in {}", path.display());
     }
     Ok(certificates)
 }
@@ -288,6 +287,8 @@ fn read_unix_seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
         time.read_generalized_time()?.datetime().unix_timestamp()
     })
 }
+
+const RESTART_WOULD_FAIL: &str = "a restart would fail";
 
 /// Interval between checks for changed files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

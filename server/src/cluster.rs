@@ -15,6 +15,7 @@ mod unauthenticated;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, bail};
 use engine::driver::{Leaders, NodeConfig, init_directory, regroup_directory};
 use replication::{ReplicaConfig, ReplicaId};
 
@@ -76,13 +77,13 @@ impl ClusterMode {
     /// # Errors
     ///
     /// A message for the operator, if the data directory cannot be used with these settings.
-    pub(crate) fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> Result<Self, String> {
+    pub(crate) fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> anyhow::Result<Self> {
         let standalone = Ok(Self { cluster: None });
         let recorded = Membership::load(&settings.data)?;
         let Some(address) = settings.peer_listen.get() else {
             return match recorded {
                 None => standalone,
-                Some(_) => Err(format!(
+                Some(_) => Err(anyhow!(
                     "data directory {} belongs to a cluster member and cannot be used standalone. Set \
                      --peer-listen to the node's address in the cluster",
                     settings.data.display()
@@ -90,7 +91,7 @@ impl ClusterMode {
             };
         };
         config.groups_count = Some(GROUPS_COUNT);
-        let (mut directory, is_unused) = init_directory(config).map_err(|error| error.to_string())?;
+        let (mut directory, is_unused) = init_directory(config)?;
         config.groups_count = Some(directory.placement.groups_count);
         let me = directory.replica_id();
         let identity = Identity::load_or_create(&settings.data)?;
@@ -119,34 +120,33 @@ impl ClusterMode {
                     Ok(Err(error)) => {
                         tracing::error!(%error, "failed to restart in cluster mode; restart the process manually")
                     }
-                    Err(reason) => tracing::error!(error = %reason, "cluster bootstrap failed"),
+                    Err(error) => tracing::error!(error = %format_args!("{error:#}"), "cluster bootstrap failed"),
                 };
                 let thread = std::thread::Builder::new().name("bootstrap".to_owned());
-                thread.spawn(wait).map_err(|error| format!("cannot start the cluster bootstrap thread: {error}"))?;
+                thread.spawn(wait).context("cannot start the cluster bootstrap thread")?;
                 return standalone;
             }
         };
         let groups_count = membership.origin.map_or(directory.placement.groups_count, |origin| origin.groups_count);
         if is_unused && groups_count != directory.placement.groups_count {
-            directory = regroup_directory(config, groups_count).map_err(|error| error.to_string())?;
+            directory = regroup_directory(config, groups_count)?;
             config.groups_count = Some(directory.placement.groups_count);
         }
         let Some(member) = membership.member(me) else {
-            return Err(format!(
+            bail!(
                 "data directory {} belongs to node {}, which is not a member of its cluster. If the node was \
                  removed with `millrace cluster remove`, it can rejoin only with an empty data directory. If \
                  the directory was recreated, the node has lost its Raft state: put the original directory back",
                 settings.data.display(),
                 NodeId(me.0)
-            ));
+            );
         };
         PeerCertificates::require_valid_for(&member.address)?;
         if config.accept_data_loss {
-            return Err(
+            bail!(
                 "--accept-data-loss cannot be used on a cluster member, because Raft relies on each node keeping \
              its log. The other nodes have all acknowledged records: start a new node with an empty data \
              directory, and run `millrace cluster replace`"
-                    .to_owned(),
             );
         }
         let change = Arc::new(Reconfiguration::new(&settings.data, &membership));
@@ -163,9 +163,7 @@ impl ClusterMode {
         let membership = Arc::new(membership);
         let (zone, compression) = (settings.zone.as_str().into(), settings.peer_compression);
         let incarnations = Incarnations::start(&settings.data)
-            .map_err(|error| {
-                format!("cannot read this node's incarnation history in {}: {error}", settings.data.display())
-            })?
+            .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?
             .into();
         let join_proof =
             JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
@@ -179,13 +177,13 @@ impl ClusterMode {
     /// # Errors
     ///
     /// If the data directory does not exist and cannot be created.
-    pub(crate) fn tier_claim(&self, config: &NodeConfig) -> Result<TierClaim, String> {
+    pub(crate) fn tier_claim(&self, config: &NodeConfig) -> anyhow::Result<TierClaim> {
         let (id, previous_owner) = match &self.cluster {
             Some(Cluster { membership, .. }) => {
                 (membership.cluster.to_string(), membership.origin.map(|origin| origin.node.to_string()))
             }
             None => {
-                let (directory, _) = init_directory(config).map_err(|error| error.to_string())?;
+                let (directory, _) = init_directory(config)?;
                 (NodeId(directory.replica_id().0).to_string(), None)
             }
         };

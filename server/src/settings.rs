@@ -488,7 +488,7 @@ impl ServeArgs {
         };
         let texts = file.texts();
         let (mut settings, resolved) = resolve(self.flags, &self.matches, environment, file)?;
-        settings.root_token.read(&settings.root_token_file)?;
+        settings.root_token.read(&settings.root_token_file).map_err(|error| format!("{error:#}"))?;
         let ActionFlags { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.listen.resolve("listen", will_serve)?;

@@ -30,10 +30,18 @@ impl ByteSize {
     }
 }
 
-impl FromStr for ByteSize {
-    type Err = String;
+/// Text that is not a size, or a size that does not fit in 64 bits.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{0}` is not a valid size. Use a whole number with B, KiB, MiB, GiB or TiB, or with KB, MB, GB or TB for powers \
+     of 1000"
+)]
+pub(crate) struct InvalidSize(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for ByteSize {
+    type Err = InvalidSize;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSize> {
         let text = text.trim();
         let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (digits, unit) = (&text[..split], text[split..].trim());
@@ -44,12 +52,7 @@ impl FromStr for ByteSize {
             (Ok(count), Some((_, unit))) => count.checked_mul(*unit),
             (Ok(_) | Err(_), _) => None,
         };
-        bytes.map(Self).ok_or_else(|| {
-            format!(
-                "`{text}` is not a valid size. Use a whole number with B, KiB, MiB, GiB or TiB, or with KB, MB, \
-                 GB or TB for powers of 1000"
-            )
-        })
+        bytes.map(Self).ok_or_else(|| InvalidSize(text.to_owned()))
     }
 }
 

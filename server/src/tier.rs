@@ -16,6 +16,7 @@ use std::fs::{self, File};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
 use engine::event::{
     CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
@@ -59,11 +60,11 @@ struct TierRuntime(Option<Runtime>);
 
 impl TierRuntime {
     /// Starts the runtime. Each thread first calls `on_thread_start`.
-    fn start(name: &str, on_thread_start: fn()) -> Result<Self, String> {
+    fn start(name: &str, on_thread_start: fn()) -> anyhow::Result<Self> {
         let mut threads = Builder::new_multi_thread();
         let started =
             threads.worker_threads(THREADS).thread_name(name).on_thread_start(on_thread_start).enable_all().build();
-        started.map(|runtime| Self(Some(runtime))).map_err(|error| format!("cannot start the tier threads: {error}"))
+        started.map(|runtime| Self(Some(runtime))).context("cannot start the tier threads")
     }
 
     const fn runtime(&self) -> &Runtime {
@@ -95,27 +96,27 @@ impl Tier {
     /// # Errors
     ///
     /// A setting is invalid, or a bucket is unsafe to use.
-    pub(crate) fn open(settings: &Settings, health: &Arc<TierHealth>) -> Result<Option<Self>, String> {
+    pub(crate) fn open(settings: &Settings, health: &Arc<TierHealth>) -> anyhow::Result<Option<Self>> {
         if settings.tier.is_empty() {
             health.set_bucket_identity(String::new());
             return Ok(None);
         }
         // This fails if the provider is already installed, which is harmless because the program has only one.
         let _ = default_provider().install_default();
-        let invalid = |reason: String| format!("tier is `{}`: {reason}", settings.tier);
-        let bucket = Bucket::open(&settings.tier).map_err(invalid)?;
+        let setting = || format!("tier is `{}`", settings.tier);
+        let bucket = Bucket::open(&settings.tier).map_err(anyhow::Error::msg).with_context(setting)?;
         let express = open_express(&settings.tier_express)?;
         if express.iter().enumerate().any(|(at, zone)| express[..at].iter().any(|other| zone.is_same_as(other))) {
-            return Err(format!(
+            bail!(
                 "tier-express is `{}`, which lists a bucket twice, so it would count as two zones. List three \
                  different buckets, or a single one",
                 settings.tier_express
-            ));
+            );
         }
         let tier = BucketCheck::new(bucket, health);
         let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, health)).collect();
         let (threads, uploader) =
-            (TierRuntime::start("tier", || ())?, ChunkUploader::open(&tier.gated()).map_err(invalid)?);
+            (TierRuntime::start("tier", || ())?, ChunkUploader::open(&tier.gated()).with_context(setting)?);
         let zones = express.iter().map(|zone| (zone, "tier-express", None));
         let checks: Vec<_> = zones.chain([(&tier, "tier", Some(settings.class_shards))]).collect();
         let (runtime, probes) = (threads.runtime(), Progress::default());
@@ -132,7 +133,7 @@ impl Tier {
             let error = match check.probe_result() {
                 Some(Ok(())) => continue,
                 Some(Err(BucketCheckError::Incompatible(reason))) => {
-                    return Err(format!("{setting} is `{bucket}`: {reason}"));
+                    bail!("{setting} is `{bucket}`: {reason}");
                 }
                 Some(Err(BucketCheckError::Unreachable(reason))) => reason,
                 None => format!("no response for {START_STALL_LIMIT:?}"),
@@ -143,7 +144,7 @@ impl Tier {
     }
 
     /// Refuses the start if the tier is reachable and is the wrong one. Every later write repeats the check.
-    async fn check_owner(&self, claim: &TierClaim, is_standalone: bool) -> Result<(), String> {
+    async fn check_owner(&self, claim: &TierClaim, is_standalone: bool) -> Result<(), TierError> {
         let bucket = &self.tier.bucket;
         // A cluster claims an unowned bucket later, after its nodes have compared their buckets.
         let must_compare = !is_standalone && !claim.is_used() && !matches!(bucket.owner().await, Ok(Some(_)));
@@ -153,14 +154,14 @@ impl Tier {
         // Only the origin of a cluster can take a tier over, because only its directory can come from a restore.
         let is_final = is_standalone || !claim.has_predecessor();
         match claim.check(bucket).await {
-            Err(TierError::Lost(reason)) if is_final || claim.was_owner(bucket).await.unwrap_or(false) => {
-                return Err(reason);
+            Err(error @ TierError::Lost(_)) if is_final || claim.was_owner(bucket).await.unwrap_or(false) => {
+                return Err(error);
             }
             Err(TierError::Lost(reason)) => {
                 tracing::warn!(reason = %reason, "tier uploads are blocked until this cluster owns the tier")
             }
-            Err(TierError::Unavailable(reason)) if claim.is_wrong_bucket(bucket).await.unwrap_or(false) => {
-                return Err(reason);
+            Err(error @ TierError::Unavailable(_)) if claim.is_wrong_bucket(bucket).await.unwrap_or(false) => {
+                return Err(error);
             }
             Ok(()) | Err(TierError::Unavailable(_)) => {}
         }
@@ -178,11 +179,11 @@ impl Tier {
         settings: &Settings,
         claim: TierClaim,
         is_standalone: bool,
-    ) -> Result<(TierHandle, JournalHandle), String> {
+    ) -> anyhow::Result<(TierHandle, JournalHandle)> {
         if self.tier.probe_result() == Some(Ok(())) {
             let checked = progress::timeout(START_STALL_LIMIT, self.check_owner(&claim, is_standalone));
             let checked = self.threads.runtime().block_on(checked).unwrap_or(Ok(()));
-            checked.map_err(|reason| format!("tier is `{}`: {reason}", settings.tier))?;
+            checked.with_context(|| format!("tier is `{}`", settings.tier))?;
         }
         let Self { tier, express: zones, threads, uploader, health } = self;
         if is_standalone {
@@ -414,7 +415,7 @@ impl TierContext {
                 // Ignore a failed deletion, because a leftover object is harmless.
                 async move { bucket.delete(&name).await.or(Ok(())) }
             };
-            for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await.map_err(TierError::Unavailable)?;
+            for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await?;
         }
         Ok(())
     }
@@ -488,16 +489,17 @@ fn disk_cache(settings: &Settings) -> Option<DiskCache> {
 /// # Errors
 ///
 /// A message for the operator, if the number of URLs or one of the URLs is invalid.
-pub(crate) fn open_express(urls: &str) -> Result<Vec<Bucket>, String> {
+pub(crate) fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
     let urls: Vec<_> = urls.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
     if !matches!(urls.len(), 0 | 1 | 3) {
-        return Err(format!(
-            "tier-express lists {} buckets, but must list either one, or three in different zones",
-            urls.len()
-        ));
+        bail!("tier-express lists {} buckets, but must list either one, or three in different zones", urls.len());
     }
     urls.into_iter()
-        .map(|url| Bucket::open(url).map_err(|reason| format!("invalid bucket `{url}` in tier-express: {reason}")))
+        .map(|url| {
+            Bucket::open(url)
+                .map_err(anyhow::Error::msg)
+                .with_context(|| format!("invalid bucket `{url}` in tier-express"))
+        })
         .collect()
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
 
 /// An optional root token. An empty value counts as set, and is rejected: an empty variable or an unmounted secret must
@@ -36,16 +37,16 @@ impl RootToken {
     /// # Errors
     /// Fails if the file cannot be read, both settings are present, or the token is invalid. The message never contains
     /// the token.
-    pub(crate) fn read(&mut self, file: &RootTokenFile) -> Result<(), String> {
+    pub(crate) fn read(&mut self, file: &RootTokenFile) -> anyhow::Result<()> {
         if let Some(file) = &file.0 {
             if self.is_some() {
-                return Err("both root-token and root-token-file are set; remove one of them".to_owned());
+                bail!("both root-token and root-token-file are set; remove one of them");
             }
             if file.as_os_str().is_empty() {
                 return Err(empty_setting_error("root-token-file"));
             }
             let text = std::fs::read_to_string(file)
-                .map_err(|e| format!("cannot read the root token from {}: {e}", file.display()))?;
+                .with_context(|| format!("cannot read the root token from {}", file.display()))?;
             let text = text.trim();
             if text.is_empty() {
                 return Err(empty_setting_error(&format!("root token in {}", file.display())));
@@ -59,7 +60,7 @@ impl RootToken {
             |token: &str| ROOT_TOKEN_BYTES.contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
         match self.get() {
             Some(token) if !is_valid(token) => {
-                Err("the root token must be 16 to 512 visible ASCII characters".to_owned())
+                Err(anyhow!("the root token must be 16 to 512 visible ASCII characters"))
             }
             Some(_) | None => Ok(()),
         }
@@ -115,8 +116,8 @@ impl From<String> for RootTokenFile {
     }
 }
 
-fn empty_setting_error(setting: &str) -> String {
-    format!(
+fn empty_setting_error(setting: &str) -> anyhow::Error {
+    anyhow!(
         "the {setting} is set but empty; provide a root token of 16 to 512 visible ASCII characters, or remove the \
          setting"
     )

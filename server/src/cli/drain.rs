@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use engine::driver::{DirectoryUser, directory_user, is_owner};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -109,7 +110,7 @@ fn send_sigterm(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Parses a duration such as `90`, `90s`, `2m` or `1h`.
-fn parse_duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     let text = text.trim();
     let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let unit = match text[split..].trim().to_ascii_lowercase().as_str() {
@@ -119,9 +120,10 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
         _ => 0,
     };
     let seconds = text[..split].parse::<u64>().ok().and_then(|count| count.checked_mul(unit));
-    seconds.filter(|_| unit > 0).map(Duration::from_secs).ok_or_else(|| {
-        "expected a whole number of seconds, or a whole number with the suffix s, m or h, such as 90s".to_owned()
-    })
+    seconds
+        .filter(|_| unit > 0)
+        .map(Duration::from_secs)
+        .context("expected a whole number of seconds, or a whole number with the suffix s, m or h, such as 90s")
 }
 
 /// Waits for the process to exit. Returns false on timeout.
@@ -172,7 +174,7 @@ mod tests {
     #[test]
     fn durations_are_parsed_with_units() {
         for (text, seconds) in [("0", 0), ("60", 60), ("90s", 90), ("2m", 120), ("1 h", 3600), ("3 Min", 180)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+            assert_eq!(parse_duration(text).ok(), Some(Duration::from_secs(seconds)), "{text}");
         }
         for text in ["", "s", "-1", "1.5s", "5 days", "99999999999999999999"] {
             assert!(parse_duration(text).is_err(), "{text}");

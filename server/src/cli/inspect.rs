@@ -32,11 +32,11 @@ pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
     };
     let inspection = match inspect_directory(&args.dir, &nodes) {
         Ok(inspection) => inspection,
-        Err(error @ StartError::InUse { .. }) => return exit_with_error(EXIT_IN_USE, &error.to_string()),
+        Err(error @ StartError::InUse { .. }) => return exit_with_error(EXIT_IN_USE, &error),
         Err(error @ (StartError::NewerFormat { .. } | StartError::Corrupt { .. })) => {
-            return exit_with_error(EXIT_CORRUPT, &error.to_string());
+            return exit_with_error(EXIT_CORRUPT, &error);
         }
-        Err(error) => return exit_with_error(EXIT_SETTINGS, &error.to_string()),
+        Err(error) => return exit_with_error(EXIT_SETTINGS, &error),
     };
     print_summary(&inspection);
     let basins: BTreeMap<u64, &str> =

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use clap::value_parser;
 use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_directory};
 use engine::format::catalog;
@@ -21,8 +22,8 @@ use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_erro
 use crate::cli::tier::open_tier;
 use crate::size::ByteSize;
 use crate::tier::listing::{
-    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, failure_message,
-    for_each_concurrently, verify_chunk, verify_journals,
+    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
+    verify_chunk, verify_journals,
 };
 use crate::tier::{TierClaim, open_express};
 
@@ -90,9 +91,10 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         if !args.force {
             check_not_in_use(&bucket).await?;
         }
-        let owner = bucket.owner().await.map_err(failure_message)?;
+        let owner = bucket.owner().await?;
         copy_express_objects(&bucket, &express, args.force).await?;
-        load(&BucketStore(&bucket), catalog::summarize).await.map_err(failure_message).map(|groups| (groups, owner))
+        let groups = load(&BucketStore(&bucket), catalog::summarize).await?;
+        anyhow::Ok((groups, owner))
     });
     let (groups, owner) = match loaded {
         Ok(loaded) => loaded,
@@ -173,26 +175,23 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         }
         match lost_count {
             0 if streams.iter().any(|stream| stream.lost > 0) => {
-                Err("the restore is incomplete: no chunk contains some records that a catalog lists".to_owned())
+                Err(anyhow!("the restore is incomplete: no chunk contains some records that a catalog lists"))
             }
             0 => Ok(()),
-            _ => Err(format!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
+            _ => Err(anyhow!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
         }
     });
     match verified {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error}. The data directory can still be started")),
+        Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error:#}. The data directory can still be started")),
     }
 }
 
 /// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.
-async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
+async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> anyhow::Result<()> {
     println!("verifying all records; the restore is complete, and this step is safe to interrupt");
     if verify_journals(bucket).await?.1 > 0 {
-        return Err(
-            "a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`"
-                .to_owned(),
-        );
+        bail!("a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`");
     }
     for zone in express {
         // Corruption is printed, and an unreachable bucket is not fatal, because the other zones have the same data.
@@ -205,10 +204,7 @@ async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, 
     match for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await? {
         (_, 0) => println!("all records verified"),
         (_, lost) => {
-            return Err(format!(
-                "verification failed for {}; reads of the affected records will fail",
-                count(lost as u64, "chunk")
-            ));
+            bail!("verification failed for {}; reads of the affected records will fail", count(lost as u64, "chunk"));
         }
     }
     Ok(())
@@ -216,13 +212,13 @@ async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, 
 
 fn exit_with_start_error(error: &StartError) -> ExitCode {
     let is_usage_error = matches!(error, StartError::Directory { .. } | StartError::Settings(_));
-    exit_with_error(if is_usage_error { EXIT_SETTINGS } else { EXIT_SYSTEM }, &error.to_string())
+    exit_with_error(if is_usage_error { EXIT_SETTINGS } else { EXIT_SYSTEM }, error)
 }
 
 /// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.
 ///
 /// Any two of the three buckets together have every acknowledged record.
-async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> Result<(), String> {
+async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> anyhow::Result<()> {
     let (mut reachable_count, mut last_error) = (0, String::new());
     for bucket in express {
         match bucket.list_all().await {
@@ -244,7 +240,7 @@ async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced:
     if 2 * reachable_count > express.len() || express.is_empty() {
         Ok(())
     } else {
-        Err(format!(
+        Err(anyhow!(
             "too few Express buckets are reachable, and some records may exist only in the others: {last_error}"
         ))
     }

@@ -1,13 +1,14 @@
 //! `millrace serve`: validates the settings, starts the shards and workers, prints the banner, and shuts down
 //! gracefully on a signal.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use engine::driver::{Driver, Node, NodeConfig, StartError};
 use model::config::MeteredClass;
 use tokio::sync::watch;
@@ -77,7 +78,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
     let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } = match ValidatedInputs::load(settings) {
         Ok(checked) => checked,
-        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+        Err(reason) => return exit_with_settings_error(loaded, &reason),
     };
     if loaded.check_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
@@ -114,14 +115,14 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     };
     let settings = &match with_peer_address(settings, &startup) {
         Ok(resolved) => resolved,
-        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+        Err(reason) => return exit_with_settings_error(loaded, &reason),
     };
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     config.shards_default = loaded.shards_count;
     let tier_health = Arc::new(TierHealth::default());
     let tier = match Tier::open(settings, &tier_health) {
         Ok(tier) => tier,
-        Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+        Err(reason) => return exit_with_settings_error(loaded, &reason),
     };
     let mut certificates = CertificateWatcher::default();
     if let Some(peer_tls) = peer_tls
@@ -143,7 +144,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
         };
         match tier.start_service(settings, claim, mode.cluster.is_none()) {
             Ok((handle, journals)) => (config.tier, config.journals) = (Some(handle), Some(journals)),
-            Err(reason) => return exit_with_error(EXIT_SETTINGS, &loaded.with_source(reason)),
+            Err(reason) => return exit_with_settings_error(loaded, &reason),
         }
     }
     startup.set_stage("recovering the log");
@@ -196,7 +197,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
         Some(Ok(outcome)) => {
             print_banner(&fitted, &node, address, &shared, &outcome);
             tracing::info!(%address, tls = tls.is_some(), "listening");
-            shutdown.recv().err().map(|error| format!("cannot wait for signals: {error}"))
+            shutdown.recv().context("cannot wait for signals").err()
         }
         Some(Err(reason)) => Some(reason),
     };
@@ -237,19 +238,18 @@ fn start_startup_listener(
     listeners: &[std::net::TcpListener],
     tls: Option<&Tls>,
     settings: &Settings,
-) -> Result<StartupListener, String> {
+) -> anyhow::Result<StartupListener> {
     let acceptor = Tls::self_signed_for_startup(settings)?.or_else(|| tls.map(Tls::acceptor));
-    StartupListener::start(listeners, acceptor, settings)
-        .map_err(|error| format!("cannot serve health checks during startup: {error}"))
+    StartupListener::start(listeners, acceptor, settings).context("cannot serve health checks during startup")
 }
 
 /// Waits until the host name in `peer-listen` resolves, then repeats the checks, some of which depend on the address.
-fn with_peer_address(settings: &Settings, startup: &StartupListener) -> Result<Settings, String> {
+fn with_peer_address(settings: &Settings, startup: &StartupListener) -> anyhow::Result<Settings> {
     let mut settings = settings.clone();
     if !settings.peer_listen.is_resolved() {
         startup.set_stage("resolving the host name in --peer-listen");
-        settings.peer_listen.resolve(true)?;
-        settings.check()?;
+        settings.peer_listen.resolve(true).map_err(anyhow::Error::msg)?;
+        settings.check().map_err(anyhow::Error::msg)?;
     }
     startup.set_stage("checking the tier");
     Ok(settings)
@@ -266,8 +266,8 @@ struct ValidatedInputs {
 }
 
 impl ValidatedInputs {
-    fn load(settings: &Settings) -> Result<Self, String> {
-        settings.check()?;
+    fn load(settings: &Settings) -> anyhow::Result<Self> {
+        settings.check().map_err(anyhow::Error::msg)?;
         let root_token_output = RootTokenOutput::from_settings(settings);
         root_token_output.check()?;
         let filter = log::parse_filter(&settings.log_filter)?;
@@ -325,9 +325,15 @@ fn stop_workers(
 }
 
 /// Reports a fatal error, and returns `status` as the exit code.
-pub(crate) fn exit_with_error(status: u8, reason: &str) -> ExitCode {
-    log::report_fatal(status, reason);
+pub(crate) fn exit_with_error(status: u8, reason: &(impl Display + ?Sized)) -> ExitCode {
+    // The alternate format includes the causes of an `anyhow::Error`.
+    log::report_fatal(status, &format!("{reason:#}"));
     ExitCode::from(status)
+}
+
+/// Reports an error in the settings, with the source of the setting that it names.
+fn exit_with_settings_error(loaded: &LoadedSettings, error: &anyhow::Error) -> ExitCode {
+    exit_with_error(EXIT_SETTINGS, &loaded.with_source(format!("{error:#}")))
 }
 
 /// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
@@ -408,9 +414,9 @@ fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
 
 /// Installs the fault plan in `MILLRACE_FAULTS`, and warns that this binary is for tests only.
 #[cfg(feature = "faults")]
-fn install_fault_plan() -> Result<(), String> {
+fn install_fault_plan() -> anyhow::Result<()> {
     let plan = std::env::var("MILLRACE_FAULTS").unwrap_or_default();
-    engine::driver::faults::install(&plan)?;
+    engine::driver::faults::install(&plan).map_err(anyhow::Error::msg)?;
     tracing::warn!(%plan, "fault injection is enabled; this binary is for tests only");
     Ok(())
 }

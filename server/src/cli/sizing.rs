@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use anyhow::anyhow;
 use engine::driver::{MemoryBudget, NodeConfig};
 
 use crate::cli::memory_limit;
@@ -19,7 +20,7 @@ use crate::{cluster, tier};
 /// # Errors
 /// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
 /// operator.
-pub(crate) fn apply(mut loaded: LoadedSettings) -> Result<LoadedSettings, String> {
+pub(crate) fn apply(mut loaded: LoadedSettings) -> anyhow::Result<LoadedSettings> {
     let machine = Machine::detect(&loaded.settings);
     let plan = Plan::choose(&loaded.settings, &machine);
     if !loaded.print_config {
@@ -145,7 +146,7 @@ impl Plan {
 /// Fails if the defaults for one worker, with its smallest buffers, exceed the memory limit.
 ///
 /// An existing data directory always passes: its shard count cannot be lowered, and its data must stay available.
-fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
+fn check_minimum(settings: &Settings, machine: &Machine) -> anyhow::Result<()> {
     if machine.recorded_shards.is_some() {
         return Ok(());
     }
@@ -160,7 +161,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
     if needed_bytes <= machine.memory_bytes {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "not enough memory: the limit is {} MiB, and this server may need {} MiB with one worker and the smallest \
          buffers. Raise the memory limit. To start anyway, at the risk of being killed under load, set \
          --memory-bytes-max to more than the limit",

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, anyhow, bail};
 use clap::value_parser;
 use engine::shard::SKIPPED_MAX;
 use model::GroupId;
@@ -18,8 +19,8 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::tier::listing::{
-    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, failure_message, for_each_concurrently, journal_objects,
-    verify_chunk, verify_journals,
+    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, journal_objects, verify_chunk,
+    verify_journals,
 };
 use crate::tier::open_express;
 use crate::tier::rebuild::rebuild;
@@ -117,8 +118,8 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
         Err(status) => return status,
     };
     let result = runtime.block_on(async {
-        if bucket.list_groups().await.map_err(failure_message)?.is_empty() {
-            return Err("this tier is empty. Pass the same URL as `millrace serve --tier`".to_owned());
+        if bucket.list_groups().await?.is_empty() {
+            bail!("this tier is empty. Pass the same URL as `millrace serve --tier`");
         }
         match &args.command {
             TierCommand::Ls(_) => list(&bucket).await,
@@ -153,13 +154,13 @@ pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     Ok((Arc::new(bucket), runtime))
 }
 
-async fn list(bucket: &Bucket) -> Result<(), String> {
-    if let Some((_, owner)) = bucket.owner().await.map_err(failure_message)? {
+async fn list(bucket: &Bucket) -> anyhow::Result<()> {
+    if let Some((_, owner)) = bucket.owner().await? {
         println!("owner: {owner}");
     }
     println!("{:>8} {:>8} {:>12} {:>22} {:>11}", "group", "objects", "bytes", "record age", "catalog age");
     let (mut count, mut bytes) = (0, 0);
-    for id in bucket.list_groups().await.map_err(failure_message)? {
+    for id in bucket.list_groups().await? {
         let group = GroupListing::read(bucket, id).await?;
         let (listed, objects, age) =
             (group.listed(), &group.objects, group.catalog.as_ref().map(|(dated, _)| dated.age));
@@ -187,7 +188,7 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
     Ok(())
 }
 
-async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
+async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<()> {
     let (mut count, mut lost) = verify_journals(bucket).await?;
     for id in expected_groups(bucket).await? {
         let group = GroupListing::read(bucket, id).await?;
@@ -206,12 +207,12 @@ async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
         (count, lost) = (count + valid.iter().sum::<usize>(), lost + corrupt);
     }
     println!("{count} objects verified");
-    if lost == 0 { Ok(()) } else { Err(format!("{lost} objects are corrupt or missing")) }
+    if lost == 0 { Ok(()) } else { Err(anyhow!("{lost} objects are corrupt or missing")) }
 }
 
 /// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
-async fn expected_groups(bucket: &Bucket) -> Result<BTreeSet<GroupId>, String> {
-    let mut groups: BTreeSet<_> = bucket.list_groups().await.map_err(failure_message)?.into_iter().collect();
+async fn expected_groups(bucket: &Bucket) -> anyhow::Result<BTreeSet<GroupId>> {
+    let mut groups: BTreeSet<_> = bucket.list_groups().await?.into_iter().collect();
     let mut groups_count = 0;
     for id in groups.iter().filter(|id| !id.is_class_group()) {
         if let Some((_, summary)) = GroupListing::read(bucket, *id).await?.catalog {
@@ -231,15 +232,14 @@ async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
     })
 }
 
-async fn list_orphans(bucket: &Bucket) -> Result<(), String> {
+async fn list_orphans(bucket: &Bucket) -> anyhow::Result<()> {
     let (mut count, mut held_count) = (0, 0);
-    for id in bucket.list_groups().await.map_err(failure_message)? {
+    for id in bucket.list_groups().await? {
         let group = GroupListing::read(bucket, id).await?;
         let Some((catalog, summary)) = group.catalog else { continue };
         let listed: BTreeSet<_> = summary.chunks.iter().map(|chunk| chunk.id).collect();
-        let confirmed_term = bucket.confirmed_term(id).await.map_err(failure_message)?;
-        let old: BTreeSet<_> =
-            bucket.list_chunks_older_than(id, ORPHAN_AGE).await.map_err(failure_message)?.into_iter().collect();
+        let confirmed_term = bucket.confirmed_term(id).await?;
+        let old: BTreeSet<_> = bucket.list_chunks_older_than(id, ORPHAN_AGE).await?.into_iter().collect();
         for (chunk, _) in group.objects.into_iter().filter(|(chunk, _)| !listed.contains(chunk)) {
             if awaits_confirmation(chunk.term, catalog.term, confirmed_term) {
                 println!("{} (not adopted by a restore)", chunk_name(id, chunk));
@@ -261,36 +261,35 @@ async fn list_orphans(bucket: &Bucket) -> Result<(), String> {
 }
 
 /// Releases the objects from before the restore that each group's newest catalog descends from.
-async fn confirm_restore(bucket: &Bucket) -> Result<(), String> {
+async fn confirm_restore(bucket: &Bucket) -> anyhow::Result<()> {
     let mut restored_count = 0;
-    for id in bucket.list_groups().await.map_err(failure_message)? {
-        let (catalogs, _) = bucket.list_catalogs(id).await.map_err(failure_message)?;
+    for id in bucket.list_groups().await? {
+        let (catalogs, _) = bucket.list_catalogs(id).await?;
         if let Some(newest) = catalogs.first().filter(|newest| restores_between(0, newest.term) > 0) {
-            bucket.confirm_restore(id, newest.term).await.map_err(failure_message)?;
+            bucket.confirm_restore(id, newest.term).await?;
             restored_count += 1;
         }
     }
     if restored_count == 0 {
-        return Err("no restored server has written to this tier: start it and check its data first".to_owned());
+        bail!("no restored server has written to this tier: start it and check its data first");
     }
     println!("confirmed the restore of {restored_count} groups: servers now delete the objects that it did not adopt");
     Ok(())
 }
 
-async fn estimate_cost(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
+async fn estimate_cost(bucket: &Bucket, prices: &CostArgs) -> anyhow::Result<()> {
     let mut metrics = String::new();
     if std::io::stdin().is_terminal() {
-        return Err("no metrics on stdin. Run `curl -s SERVER/metrics | millrace tier cost URL`".to_owned());
+        bail!("no metrics on stdin. Run `curl -s SERVER/metrics | millrace tier cost URL`");
     }
-    std::io::stdin().read_to_string(&mut metrics).map_err(|error| error.to_string())?;
+    std::io::stdin().read_to_string(&mut metrics)?;
     let mut bytes: u64 = journal_objects(bucket).await?.iter().map(|(_, bytes)| bytes).sum();
-    for id in bucket.list_groups().await.map_err(failure_message)? {
-        bytes +=
-            bucket.list_chunk_objects(id).await.map_err(failure_message)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
+    for id in bucket.list_groups().await? {
+        bytes += bucket.list_chunk_objects(id).await?.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }
     let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let (writes, reads) =
-        requests_per_day(&metrics, now_s).ok_or("the input contains no metrics of a server with a tier")?;
+        requests_per_day(&metrics, now_s).context("the input contains no metrics of a server with a tier")?;
     let gib = bytes as f64 / f64::from(1 << 30);
     let costs =
         [gib * prices.gib_month / 30., writes / 1000. * prices.thousand_writes, reads / 1000. * prices.thousand_reads];

@@ -20,6 +20,7 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::{anyhow, bail};
 use benches::Endpoint;
 use clients::VerifyWorkload;
 use sim::history::{History, write_jsonl};
@@ -79,21 +80,21 @@ struct VerifySettings {
 }
 
 impl VerifySettings {
-    fn resolve(args: VerifyArgs) -> Result<Self, String> {
+    fn resolve(args: VerifyArgs) -> anyhow::Result<Self> {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let run = format!("verify-{:x}-{:x}", since_epoch.as_secs(), std::process::id());
         let token = args.token.clone().filter(|token| !token.is_empty());
         if token.as_ref().is_some_and(|token| !token.bytes().all(|b| b.is_ascii_graphic())) {
-            return Err("the access token must contain only visible ASCII characters".to_owned());
+            bail!("the access token must contain only visible ASCII characters");
         }
         let basin = args.basin.clone().unwrap_or_else(|| run.clone());
         if model::BasinName::try_from(basin.as_str()).is_err() {
-            return Err(format!("`{basin}` is not a valid basin name"));
+            bail!("`{basin}` is not a valid basin name");
         }
         let seed = args.seed.unwrap_or_else(|| since_epoch.as_secs() ^ u64::from(since_epoch.subsec_nanos()) << 20);
         Ok(Self {
             target: Rc::new(VerifyTarget {
-                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref())?,
+                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref()).map_err(anyhow::Error::msg)?,
                 basin,
                 token,
             }),
@@ -125,7 +126,10 @@ pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
 async fn run(settings: VerifySettings) -> ExitCode {
     let mut client = VerifyClient::new(Rc::clone(&settings.target));
     if let Err(reason) = prepare(&settings, &mut client).await {
-        return exit_with_error(EXIT_SERVER, &format!("cannot set up the run on {}: {reason}", settings.args.endpoint));
+        return exit_with_error(
+            EXIT_SERVER,
+            &format!("cannot set up the run on {}: {reason:#}", settings.args.endpoint),
+        );
     }
     println!(
         "verifying {} for {:?}: {} clients on {} streams of basin {}, seed {}",
@@ -157,7 +161,7 @@ async fn run(settings: VerifySettings) -> ExitCode {
     if let Err(reason) = final_read {
         return exit_with_error(
             EXIT_SERVER,
-            &format!("the final read failed, so the verification is incomplete: {reason}"),
+            &format!("the final read failed, so the verification is incomplete: {reason:#}"),
         );
     }
     if !settings.args.keep {
@@ -167,7 +171,7 @@ async fn run(settings: VerifySettings) -> ExitCode {
 }
 
 /// Creates the basin and the streams.
-async fn prepare(settings: &VerifySettings, client: &mut VerifyClient) -> Result<(), String> {
+async fn prepare(settings: &VerifySettings, client: &mut VerifyClient) -> anyhow::Result<()> {
     let deadline = Instant::now() + CONNECT_TIME_MAX;
     if settings.owns_basin {
         let body = serde_json::json!({ "basin": settings.target.basin }).to_string();
@@ -187,13 +191,13 @@ async fn clean_up(settings: &VerifySettings, client: &mut VerifyClient) {
         if let Err(reason) =
             control_request(client, "DELETE", &format!("/v1/streams/{stream}"), "", &[202, 404], deadline).await
         {
-            eprintln!("millrace verify: cannot delete stream {stream}: {reason}");
+            eprintln!("millrace verify: cannot delete stream {stream}: {reason:#}");
         }
     }
     if settings.owns_basin {
         let path = format!("/v1/basins/{}", settings.target.basin);
         if let Err(reason) = control_request(client, "DELETE", &path, "", &[202, 404], deadline).await {
-            eprintln!("millrace verify: cannot delete basin {}: {reason}", settings.target.basin);
+            eprintln!("millrace verify: cannot delete basin {}: {reason:#}", settings.target.basin);
         }
     }
 }
@@ -207,19 +211,19 @@ async fn control_request(
     body: &str,
     expected: &[u16],
     deadline: Instant,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     loop {
         let reason = match client.request(method, path, "application/json", body.as_bytes()).await {
             Ok((status, _)) if expected.contains(&status) => return Ok(()),
             Ok((status, body)) => {
-                let reason = format!("{method} {path}: status {status}: {}", String::from_utf8_lossy(&body));
+                let reason = anyhow!("{method} {path}: status {status}: {}", String::from_utf8_lossy(&body));
                 let is_final = (400..500).contains(&status) && ![408, 409, 429].contains(&status);
                 if is_final {
                     return Err(reason);
                 }
                 reason
             }
-            Err(error) => error.to_string(),
+            Err(error) => anyhow!("{error}"),
         };
         if Instant::now() >= deadline {
             return Err(reason);

@@ -2,11 +2,11 @@
 //!
 //! A node with an empty data directory does nothing else in the meantime. A node that has data serves standalone.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use engine::driver::Superblock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -53,9 +53,9 @@ impl Bootstrap {
         (directory, identity): (&Superblock, &Arc<Identity>),
         (settings, tier): (&Settings, Option<&str>),
         has_data: bool,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let Settings { data, zone, .. } = settings;
-        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
+        let failed = || format!("cannot listen for cluster bootstrap on {address}");
         let (id, key) = (NodeId(directory.replica_id().0), identity.fingerprint());
         let (zone, tier) = (zone.to_owned(), tier.map(str::to_owned));
         let join = AutoJoin::from_settings(settings)?;
@@ -66,18 +66,18 @@ impl Bootstrap {
         let code = match secret {
             Some(secret) => Some(secret.code(key)),
             None if address.ip().is_loopback() => None,
-            None => Some(JoinCode::new(key).map_err(failed)?),
+            None => Some(JoinCode::new(key).with_context(failed)?),
         };
         // A default shard count is reduced to fit the cluster's groups, so only an explicit one can be too high.
         let shards_count = settings.shards;
         let (data, tier_url) = (data.clone(), settings.tier.clone());
         let state = BootstrapState { status, shards_count, data, tier_url, identity: Arc::clone(identity), code };
-        let (address, mut listeners) = bind(address, 1).map_err(failed)?;
+        let (address, mut listeners) = bind(address, 1).with_context(failed)?;
         let listener = listeners.pop().expect("one listener was requested");
         tracing::info!(%address, node = %id, "waiting to join a cluster");
         let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
         if let Some(join) = join {
-            join.spawn(id).map_err(failed)?;
+            join.spawn(id).with_context(failed)?;
             log::print(format!(
                 "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` \
                  or `replace` instead, pass {code}{address}\n"
@@ -104,14 +104,14 @@ impl Bootstrap {
     /// # Errors
     ///
     /// A message for the operator, if the runtime or the listener cannot be set up.
-    pub(super) fn wait_for_membership(self) -> Result<Membership, String> {
+    pub(super) fn wait_for_membership(self) -> anyhow::Result<Membership> {
         let Self { state, address, listener } = self;
-        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let failed = || format!("cannot listen for cluster bootstrap on {address}");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().with_context(failed)?;
         let (joined, mut membership) = mpsc::channel(1);
         let state = Arc::new(state);
         runtime.block_on(async {
-            let listener = TcpListener::from_std(listener).map_err(failed)?;
+            let listener = TcpListener::from_std(listener).with_context(failed)?;
             let unauthenticated = UnauthenticatedConnections::default();
             loop {
                 tokio::select! {
@@ -179,7 +179,8 @@ async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined
                 if let Some(reason) = busy_reason.or_else(|| state.rejection_reason(&membership, code.as_deref())) {
                     return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
                 }
-                if let Err(reason) = check_tier_owner(&state.tier_url, &membership).await {
+                if let Err(error) = check_tier_owner(&state.tier_url, &membership).await {
+                    let reason = format!("{error:#}");
                     return send_handshake(&mut stream, &HandshakeResponse::Rejected { reason }).await;
                 }
                 if state.status.has_data {

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 use super::admin::init::init;
 use super::node_address::{NodeAddress, fetch_status};
 use crate::peers::identity::JoinSecret;
@@ -24,7 +26,7 @@ impl AutoJoin {
     /// # Errors
     ///
     /// A message for the operator, if the join secret cannot be read.
-    pub(super) fn from_settings(settings: &Settings) -> Result<Option<Self>, String> {
+    pub(super) fn from_settings(settings: &Settings) -> anyhow::Result<Option<Self>> {
         let (addresses, secret) = (settings.join_addresses(), JoinSecret::read(&settings.join_secret_file)?);
         Ok((!addresses.is_empty()).then_some(Self { addresses, secret }))
     }
@@ -45,7 +47,8 @@ impl AutoJoin {
 
     async fn bootstrap_until_done(self, me: NodeId) {
         let mut last_logged = String::new();
-        while let Err(reason) = self.try_bootstrap(me).await {
+        while let Err(error) = self.try_bootstrap(me).await {
+            let reason = format!("{error:#}");
             if reason != last_logged {
                 tracing::warn!(reason = %reason, "cluster not formed yet; retrying");
                 last_logged = reason;
@@ -54,11 +57,11 @@ impl AutoJoin {
         }
     }
 
-    async fn try_bootstrap(&self, me: NodeId) -> Result<(), String> {
+    async fn try_bootstrap(&self, me: NodeId) -> anyhow::Result<()> {
         let first = fetch_status(&self.addresses[0]).await?;
         if first.id != me || first.cluster.is_some() {
             return match first.cluster {
-                Some(cluster) if cluster.member(me.into()).is_none() => Err(format!(
+                Some(cluster) if cluster.member(me.into()).is_none() => Err(anyhow!(
                     "cluster {} already exists without this node. Admit the node with `millrace cluster \
                      replace` or `add`",
                     cluster.cluster
@@ -70,12 +73,12 @@ impl AutoJoin {
         for address in &self.addresses {
             let status = fetch_status(address).await?;
             if self.secret.as_ref().is_some_and(|secret| status.proof != Some(secret.proof(status.key))) {
-                return Err(format!(
+                bail!(
                     "the node at {address} has a different join secret. Use the same --join-secret-file on all nodes"
-                ));
+                );
             }
             if status.has_data && status.id != me {
-                return Err(format!("the node at {address} has data. List it first in --join on all nodes"));
+                bail!("the node at {address} has data. List it first in --join on all nodes");
             }
             nodes.push(NodeAddress {
                 code: self.secret.as_ref().map(|secret| secret.code(status.key)),

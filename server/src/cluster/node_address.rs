@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
 
+use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
 use crate::peers::channel;
 use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
-use crate::peers::identity::{Fingerprint, JoinCode};
+use crate::peers::identity::{Fingerprint, InvalidJoinCode, JoinCode};
 use crate::peers::membership::{Member, Membership};
 
 /// A peer address from the command line, with the node's join code if one was given.
@@ -20,9 +21,9 @@ pub(crate) struct NodeAddress {
 }
 
 impl FromStr for NodeAddress {
-    type Err = String;
+    type Err = InvalidJoinCode;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidJoinCode> {
         let (code, address) = match text.split_once('@') {
             Some((code, address)) => (Some(code.parse()?), address),
             None => (None, text),
@@ -45,18 +46,14 @@ impl NodeAddress {
 }
 
 /// The reason why a node's status could not be fetched. The messages are for the operator.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum StatusError {
     /// No node responds at the address, or a different node does.
+    #[error("{0}")]
     Unreachable(String),
     /// Certificate verification failed. The node may still vote and lead over connections that were opened earlier.
+    #[error("{0}")]
     CertificateRejected(String),
-}
-
-impl From<StatusError> for String {
-    fn from((StatusError::Unreachable(reason) | StatusError::CertificateRejected(reason)): StatusError) -> Self {
-        reason
-    }
 }
 
 /// Sends a request to any node at `address`. Returns the response and the fingerprint of the node's key.
@@ -110,11 +107,11 @@ pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, S
 /// # Errors
 ///
 /// A message for the operator, if a certificate error prevents the check.
-pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
+pub(super) async fn is_up(member: &Member) -> anyhow::Result<bool> {
     match fetch_member_status(member).await {
         Ok(_) => Ok(true),
         Err(StatusError::Unreachable(_)) => Ok(false),
-        Err(StatusError::CertificateRejected(reason)) => Err(format!("node {} may be running: {reason}", member.id)),
+        Err(StatusError::CertificateRejected(reason)) => Err(anyhow!("node {} may be running: {reason}", member.id)),
     }
 }
 
@@ -123,10 +120,10 @@ pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
 /// # Errors
 ///
 /// A message for the operator, if this node already responds at its member address.
-pub(super) fn ensure_not_running(me: &Member, data: &Path) -> Result<(), String> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
+pub(super) fn ensure_not_running(me: &Member, data: &Path) -> anyhow::Result<()> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     match runtime.block_on(is_up(me)) {
-        Ok(true) => Err(format!(
+        Ok(true) => Err(anyhow!(
             "node {} is already running at {}. {} is its data directory or a copy of it, and only one process \
              may ever run as this node. Stop the other process first",
             me.id,
@@ -153,13 +150,13 @@ pub(super) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> 
 /// # Errors
 ///
 /// A message for the operator, if the node is unreachable or the code does not match its key.
-pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> Result<NodeStatus, String> {
+pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> anyhow::Result<NodeStatus> {
     let status = fetch_status(address).await?;
     if code.is_some_and(|code| !code.belongs_to(status.key)) {
-        return Err(format!(
+        bail!(
             "the join code does not match the node at {address}. Check the code and the address; if both are \
          correct, the connection may be intercepted"
-        ));
+        );
     }
     Ok(status)
 }
@@ -169,7 +166,7 @@ pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddre
 /// # Errors
 ///
 /// A message for the operator, if the node rejects the request or is unreachable.
-pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership) -> Result<(), String> {
+pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership) -> anyhow::Result<()> {
     let NodeAddress { code, address } = target;
     let request = async {
         let mut stream = channel::open_to(address, status.key, None).await?;
@@ -180,14 +177,14 @@ pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: 
     match request.await {
         Ok(HandshakeResponse::Joined) => Ok(()),
         Ok(HandshakeResponse::Rejected { reason }) => {
-            Err(format!("node {} at {address} rejected the join request: {reason}", status.id))
+            Err(anyhow!("node {} at {address} rejected the join request: {reason}", status.id))
         }
         Ok(
             HandshakeResponse::Node(_)
             | HandshakeResponse::Connected { .. }
             | HandshakeResponse::StaleDirectory { .. }
             | HandshakeResponse::Done,
-        ) => Err(format!("the node at {address} sent an unexpected response")),
-        Err(error) => Err(format!("no response from {address}: {error}. Run this command again")),
+        ) => Err(anyhow!("the node at {address} sent an unexpected response")),
+        Err(error) => Err(anyhow!("no response from {address}: {error}. Run this command again")),
     }
 }

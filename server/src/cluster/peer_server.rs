@@ -9,6 +9,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use engine::event::{Append, LeadershipCommand, Op, Reply, SessionId};
 use engine::peer_codec::PeerFrame;
 use engine::shard::GroupsStatus;
@@ -153,7 +154,7 @@ impl PeerServer {
                         self.health.certificates.check_restart()?;
                     }
                     tracing::info!("restarting at the request of a cluster member");
-                    process::request_restart().map_err(|error| error.to_string())
+                    Ok(process::request_restart()?)
                 });
                 send_handshake(&mut stream, &HandshakeResponse::from(result)).await
             }
@@ -236,16 +237,15 @@ impl PeerServer {
         &self,
         caller: Caller,
         commands: Vec<(ShardId, LeadershipCommand)>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         self.require_member(caller)?;
         for (shard, command) in commands {
             let result = self.store.send_local(None, shard, Op::Leadership(command));
-            let reply = result.map_err(|_| "the node is overloaded; run the command again".to_owned())?.await;
+            let reply = result.map_err(|_| anyhow!("the node is overloaded; run the command again"))?.await;
             if !matches!(reply, Reply::Done) {
-                return Err(
+                bail!(
                     "the node does not lead the group, a leadership transfer is in progress, or the target has \
                      not caught up"
-                        .to_owned(),
                 );
             }
         }
@@ -253,11 +253,11 @@ impl PeerServer {
     }
 
     /// Rejects a caller that did not authenticate with the key of a current member.
-    fn require_member(&self, caller: Caller) -> Result<(), String> {
+    fn require_member(&self, caller: Caller) -> anyhow::Result<()> {
         let Peers { membership, reconfiguration: change, .. } = &self.peers;
         let mut nodes = membership.nodes.iter().filter(|node| change.filter().is_member(node.id.into()));
         let is_member = nodes.any(|node| caller == Caller::Authenticated(node.key));
-        is_member.then_some(()).ok_or_else(|| "only a cluster member may send this request".to_owned())
+        is_member.then_some(()).context("only a cluster member may send this request")
     }
 
     /// Returns the member with this ID, unless it was removed or replaced.

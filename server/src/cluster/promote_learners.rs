@@ -29,8 +29,8 @@ pub(crate) async fn promote_learners(server: Rc<PeerServer>) {
         }
         tracing::info!("learners caught up; promoting them and restarting");
         let recorded = server.peers.reconfiguration.record_next(membership, &promoted);
-        if let Err(reason) = recorded.and_then(|()| process::request_restart().map_err(|error| error.to_string())) {
-            tracing::error!(error = %reason, "failed to promote learners");
+        if let Err(reason) = recorded.and_then(|()| Ok(process::request_restart()?)) {
+            tracing::error!(error = %format_args!("{reason:#}"), "failed to promote learners");
         }
         return;
     }
@@ -53,7 +53,10 @@ pub(crate) async fn promote_learners(server: Rc<PeerServer>) {
         if let Some(node) = learner.filter(|_| may_vote) {
             match promote_learner(&server, node).await {
                 Ok(()) => tracing::info!(node = %node.id, "learner promoted to voter"),
-                Err(reason) => tracing::warn!(node = %node.id, error = %reason, "failed to promote learner; retrying"),
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::warn!(node = %node.id, %error, "failed to promote learner; retrying");
+                }
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -72,7 +75,7 @@ fn finish(server: &PeerServer) {
     }
 }
 
-async fn promote_learner(server: &PeerServer, node: &Member) -> Result<(), String> {
+async fn promote_learner(server: &PeerServer, node: &Member) -> anyhow::Result<()> {
     let (me, membership) = (&server.peers.identity, &server.peers.membership);
     send_admin_request(node, me, &HandshakeRequest::RecordMembership { membership: (**membership).clone() }).await?;
     restart_and_await_leaders(node, me, membership).await

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use tiering::bucket::Bucket;
 
 use crate::peers::membership::Membership;
@@ -15,26 +16,26 @@ use crate::peers::membership::Membership;
 /// # Errors
 ///
 /// A message for the operator, if the cluster is new and empty, and the tier has another owner or is unreachable.
-pub(super) async fn check_tier_owner(url: &str, membership: &Membership) -> Result<(), String> {
+pub(super) async fn check_tier_owner(url: &str, membership: &Membership) -> anyhow::Result<()> {
     // An existing cluster has claimed its tier already, and an origin claims the tier when it starts.
     if url.is_empty() || membership.changes > 0 || membership.origin.is_some() {
         return Ok(());
     }
-    let bucket = Bucket::open(url)?;
+    let bucket = Bucket::open(url).map_err(anyhow::Error::msg)?;
     let owner = match tokio::time::timeout(TIMEOUT, bucket.owner()).await {
-        Ok(owner) => owner.map_err(|failure| failure.to_string()),
-        Err(_) => Err(format!("no response within {} s", TIMEOUT.as_secs())),
+        Ok(owner) => owner.map_err(anyhow::Error::from),
+        Err(_) => Err(anyhow!("no response within {} s", TIMEOUT.as_secs())),
     };
     match owner {
-        Ok(Some((_, owner))) if owner != membership.cluster.to_string() => Err(format!(
+        Ok(Some((_, owner))) if owner != membership.cluster.to_string() => Err(anyhow!(
             "its tier `{url}` belongs to another server or cluster, {owner}, and an empty cluster would issue the same \
              sequence numbers again. To recover that data, run `millrace restore` into a new data directory for the \
              first node. To start empty, use another bucket or prefix"
         )),
         Ok(_) => Ok(()),
-        Err(error) => Err(format!(
-            "it cannot check that its tier `{url}` is unused: {error}. A cluster can be created only while its tier is \
-             reachable"
+        Err(error) => Err(anyhow!(
+            "it cannot check that its tier `{url}` is unused: {error:#}. A cluster can be created only while its tier \
+             is reachable"
         )),
     }
 }

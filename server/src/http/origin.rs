@@ -141,10 +141,18 @@ impl AllowedOrigins {
     }
 }
 
-impl FromStr for AllowedOrigins {
-    type Err = String;
+/// An entry of the allowed origins that no browser would send.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid origin `{0}`; use the form that browsers send, without a path, such as `https://app.example.org` or \
+     `http://192.0.2.7:3000`, or `*` for any origin"
+)]
+pub(crate) struct InvalidOrigin(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for AllowedOrigins {
+    type Err = InvalidOrigin;
+
+    fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
         parts.map(parse_origin).collect::<Result<_, _>>().map(Self)
     }
@@ -159,23 +167,20 @@ fn host_of<'a>(parts: &'a Parts, header: Option<&'a HeaderValue>) -> Option<&'a 
 }
 
 /// Validates that `origin` has the form that browsers send.
-fn parse_origin(origin: &str) -> Result<String, String> {
+fn parse_origin(origin: &str) -> Result<String, InvalidOrigin> {
     let is_origin = origin.split_once("://").is_some_and(|(scheme, host)| {
         !scheme.is_empty() && !host.is_empty() && host.bytes().all(|b| b.is_ascii_graphic() && !b"/?#@\\".contains(&b))
     });
     if is_origin || origin == ANY || origin == "null" {
         return Ok(origin.to_owned());
     }
-    Err(format!(
-        "invalid origin `{origin}`; use the form that browsers send, without a path, such as \
-         `https://app.example.org` or `http://192.0.2.7:3000`, or `*` for any origin"
-    ))
+    Err(InvalidOrigin(origin.to_owned()))
 }
 
 impl TryFrom<String> for AllowedOrigins {
-    type Error = String;
+    type Error = InvalidOrigin;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, InvalidOrigin> {
         text.parse()
     }
 }

@@ -32,6 +32,16 @@ struct ClockSample {
     round_trip: Duration,
 }
 
+/// A difference between two nodes' clocks that is too large to accept without a majority.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the clocks of the peer and this node differ by {seconds} s, and no majority confirms either. A wrong clock could \
+     expire records early: correct the clock, or start the other nodes"
+)]
+pub(super) struct ClockSkew {
+    seconds: u64,
+}
+
 impl ClockReading {
     /// Returns this node's current time.
     #[must_use]
@@ -57,17 +67,13 @@ impl PeerClocks {
         node: NodeId,
         time: ClockReading,
         round_trip: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), ClockSkew> {
         self.record_sample(node, time, round_trip);
         let skew_ms = time.machine_ms.abs_diff(cluster_clock::system_ms());
         if cluster_clock::cluster_ms().is_some() || skew_ms <= UNCONFIRMED_SKEW_MS_MAX {
             return Ok(());
         }
-        Err(format!(
-            "the clocks of the peer and this node differ by {} s, and no majority confirms either. A wrong \
-             clock could expire records early: correct the clock, or start the other nodes",
-            skew_ms / 1000
-        ))
+        Err(ClockSkew { seconds: skew_ms / 1000 })
     }
 
     fn record_sample(&self, node: NodeId, time: ClockReading, round_trip: Duration) {

@@ -135,9 +135,9 @@ impl ProtocolVersions {
     }
 }
 
-impl From<Result<(), String>> for HandshakeResponse {
-    fn from(result: Result<(), String>) -> Self {
-        result.map_or_else(|reason| Self::Rejected { reason }, |()| Self::Done)
+impl From<anyhow::Result<()>> for HandshakeResponse {
+    fn from(result: anyhow::Result<()>) -> Self {
+        result.map_or_else(|error| Self::Rejected { reason: format!("{error:#}") }, |()| Self::Done)
     }
 }
 

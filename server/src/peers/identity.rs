@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
@@ -49,17 +50,18 @@ impl JoinSecret {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or the secret is too short.
-    pub(crate) fn read(file: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn read(file: &Path) -> anyhow::Result<Option<Self>> {
         if file.as_os_str().is_empty() {
             return Ok(None);
         }
-        let invalid = |reason: &dyn fmt::Display| format!("join-secret-file is {}: {reason}", file.display());
-        let secret = std::fs::read(file).map_err(|error| invalid(&error))?;
+        let setting = || format!("join-secret-file is {}", file.display());
+        let secret = std::fs::read(file).with_context(setting)?;
         if secret.trim_ascii().len() < SECRET_BYTES_MIN {
-            return Err(invalid(&format!(
-                "the secret must have at least {SECRET_BYTES_MIN} random characters. Generate one with `openssl \
-                 rand -hex 32`"
-            )));
+            bail!(
+                "{}: the secret must have at least {SECRET_BYTES_MIN} random characters. Generate one with `openssl \
+                 rand -hex 32`",
+                setting()
+            );
         }
         Ok(Some(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.trim_ascii()))))
     }
@@ -88,18 +90,16 @@ impl Identity {
     /// # Errors
     ///
     /// A message for the operator, if the key file cannot be created or read.
-    pub(crate) fn load_or_create(data: &Path) -> Result<Arc<Self>, String> {
+    pub(crate) fn load_or_create(data: &Path) -> anyhow::Result<Arc<Self>> {
         let path = data.join(FILE);
-        let failed =
-            |cause: &dyn fmt::Display| format!("cannot load or create the node key {}: {cause}", path.display());
+        let failed = || format!("cannot load or create the node key {}", path.display());
         if !path.exists() {
-            let generated =
-                rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).map_err(|error| failed(&error))?;
+            let generated = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).with_context(failed)?;
             let text = generated.cert.pem() + &generated.signing_key.serialize_pem();
-            atomic_file::write_atomically(data, FILE, &text).map_err(|error| failed(&error))?;
+            atomic_file::write_atomically(data, FILE, &text).with_context(failed)?;
         }
-        let certificate = CertificateDer::from_pem_file(&path).map_err(|error| failed(&error))?;
-        let key = PrivateKeyDer::from_pem_file(&path).map_err(|error| failed(&error))?;
+        let certificate = CertificateDer::from_pem_file(&path).with_context(failed)?;
+        let key = PrivateKeyDer::from_pem_file(&path).with_context(failed)?;
         Ok(Arc::new(Self { certificate, key }))
     }
 
@@ -131,12 +131,17 @@ impl From<Fingerprint> for String {
     }
 }
 
-impl TryFrom<String> for Fingerprint {
-    type Error = String;
+/// Text that does not encode a [`Fingerprint`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a valid key fingerprint")]
+pub(crate) struct InvalidFingerprint(String);
 
-    fn try_from(text: String) -> Result<Self, String> {
+impl TryFrom<String> for Fingerprint {
+    type Error = InvalidFingerprint;
+
+    fn try_from(text: String) -> Result<Self, InvalidFingerprint> {
         let bytes = URL_SAFE_NO_PAD.decode(&text).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("`{text}` is not a valid key fingerprint"))
+        bytes.map(Self).ok_or(InvalidFingerprint(text))
     }
 }
 
@@ -196,15 +201,18 @@ impl fmt::Display for JoinCode {
     }
 }
 
-impl FromStr for JoinCode {
-    type Err = String;
+/// Text that does not encode a [`JoinCode`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a valid join code. Copy the code that the node printed at start-up")]
+pub(crate) struct InvalidJoinCode(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for JoinCode {
+    type Err = InvalidJoinCode;
+
+    fn from_str(text: &str) -> Result<Self, InvalidJoinCode> {
         let decoded = URL_SAFE_NO_PAD.decode(text.replace('+', "-"));
         let bytes: Option<[u8; 32]> = decoded.ok().and_then(|bytes| bytes.try_into().ok());
-        let bytes = bytes.ok_or_else(|| {
-            format!("`{text}` is not a valid join code. Copy the code that the node printed at start-up")
-        })?;
+        let bytes = bytes.ok_or_else(|| InvalidJoinCode(text.to_owned()))?;
         let (half_fingerprint, secret) = bytes.split_at(16);
         let half = |half: &[u8]| half.try_into().expect("half of 32 bytes");
         Ok(Self { half_fingerprint: half(half_fingerprint), secret: half(secret) })

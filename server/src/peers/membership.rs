@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
 
+use anyhow::{Context as _, anyhow};
 use replication::{Configuration, ReplicaId};
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,11 @@ pub(crate) struct Member {
     pub(crate) is_learner: bool,
 }
 
+/// Text that is not a cluster ID or a node ID.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a valid hexadecimal ID")]
+pub(crate) struct InvalidId(String);
+
 /// Declares ID types that are written in hexadecimal.
 macro_rules! ids {
     ($($(#[doc = $doc:literal])+ $name:ident($number:ty, $format:literal);)+) => {$(
@@ -68,17 +74,17 @@ macro_rules! ids {
         }
 
         impl FromStr for $name {
-            type Err = String;
+            type Err = InvalidId;
 
-            fn from_str(text: &str) -> Result<Self, String> {
-                <$number>::from_str_radix(text, 16).map(Self).map_err(|_| format!("`{text}` is not a valid hexadecimal ID"))
+            fn from_str(text: &str) -> Result<Self, InvalidId> {
+                <$number>::from_str_radix(text, 16).map(Self).map_err(|_| InvalidId(text.to_owned()))
             }
         }
 
         impl TryFrom<String> for $name {
-            type Error = String;
+            type Error = InvalidId;
 
-            fn try_from(text: String) -> Result<Self, String> {
+            fn try_from(text: String) -> Result<Self, InvalidId> {
                 text.parse()
             }
         }
@@ -110,14 +116,14 @@ impl Membership {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is corrupt.
-    pub(crate) fn load(data: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn load(data: &Path) -> anyhow::Result<Option<Self>> {
         let path = data.join(FILE);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
         };
         let corrupt = || {
-            format!(
+            anyhow!(
                 "{} is corrupt. Copy it from the data directory of another node of the cluster; all nodes have \
                  the same file",
                 path.display()
@@ -329,14 +335,14 @@ mod tests {
     #[test]
     fn membership_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert_eq!(Membership::load(dir.path()), Ok(None));
+        assert_eq!(Membership::load(dir.path()).expect("the file is intact or absent"), None);
         let key = Identity::load_or_create(dir.path()).expect("made").fingerprint();
         let member = |id, port| Member { id: NodeId(id), address: format!("127.0.0.1:{port}"), key, is_learner: false };
         let nodes = vec![member(1 << 63 | 5, 1), member(u64::MAX, 2)];
         let membership =
             Membership { cluster: ClusterId(u128::MAX), is_encrypted: true, changes: 0, origin: None, nodes };
         membership.record(dir.path()).expect("recorded");
-        assert_eq!(Membership::load(dir.path()), Ok(Some(membership.clone())));
+        assert_eq!(Membership::load(dir.path()).expect("the file is intact or absent"), Some(membership.clone()));
         assert_eq!(membership.member(ReplicaId(u64::MAX)), membership.nodes.last());
         let next = membership.with_replacement(NodeId(u64::MAX), member(7, 3));
         assert_eq!((next.nodes.len(), membership.replaced_node(&next)), (2, Some(NodeId(u64::MAX))));
@@ -349,7 +355,7 @@ mod tests {
         let origin = Some(OriginNode { node: NodeId(u64::MAX), groups_count: 8, is_alone: true });
         let alone = Membership { origin, ..membership.clone() };
         alone.record(dir.path()).expect("recorded");
-        assert_eq!(Membership::load(dir.path()), Ok(Some(alone.clone())));
+        assert_eq!(Membership::load(dir.path()).expect("the file is intact or absent"), Some(alone.clone()));
         assert_eq!(alone.learners().collect::<Vec<_>>(), [ReplicaId(1 << 63 | 5)]);
         let promoted = alone.with_origin_promotion().expect("the other has no vote yet");
         assert_eq!(
@@ -361,7 +367,7 @@ mod tests {
         let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).expect("there");
         fs::write(&path, text.replace("127.0.0.1:2", "127.0.0.1:3")).expect("written");
-        assert!(Membership::load(dir.path()).expect_err("corrupt").contains("another node"));
+        assert!(Membership::load(dir.path()).expect_err("corrupt").to_string().contains("another node"));
     }
 
     #[test]
@@ -378,7 +384,7 @@ mod tests {
         );
         assert_eq!(learning.learners().collect::<Vec<_>>(), [ReplicaId(4), ReplicaId(5)]);
         learning.record(dir.path()).expect("recorded");
-        assert_eq!(Membership::load(dir.path()), Ok(Some(learning.clone())));
+        assert_eq!(Membership::load(dir.path()).expect("the file is intact or absent"), Some(learning.clone()));
         let four = learning.with_next_promotion().expect("there are two learners");
         let five = four.with_next_promotion().expect("there is one learner");
         assert!(

@@ -11,6 +11,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use anyhow::{Context as _, anyhow, bail};
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -54,11 +55,11 @@ impl PeerCertificates {
     /// # Errors
     ///
     /// A message for the operator, if a file is missing or other nodes would reject its contents.
-    pub(crate) fn load([cert, key, ca]: [&Path; 3]) -> Result<Option<Arc<Certificates<Self>>>, String> {
+    pub(crate) fn load([cert, key, ca]: [&Path; 3]) -> anyhow::Result<Option<Arc<Certificates<Self>>>> {
         let files = match (optional_path(cert), optional_path(key), optional_path(ca)) {
             (None, None, None) => return Ok(None),
             (Some(cert), Some(key), ca) => CertificateFiles { setting: "peer-cert", cert, key, ca },
-            _ => return Err("peer-cert and peer-key must be set together, and peer-ca requires both".to_owned()),
+            _ => bail!("peer-cert and peer-key must be set together, and peer-ca requires both"),
         };
         let certificates = Certificates::read(files, Self::from_contents)?;
         assert!(PROCESS_CERTIFICATES.set(Arc::clone(&certificates)).is_ok(), "peer certificates are loaded only once");
@@ -70,7 +71,7 @@ impl PeerCertificates {
     /// # Errors
     ///
     /// A message for the operator, if the current certificate is not valid for `address`.
-    pub(crate) fn require_valid_for(address: &str) -> Result<(), String> {
+    pub(crate) fn require_valid_for(address: &str) -> anyhow::Result<()> {
         OWN_ADDRESS.get_or_init(|| address.to_owned());
         PROCESS_CERTIFICATES.get().map_or(Ok(()), |certificates| certificates.try_reload())
     }
@@ -92,9 +93,9 @@ impl PeerCertificates {
     fn from_contents(
         files: &CertificateFiles,
         CertificateContents { chain, key, roots }: CertificateContents,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let rejected = |error: Box<dyn Error>| {
-            format!(
+            anyhow!(
                 "other nodes would reject the certificate in {}: {error}. It must be currently valid, signed by a \
                  CA in peer-ca, usable for both server and client authentication, and issued for this node's \
                  address",
@@ -103,8 +104,8 @@ impl PeerCertificates {
         };
         let authority = roots.map(|roots| CaVerifiers::new_checked(&chain, roots)).transpose().map_err(rejected)?;
         let leaf = chain[0].clone();
-        let certified_key = CertifiedKey::from_der(chain, key, &ring::default_provider())
-            .map_err(|error| files.mismatch_error(error))?;
+        let certified_key =
+            CertifiedKey::from_der(chain, key, &ring::default_provider()).with_context(|| files.mismatch_context())?;
         let peer_certificates = Self { leaf, resolver: Arc::new(certified_key.into()), authority };
         OWN_ADDRESS.get().map_or(Ok(()), |address| peer_certificates.verify_address(address)).map_err(rejected)?;
         Ok(peer_certificates)

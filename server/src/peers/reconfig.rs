@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use anyhow::{Context as _, bail};
 use replication::PeerFilter;
 
 use super::membership::{MarkerFile, Membership};
@@ -52,7 +53,7 @@ impl Reconfiguration {
     /// # Errors
     ///
     /// A message for the operator, if `next` is not a valid step from `current` or cannot be written.
-    pub(crate) fn record_next(&self, current: &Membership, next: &Membership) -> Result<(), String> {
+    pub(crate) fn record_next(&self, current: &Membership, next: &Membership) -> anyhow::Result<()> {
         let _recording = self.recording.lock().unwrap_or_else(PoisonError::into_inner);
         let recorded = Membership::load(&self.data)?;
         let is_recorded = recorded.as_ref() == Some(next);
@@ -60,17 +61,14 @@ impl Reconfiguration {
             return Ok(());
         }
         if !is_recorded && recorded.as_ref() != Some(current) {
-            return Err(format!("the node has recorded a different membership change. {FINISH_OTHER_CHANGE}"));
+            bail!("the node has recorded a different membership change. {FINISH_OTHER_CHANGE}");
         }
         if !current.precedes(next) {
             let (active, next) = (current.configuration().id(), next.configuration().id());
-            return Err(format!(
-                "configuration {next} cannot follow the node's configuration {active}. {FINISH_OTHER_CHANGE}"
-            ));
+            bail!("configuration {next} cannot follow the node's configuration {active}. {FINISH_OTHER_CHANGE}");
         }
         // A retry writes the file again, because an attempt can fail between the rename and the directory sync.
-        next.record(&self.data)
-            .map_err(|error| format!("the node cannot write the new membership to disk: {error}"))?;
+        next.record(&self.data).context("the node cannot write the new membership to disk")?;
         self.recorded.get_or_init(|| {
             let mut filter = self.initial_filter.clone();
             filter.record(&next.configuration());

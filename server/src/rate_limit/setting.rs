@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::Deserialize;
 
 use super::bucket::Rate;
-use crate::size::ByteSize;
+use crate::size::{ByteSize, InvalidSize};
 
 /// The limits that apply to each token, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -20,6 +20,27 @@ pub(crate) struct NameLimits {
     burst_ms: u64,
     /// Open append, read and SSE sessions; 0: no limit.
     sessions: u64,
+}
+
+/// The reason why a list of limits cannot be parsed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum InvalidLimits {
+    #[error("invalid limit `{0}`; expected a name and a value, like `appends-per-second=200`")]
+    Syntax(String),
+    #[error("unknown limit `{0}`; the valid limits are {KEYS}")]
+    UnknownKey(String),
+    #[error("{0} is given twice; remove one of them")]
+    Repeated(String),
+    #[error("{key} must be a whole number, but is `{value}`")]
+    NotANumber { key: String, value: String },
+    #[error("bytes-per-second: {0}")]
+    ByteRate(InvalidSize),
+    #[error("{key} must be at most {max}, but is {number}")]
+    TooLarge { key: String, number: u64, max: u64 },
+    #[error("burst-ms must be at least 1; omit it for the default of one second")]
+    ZeroBurst,
+    #[error("burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms")]
+    BurstWithoutRate,
 }
 
 impl NameLimits {
@@ -53,61 +74,60 @@ impl NameLimits {
         self.appends_per_second == 0 && self.bytes_per_second == 0 && self.sessions == 0
     }
 
-    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, key: &str, value: &str) -> Result<(), InvalidLimits> {
         let (field, max) = match key {
             "appends-per-second" => (&mut self.appends_per_second, RATE_MAX),
             "bytes-per-second" => {
-                let size: ByteSize = value.parse().map_err(|reason| format!("{key}: {reason}"))?;
+                let size: ByteSize = value.parse().map_err(InvalidLimits::ByteRate)?;
                 self.bytes_per_second = check_max(key, size.0, RATE_MAX)?;
                 return Ok(());
             }
             "burst-ms" => (&mut self.burst_ms, BURST_MS_MAX),
             "sessions" => (&mut self.sessions, RATE_MAX),
-            _ => return Err(format!("unknown limit `{key}`; the valid limits are {KEYS}")),
+            _ => return Err(InvalidLimits::UnknownKey(key.to_owned())),
         };
-        let number = value.parse().map_err(|_| format!("{key} must be a whole number, but is `{value}`"))?;
+        let number =
+            value.parse().map_err(|_| InvalidLimits::NotANumber { key: key.to_owned(), value: value.to_owned() })?;
         *field = check_max(key, number, max)?;
         Ok(())
     }
 }
 
-fn check_max(key: &str, number: u64, max: u64) -> Result<u64, String> {
-    if number > max { Err(format!("{key} must be at most {max}, but is {number}")) } else { Ok(number) }
+fn check_max(key: &str, number: u64, max: u64) -> Result<u64, InvalidLimits> {
+    if number > max { Err(InvalidLimits::TooLarge { key: key.to_owned(), number, max }) } else { Ok(number) }
 }
 
 impl FromStr for NameLimits {
-    type Err = String;
+    type Err = InvalidLimits;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidLimits> {
         let mut limits = Self::off();
         let mut seen = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (key, value) =
-                part.split_once('=').map(|(key, value)| (key.trim(), value.trim())).ok_or_else(|| {
-                    format!("invalid limit `{part}`; expected a name and a value, like `appends-per-second=200`")
-                })?;
+            let (key, value) = part
+                .split_once('=')
+                .map(|(key, value)| (key.trim(), value.trim()))
+                .ok_or_else(|| InvalidLimits::Syntax(part.to_owned()))?;
             if seen.contains(&key) {
-                return Err(format!("{key} is given twice; remove one of them"));
+                return Err(InvalidLimits::Repeated(key.to_owned()));
             }
             limits.set(key, value)?;
             seen.push(key);
         }
         if limits.burst_ms == 0 {
-            return Err("burst-ms must be at least 1; omit it for the default of one second".to_owned());
+            return Err(InvalidLimits::ZeroBurst);
         }
         if seen.contains(&"burst-ms") && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
-            return Err(
-                "burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms".to_owned()
-            );
+            return Err(InvalidLimits::BurstWithoutRate);
         }
         Ok(limits)
     }
 }
 
 impl TryFrom<String> for NameLimits {
-    type Error = String;
+    type Error = InvalidLimits;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, InvalidLimits> {
         text.parse()
     }
 }
@@ -175,7 +195,7 @@ mod tests {
             ("appends-per-second=1,burst-ms=0", "at least 1"),
             ("sessions=1,burst-ms=5", "set appends-per-second or bytes-per-second"),
         ] {
-            let error = text.parse::<NameLimits>().expect_err(text);
+            let error = text.parse::<NameLimits>().expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

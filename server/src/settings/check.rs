@@ -107,7 +107,7 @@ impl Settings {
     }
 
     fn check_join(&self) -> Result<(), String> {
-        let has_secret = JoinSecret::read(&self.join_secret_file)?.is_some();
+        let has_secret = JoinSecret::read(&self.join_secret_file).map_err(|error| format!("{error:#}"))?.is_some();
         let requirement = match self.peer_listen.get() {
             _ if self.join.is_empty() => return Ok(()),
             _ if !matches!(self.join_addresses().len(), 3 | 5) => "must list three or five nodes, including this one",

@@ -15,7 +15,7 @@ fn load_with(args: &[&str], variables: &[(&str, &str)]) -> Result<LoadedSettings
     ServeArgs::from_arg_matches(&matches)
         .map_err(|e| e.to_string())?
         .load_with(&environment)
-        .and_then(crate::cli::sizing::apply)
+        .and_then(|loaded| crate::cli::sizing::apply(loaded).map_err(|error| format!("{error:#}")))
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {

@@ -4,6 +4,7 @@
 //! to client connections. With at most [`DescriptorLimit::connections_max`] connections, the logs, checkpoints, usage files
 //! and certificates can always be opened.
 
+use anyhow::anyhow;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The process's limit on open file descriptors.
@@ -46,10 +47,10 @@ impl DescriptorLimit {
     /// # Errors
     ///
     /// A message for the operator, if the limit is too low.
-    pub(crate) fn check(self, workers: u16) -> Result<(), String> {
+    pub(crate) fn check(self, workers: u16) -> anyhow::Result<()> {
         let minimum = BASE_RESERVE + PER_WORKER * u64::from(workers) + PER_SHARD;
         match self.limit {
-            Some(limit) if limit < minimum => Err(format!(
+            Some(limit) if limit < minimum => Err(anyhow!(
                 "the file descriptor limit is {limit}, but the server needs at least {minimum}, plus one for each \
                  connection. Raise it with LimitNOFILE in a systemd unit or ulimit -n in a shell"
             )),
@@ -137,7 +138,7 @@ mod tests {
     fn limit_below_the_minimum_is_rejected() {
         let check = |limit| DescriptorLimit { limit }.check(1);
         assert!(
-            check(Some(40)).is_err_and(|message| message.contains("needs at least 64"))
+            check(Some(40)).is_err_and(|message| message.to_string().contains("needs at least 64"))
                 && check(Some(64)).is_ok()
                 && check(None).is_ok()
         );

@@ -11,6 +11,7 @@ use std::os::fd::AsFd as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use clap::ValueEnum;
 use serde::Deserialize;
 use tracing_subscriber::fmt::MakeWriter;
@@ -49,11 +50,11 @@ struct Logger {
 /// # Errors
 ///
 /// A message for the operator, if the filter is invalid.
-pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
+pub(crate) fn parse_filter(text: &str) -> anyhow::Result<EnvFilter> {
     // The server logs a bucket outage once, whereas `object_store` logs every attempt of every request.
     let directives = if text == "info" { "info,object_store=warn" } else { text };
     EnvFilter::try_new(directives).map_err(|e| {
-        format!(
+        anyhow!(
             "invalid log-filter `{text}`: {e}. Use a level (error, warn, info, debug, trace, off) or a \
          comma-separated list of TARGET=LEVEL"
         )
@@ -65,13 +66,13 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
 /// # Errors
 ///
 /// A message for the operator, if stderr cannot be duplicated or the log thread cannot be started.
-pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> {
+pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> anyhow::Result<()> {
     // Duplicate the descriptor, because the writer would hold the lock of `io::stderr()` while it is blocked.
-    let out = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("cannot open stderr for logging: {e}"))?;
+    let out = io::stderr().as_fd().try_clone_to_owned().context("cannot open stderr for logging")?;
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || QUEUE.write_all(File::from(out), log_dropped_lines))
-        .map_err(|e| format!("cannot start the log thread: {e}"))?;
+        .context("cannot start the log thread")?;
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
     // Formatter errors would bypass the queue and go directly to stderr.
@@ -83,7 +84,8 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
             registry.with(lines.with_current_span(false).with_span_list(false)).try_init()
         }
     };
-    initialized.map_err(|e| format!("cannot initialize logging: {e}"))?;
+    // This error repeats its source in its own text, so `context` would print the cause twice.
+    initialized.map_err(|e| anyhow!("cannot initialize logging: {e}"))?;
     let is_first = LOG.set(Logger { format, filter: handle }).is_ok();
     assert!(is_first, "logging is started only once");
     std::panic::set_hook(Box::new(log_panic));
@@ -96,9 +98,9 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
 /// # Errors
 ///
 /// A message for the operator, if logging has not been started.
-pub(crate) fn set_filter(filter: EnvFilter) -> Result<(), String> {
-    let log = LOG.get().ok_or("logging has not been started")?;
-    log.filter.reload(filter).map_err(|e| e.to_string())
+pub(crate) fn set_filter(filter: EnvFilter) -> anyhow::Result<()> {
+    let log = LOG.get().context("logging has not been started")?;
+    Ok(log.filter.reload(filter)?)
 }
 
 /// Returns the number of log lines dropped since the process started.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use engine::event::VerifiedFrames;
 use engine::format::catalog;
@@ -18,16 +19,16 @@ use tiering::{
 use tokio::task::JoinSet;
 
 /// Checks that no server has written to the bucket recently.
-pub(crate) async fn check_not_in_use(bucket: &Bucket) -> Result<(), String> {
-    for id in bucket.list_groups().await.map_err(failure_message)? {
-        let (catalogs, notes) = bucket.list_catalogs(id).await.map_err(failure_message)?;
+pub(crate) async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
+    for id in bucket.list_groups().await? {
+        let (catalogs, notes) = bucket.list_catalogs(id).await?;
         let age = catalogs.iter().chain(&notes).map(|dated| dated.age).min().unwrap_or(RECENT_WRITE_WINDOW);
         if age < RECENT_WRITE_WINDOW {
-            return Err(format!(
+            bail!(
                 "the tier was last written {} s ago, so a server may still be using it. Stop that server, make \
                  sure that it never starts again, and then pass --force",
                 age.as_secs()
-            ));
+            );
         }
     }
     Ok(())
@@ -54,7 +55,7 @@ impl InventoryStore for BucketStore<'_> {
             let bucket = Arc::clone(self.0);
             async move { bucket.get_object(&name).await.map(|bytes| (name, bytes)) }
         };
-        Ok(for_each_concurrently(names, SMALL_READ_CONCURRENCY, read).await.map_err(TierError::Unavailable)?.0)
+        Ok(for_each_concurrently(names, SMALL_READ_CONCURRENCY, read).await?.0)
     }
 
     async fn read_indexes(
@@ -66,7 +67,7 @@ impl InventoryStore for BucketStore<'_> {
             let bucket = Arc::clone(self.0);
             async move { read_chunk_index(&bucket, group, id, bytes).await }
         };
-        Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await.map_err(TierError::Unavailable)?.0)
+        Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await?.0)
     }
 }
 
@@ -81,17 +82,17 @@ pub(crate) struct GroupListing {
 
 impl GroupListing {
     /// Lists a group. A server may be using the tier at the same time.
-    pub(crate) async fn read(bucket: &Bucket, id: GroupId) -> Result<Self, String> {
-        let newest =
-            async || Ok::<_, String>(bucket.list_catalogs(id).await.map_err(failure_message)?.0.into_iter().next());
+    pub(crate) async fn read(bucket: &Bucket, id: GroupId) -> anyhow::Result<Self> {
+        let newest = async || Ok::<_, TierError>(bucket.list_catalogs(id).await?.0.into_iter().next());
         loop {
             let mut catalog = None;
             if let Some(dated) = newest().await? {
-                let bytes = bucket.get_object(&dated.name).await.map_err(failure_message)?;
-                let summary = catalog::summarize(&bytes).ok_or_else(|| format!("catalog {} is corrupt", dated.name))?;
+                let bytes = bucket.get_object(&dated.name).await?;
+                let summary =
+                    catalog::summarize(&bytes).with_context(|| format!("catalog {} is corrupt", dated.name))?;
                 catalog = Some((dated, summary));
             }
-            let objects = bucket.list_chunk_objects(id).await.map_err(failure_message)?;
+            let objects = bucket.list_chunk_objects(id).await?;
             // A listed chunk is deleted only after a later catalog has been written.
             if newest().await?.map(|later| later.name).as_ref() == catalog.as_ref().map(|(dated, _)| &dated.name) {
                 return Ok(Self { id, catalog, objects });
@@ -128,24 +129,24 @@ pub(crate) async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -
 }
 
 /// Returns the groups of the storage-class shards that have journals in a bucket.
-pub(crate) async fn class_groups(bucket: &Bucket) -> Result<Vec<GroupId>, String> {
-    let names = journal::admin::list_journals(bucket).await.map_err(failure_message)?;
+pub(crate) async fn class_groups(bucket: &Bucket) -> Result<Vec<GroupId>, TierError> {
+    let names = journal::admin::list_journals(bucket).await?;
     Ok(names.iter().filter_map(|name| GroupId::from_class_name(name)).collect())
 }
 
 /// Returns the number of shards per class that is needed to serve all journals in a bucket.
-pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, String> {
+pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, TierError> {
     class_groups(bucket).await.map(GroupId::shards_count)
 }
 
 /// Returns the names and sizes in bytes of all journal objects in a bucket.
-pub(crate) async fn journal_objects(bucket: &Bucket) -> Result<Vec<(String, u64)>, String> {
+pub(crate) async fn journal_objects(bucket: &Bucket) -> Result<Vec<(String, u64)>, TierError> {
     let names = class_groups(bucket).await?.into_iter().filter_map(GroupId::class_name);
-    journal::admin::list_objects(bucket, names).await.map_err(failure_message)
+    journal::admin::list_objects(bucket, names).await
 }
 
 /// Verifies the checksums of all journal objects. Returns the numbers of valid and of corrupt objects.
-pub(crate) async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), String> {
+pub(crate) async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), TierError> {
     let read = |(name, _): (String, u64)| {
         let bucket = bucket.clone();
         async move { journal::admin::verify_object(&bucket, &name).await }
@@ -166,7 +167,7 @@ pub(crate) async fn for_each_concurrently<
     mut items: Vec<T>,
     concurrency: usize,
     operation: impl Fn(T) -> F,
-) -> Result<(Vec<R>, usize), String> {
+) -> Result<(Vec<R>, usize), TierError> {
     let (mut in_flight, mut done, mut lost) = (JoinSet::new(), Vec::new(), 0);
     loop {
         while in_flight.len() < concurrency
@@ -181,14 +182,10 @@ pub(crate) async fn for_each_concurrently<
                 lost += 1;
                 eprintln!("corrupt or missing: {reason}");
             }
-            Some(Ok(Err(TierError::Unavailable(reason)))) => return Err(reason),
-            Some(Err(error)) => return Err(error.to_string()),
+            Some(Ok(Err(error @ TierError::Unavailable(_)))) => return Err(error),
+            Some(Err(error)) => return Err(TierError::Unavailable(error.to_string())),
         }
     }
-}
-
-pub(crate) fn failure_message(failure: TierError) -> String {
-    failure.to_string()
 }
 
 async fn read_chunk_index(

@@ -19,8 +19,11 @@ pub(super) struct ChunkUploader {
 
 impl ChunkUploader {
     /// Starts an uploader for `bucket`.
-    pub(super) fn open(bucket: &Bucket) -> Result<Self, String> {
-        Ok(Self { bucket: bucket.reconnect()?, threads: TierRuntime::start("tier-send", lower_thread_priority)? })
+    pub(super) fn open(bucket: &Bucket) -> anyhow::Result<Self> {
+        Ok(Self {
+            bucket: bucket.reconnect().map_err(anyhow::Error::msg)?,
+            threads: TierRuntime::start("tier-send", lower_thread_priority)?,
+        })
     }
 
     /// See [`create`].

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::failures::Operation;
@@ -37,12 +38,12 @@ impl TierClaim {
     /// # Errors
     ///
     /// If the data directory cannot be read.
-    pub(crate) fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> Result<Self, String> {
+    pub(crate) fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> anyhow::Result<Self> {
         let path = data.join(PREDECESSOR_FILE);
         match fs::read_to_string(&path) {
             Ok(from) => predecessors.push(from),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+            Err(error) => bail!("cannot read {}: {error}", path.display()),
         }
         let used_marker = MarkerFile::tier_used(data);
         Ok(Self { id, predecessors, checked_at: Mutex::default(), is_used: used_marker.exists().into(), used_marker })

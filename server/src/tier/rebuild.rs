@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, bail};
 use engine::driver::{FileChange, count, restore_class};
 use engine::format::catalog;
 use engine::shard::RestoredStream;
@@ -14,7 +15,7 @@ use tiering::inventory::load_group;
 use tiering::journal::Journal;
 
 use super::journal::{apply, file_name_of, journal_locations};
-use super::listing::{BucketStore, failure_message};
+use super::listing::BucketStore;
 use crate::peers::identity::random;
 
 /// Rebuilds the journal and prints a report. Each stream skips `skipped` sequence numbers.
@@ -25,21 +26,22 @@ pub(crate) async fn rebuild(
     express: &[Bucket],
     group: GroupId,
     skipped: u32,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let place = journal_locations(tier, express, CLASS_SHARDS_MAX)
         .remove(&group)
-        .ok_or("rebuilding the Express class requires its buckets. Pass them with --express")?;
-    if !place.is_initialized().await.map_err(failure_message)? {
-        return Err("this class shard has no journal to rebuild: no stream was ever created in it".to_owned());
+        .context("rebuilding the Express class requires its buckets. Pass them with --express")?;
+    if !place.is_initialized().await? {
+        bail!("this class shard has no journal to rebuild: no stream was ever created in it");
     }
-    let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
+    let nonce = u64::from_le_bytes(random()?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
-    let objects = load_group(&BucketStore(tier), group, catalog::summarize).await.map_err(failure_message)?;
+    let objects = load_group(&BucketStore(tier), group, catalog::summarize).await?;
     let losses = objects.losses();
     let stored = async {
-        let (changes, streams) = restore_class(objects, &dir, skipped)?;
-        let mut journal = Journal::reset(place, nonce).await.map_err(failure_message)?;
-        store(&mut journal, changes).await.map_err(failure_message).map(|()| streams)
+        let (changes, streams) = restore_class(objects, &dir, skipped).map_err(anyhow::Error::msg)?;
+        let mut journal = Journal::reset(place, nonce).await?;
+        store(&mut journal, changes).await?;
+        anyhow::Ok(streams)
     };
     let streams = stored.await;
     // The directory holds only copies of data that is in the buckets.
@@ -50,7 +52,7 @@ pub(crate) async fn rebuild(
         return Ok(());
     }
     losses.iter().for_each(|loss| eprintln!("{loss}"));
-    Err(format!("the rebuild is incomplete: {} missing or corrupt", count(losses.len() as u64, "object")))
+    Err(anyhow!("the rebuild is incomplete: {} missing or corrupt", count(losses.len() as u64, "object")))
 }
 
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {

@@ -150,11 +150,20 @@ impl MeterScope {
     }
 }
 
-impl TryFrom<String> for Meter {
-    type Error = String;
+/// A part of a serialised [`UsageKey`] that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidUsageKey {
+    #[error("unknown meter `{0}`")]
+    Meter(String),
+    #[error("invalid basin name `{0}`")]
+    Scope(String),
+}
 
-    fn try_from(name: String) -> Result<Self, String> {
-        Self::from_name(&name).ok_or_else(|| format!("unknown meter `{name}`"))
+impl TryFrom<String> for Meter {
+    type Error = InvalidUsageKey;
+
+    fn try_from(name: String) -> Result<Self, InvalidUsageKey> {
+        Self::from_name(&name).ok_or(InvalidUsageKey::Meter(name))
     }
 }
 
@@ -165,10 +174,10 @@ impl From<Meter> for String {
 }
 
 impl TryFrom<String> for MeterScope {
-    type Error = String;
+    type Error = InvalidUsageKey;
 
-    fn try_from(text: String) -> Result<Self, String> {
-        Self::parse(&text).ok_or_else(|| format!("invalid basin name `{text}`"))
+    fn try_from(text: String) -> Result<Self, InvalidUsageKey> {
+        Self::parse(&text).ok_or(InvalidUsageKey::Scope(text))
     }
 }
 

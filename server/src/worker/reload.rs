@@ -28,15 +28,16 @@ impl Reloader {
                     tracing::info!(file = %file.path().display(), result = %summary, "SIGHUP: settings reloaded")
                 }
                 Err(error) => {
-                    tracing::error!(error = %error, "SIGHUP: settings reload failed; keeping the previous settings")
+                    let error = format!("{error:#}");
+                    tracing::error!(%error, "SIGHUP: settings reload failed; keeping the previous settings")
                 }
             }
         }
     }
 }
 
-fn reload_settings(file: &SettingsFile) -> Result<String, String> {
-    let reloaded = file.reload()?;
+fn reload_settings(file: &SettingsFile) -> anyhow::Result<String> {
+    let reloaded = file.reload().map_err(anyhow::Error::msg)?;
     let mut summary = match reloaded.log_filter {
         Some(text) => {
             log::set_filter(log::parse_filter(&text)?)?;

@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
@@ -28,7 +29,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn load(settings: &Settings) -> Result<Option<Self>, String> {
+    pub(crate) fn load(settings: &Settings) -> anyhow::Result<Option<Self>> {
         let ca = optional_path(&settings.tls_client_ca);
         let Some(cert) = optional_path(&settings.tls_cert) else {
             return ca.map_or(Ok(None), |path| load_roots(&path).map(|_| None));
@@ -41,7 +42,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the certificate cannot be generated or read.
-    pub(crate) fn load_self_signed(settings: &Settings) -> Result<Option<Self>, String> {
+    pub(crate) fn load_self_signed(settings: &Settings) -> anyhow::Result<Option<Self>> {
         if !settings.tls_self_signed {
             return Ok(None);
         }
@@ -61,7 +62,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the certificate cannot be read or generated.
-    pub(crate) fn self_signed_for_startup(settings: &Settings) -> Result<Option<TlsAcceptor>, String> {
+    pub(crate) fn self_signed_for_startup(settings: &Settings) -> anyhow::Result<Option<TlsAcceptor>> {
         if !settings.tls_self_signed {
             return Ok(None);
         }
@@ -80,7 +81,7 @@ impl Tls {
         Ok(Some(Arc::new(config(&files, contents)?).into()))
     }
 
-    fn from_files(files: CertificateFiles) -> Result<Self, String> {
+    fn from_files(files: CertificateFiles) -> anyhow::Result<Self> {
         Certificates::read(files, config).map(Self)
     }
 
@@ -120,19 +121,19 @@ fn provider() -> CryptoProvider {
 fn config(
     files: &CertificateFiles,
     CertificateContents { chain, key, roots }: CertificateContents,
-) -> Result<ServerConfig, String> {
+) -> anyhow::Result<ServerConfig> {
     let provider = Arc::new(provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|e| format!("no TLS version is usable: {e}"))?;
+        .context("no TLS version is usable")?;
     let builder = match roots {
         None => builder.with_no_client_auth(),
         Some(roots) => {
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
-            builder.with_client_cert_verifier(verifier.map_err(|e| format!("tls-client-ca: {e}"))?)
+            builder.with_client_cert_verifier(verifier.context("tls-client-ca")?)
         }
     };
-    let mut config = builder.with_single_cert(chain, key).map_err(|e| files.mismatch_error(e))?;
+    let mut config = builder.with_single_cert(chain, key).with_context(|| files.mismatch_context())?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.ignore_client_order = true;
     Ok(config)
@@ -140,14 +141,14 @@ fn config(
 
 /// Returns the paths of the self-signed certificate and key. Generates them only if they are missing, so that clients
 /// can keep trusting the certificate across restarts.
-fn ensure_self_signed(settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
+fn ensure_self_signed(settings: &Settings) -> anyhow::Result<(PathBuf, PathBuf)> {
     let (cert, key) = self_signed_paths(settings);
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
     let generated = generate(settings)?;
     for (path, text) in [(&key, generated.signing_key.serialize_pem()), (&cert, generated.cert.pem())] {
-        write_private(path, &text).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+        write_private(path, &text).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok((cert, key))
 }
@@ -156,13 +157,13 @@ fn self_signed_paths(settings: &Settings) -> (PathBuf, PathBuf) {
     (settings.data.join("tls-self.crt"), settings.data.join("tls-self.key"))
 }
 
-fn generate(settings: &Settings) -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, String> {
+fn generate(settings: &Settings) -> anyhow::Result<rcgen::CertifiedKey<rcgen::KeyPair>> {
     let mut names = ["localhost", "*.localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
     let address = settings.listen.ip();
     if !address.is_unspecified() && !address.is_loopback() {
         names.push(address.to_string());
     }
-    rcgen::generate_simple_self_signed(names).map_err(|e| format!("cannot generate a self-signed certificate: {e}"))
+    rcgen::generate_simple_self_signed(names).context("cannot generate a self-signed certificate")
 }
 
 /// Writes and syncs a file that only its owner can read.

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use model::FencingToken;
 use sim::history::{Call, History, Outcome, Rejection};
 use tokio::sync::Notify;
@@ -102,7 +103,7 @@ impl VerifyWorkload {
     ///
     /// # Errors
     /// Fails if a stream stays unreadable for too long.
-    pub(super) async fn read_everything(&self, target: &Rc<VerifyTarget>, client: u64) -> Result<(), String> {
+    pub(super) async fn read_everything(&self, target: &Rc<VerifyTarget>, client: u64) -> anyhow::Result<()> {
         let mut connection = VerifyClient::new(Rc::clone(target));
         for stream in &self.0.streams {
             let deadline = Instant::now() + FINAL_READ_MAX;
@@ -115,7 +116,7 @@ impl VerifyWorkload {
                     }
                 }
                 if Instant::now() > deadline {
-                    return Err(format!("no response for stream {stream}"));
+                    bail!("no response for stream {stream}");
                 }
                 tokio::time::sleep(PAUSE_MAX).await;
             }

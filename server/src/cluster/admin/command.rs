@@ -125,12 +125,12 @@ enum Command {
 #[must_use]
 pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
     let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));
-    if let Err(message) = PeerCertificates::load(files) {
-        return report_failure(&message);
+    if let Err(error) = PeerCertificates::load(files) {
+        return report_failure(&error);
     }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report_failure(&error.to_string()),
+        Err(error) => return report_failure(&error.into()),
     };
     let result = runtime.block_on(async {
         match &args.command {
@@ -150,11 +150,11 @@ pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
             println!("{text}");
             if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
-        Err(message) => report_failure(&message),
+        Err(error) => report_failure(&error),
     }
 }
 
-fn report_failure(message: &str) -> ExitCode {
-    eprintln!("millrace cluster: {message}");
+fn report_failure(error: &anyhow::Error) -> ExitCode {
+    eprintln!("millrace cluster: {error:#}");
     ExitCode::from(2)
 }

@@ -3,6 +3,8 @@
 //! An interrupted command leaves the nodes with different memberships, and a node that was down during its removal
 //! still lists itself. One node's `cluster.toml` is therefore not enough to decide the next step or report the status.
 
+use anyhow::{Context as _, anyhow, bail};
+
 use crate::cluster::admin::survey::{SurveyedNode, survey_nodes};
 use crate::peers::handshake::NodeStatus;
 use crate::peers::identity::Identity;
@@ -30,7 +32,7 @@ pub(crate) async fn recording_order(
     targets: &[&Member],
     responses: &[NodeStatus],
     next: &Membership,
-) -> Result<Vec<Member>, String> {
+) -> anyhow::Result<Vec<Member>> {
     let mut nodes: Vec<Member> = targets.iter().copied().cloned().collect();
     let mut pending = responses.iter().filter(|status| status.recorded() != Some(next));
     let Some(base) = pending.find_map(|status| status.cluster.as_ref().filter(|base| base.precedes(next))) else {
@@ -41,14 +43,14 @@ pub(crate) async fn recording_order(
         // The origin promotes the first learner only after a quorum has all its data. From then on it is not needed.
         let origin = next.origin.map(|origin| origin.node);
         let is_promoted = |status: &NodeStatus| Some(status.id) != origin && status.recorded() == Some(next);
-        return if responses.iter().any(is_promoted) { Ok(nodes) } else { Err(STILL_GROWING.to_owned()) };
+        return if responses.iter().any(is_promoted) { Ok(nodes) } else { Err(anyhow!(STILL_GROWING)) };
     }
     let is_leaving = |node: &&Member| next.member(node.id.into()).is_none() && !targets.contains(node);
     let leaving: Vec<Member> = base.nodes.iter().filter(is_leaving).cloned().collect();
     let can_record = |status: &NodeStatus| status.recorded().is_some_and(|known| known == base || known == next);
     let leaving = survey_nodes(&leaving).await.into_iter().filter(|node| node.status.as_ref().is_some_and(can_record));
     nodes.extend(leaving.map(|node| node.member.clone()));
-    let order = base.configuration().recording_order(|id| nodes.iter().any(|node| node.id.0 == id.0)).ok_or(
+    let order = base.configuration().recording_order(|id| nodes.iter().any(|node| node.id.0 == id.0)).context(
         "a membership change must be recorded by a majority of the voters before the change, and too few of them are \
          available: start the missing nodes",
     )?;
@@ -65,18 +67,19 @@ pub(crate) fn report_differences(
     surveyed: &mut [SurveyedNode<'_>],
     queried: NodeId,
     active: &Membership,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let others = surveyed.iter().filter(|node| node.member.id != queried);
     let others = others.filter_map(|node| Some((node.member, node.status.as_ref()?.cluster.as_ref()?)));
     // A single node may have activated a step that a majority never recorded.
     let (excluding, including): (Vec<_>, Vec<_>) =
         others.partition(|(_, theirs)| theirs.changes >= active.changes && theirs.member(queried.into()).is_none());
     if let Some((member, _)) = excluding.first().filter(|_| excluding.len() > including.len()) {
-        return Err(format!(
+        bail!(
             "node {queried} is no longer a member of cluster {}: it was removed or replaced, and must be stopped. For \
              the status of the cluster, use the address {}",
-            active.cluster, member.address
-        ));
+            active.cluster,
+            member.address
+        );
     }
     for status in surveyed.iter_mut().filter_map(|node| node.status.as_mut()) {
         let Some(theirs) = &status.cluster else { continue };

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use anyhow::bail;
+
 use crate::cluster::admin::tier_check::require_same_tier;
 use crate::cluster::node_address::{NodeAddress, join, verify_join_target};
 use crate::peers::handshake::NodeStatus;
@@ -16,13 +18,13 @@ use crate::peers::membership::{ClusterId, Member, Membership, OriginNode};
 /// # Errors
 ///
 /// A message for the operator, if a node is unreachable or cannot join.
-pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> Result<String, String> {
+pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Result<String> {
     if !matches!(addresses.len(), 3 | 5) {
-        return Err(format!(
+        bail!(
             "a cluster needs three nodes (tolerates one failure) or five (tolerates two), but the number of \
              addresses is {}",
             addresses.len()
-        ));
+        );
     }
     let mut statuses = Vec::new();
     for target in addresses {
@@ -30,18 +32,18 @@ pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> Result<Str
     }
     let ids: BTreeSet<_> = statuses.iter().map(|status| status.id).collect();
     if ids.len() < statuses.len() {
-        return Err("two of the addresses belong to the same node".to_owned());
+        bail!("two of the addresses belong to the same node");
     }
     let clusters: BTreeSet<_> = statuses.iter().filter_map(|status| Some(status.cluster.as_ref()?.cluster)).collect();
     if clusters.len() > 1 {
         let describe =
             |status: &NodeStatus| Some(format!("node {} in cluster {}", status.id, status.cluster.as_ref()?.cluster));
         let descriptions: Vec<_> = statuses.iter().filter_map(describe).collect();
-        return Err(format!(
+        bail!(
             "the nodes belong to different clusters, which concurrent runs of `init` can cause: {}. Restart the \
              nodes that have no data with empty data directories, and run this command once",
             descriptions.join(", ")
-        ));
+        );
     }
     require_same_tier(&statuses)?;
     let origin = find_origin(&statuses)?;
@@ -52,13 +54,13 @@ pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> Result<Str
         Some(existing) if existing.nodes == nodes => existing,
         Some(other) => {
             let known: Vec<_> = other.nodes.iter().map(|node| format!("{} at {}", node.id, node.address)).collect();
-            return Err(format!(
+            bail!(
                 "some of the nodes already belong to cluster {}, whose members are {}. To replace a lost \
                  member, run `millrace cluster replace`. To add nodes, run `millrace cluster add`. To start \
                  over, give the nodes that have no data empty data directories",
                 other.cluster,
                 known.join(", ")
-            ));
+            );
         }
     };
     let mut to_join: Vec<_> =
@@ -82,30 +84,34 @@ pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> Result<Str
 }
 
 /// Returns the node whose data the other nodes will replicate, if any node has data.
-fn find_origin(statuses: &[NodeStatus]) -> Result<Option<OriginNode>, String> {
+fn find_origin(statuses: &[NodeStatus]) -> anyhow::Result<Option<OriginNode>> {
     let mut with_data = statuses.iter().filter(|status| status.has_data);
     let first = with_data.next();
     if let (Some(first), Some(second)) = (first, with_data.next()) {
-        return Err(format!(
+        bail!(
             "nodes {} and {} both have data, but a cluster can start from only one. Start one of them with an \
              empty data directory, and copy its streams with a client",
-            first.id, second.id
-        ));
+            first.id,
+            second.id
+        );
     }
     let has_cluster = statuses.iter().any(|status| status.cluster.is_some());
     if let Some(other) = statuses.iter().find(|status| status.groups_count != statuses[0].groups_count)
         && first.is_none()
         && !has_cluster
     {
-        return Err(format!(
+        bail!(
             "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start one of \
              them with an empty data directory",
-            statuses[0].id, statuses[0].groups_count, other.id, other.groups_count
-        ));
+            statuses[0].id,
+            statuses[0].groups_count,
+            other.id,
+            other.groups_count
+        );
     }
     Ok(first.map(|status| OriginNode { node: status.id, groups_count: status.groups_count, is_alone: true }))
 }
 
-fn new_id() -> Result<ClusterId, String> {
-    Ok(ClusterId(u128::from_le_bytes(random().map_err(|error| error.to_string())?)))
+fn new_id() -> anyhow::Result<ClusterId> {
+    Ok(ClusterId(u128::from_le_bytes(random()?)))
 }

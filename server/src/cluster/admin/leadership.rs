@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use engine::event::LeadershipCommand;
 
 use crate::cluster::admin::replace::{find_member, load_member, send_admin_request};
@@ -17,7 +18,7 @@ use crate::peers::membership::{Membership, NodeId};
 /// # Errors
 ///
 /// A message for the operator, if the cluster needs the node for a quorum or the transfer times out.
-pub(crate) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<String, String> {
+pub(crate) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<String> {
     let (me, cluster) = load_member(data)?;
     let node = find_member(&cluster, node)?;
     if !is_undone {
@@ -46,11 +47,12 @@ pub(crate) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
             ));
         }
         if started.elapsed() > DRAIN_TIMEOUT {
-            return Err(format!(
+            bail!(
                 "node {} still leads {still_leading} groups, because the other nodes are behind or also drained (see \
                  `millrace cluster status {}`). The drain continues in the background; cancel it with --undo",
-                node.id, node.address
-            ));
+                node.id,
+                node.address
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -59,10 +61,10 @@ pub(crate) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
 /// Checks that `node` is up and that a quorum of voters is available without it.
 ///
 /// If that quorum needs every remaining node and one of them has not caught up, returns a description of the lag.
-async fn check_quorum_without(cluster: &Membership, node: NodeId) -> Result<Option<String>, String> {
+async fn check_quorum_without(cluster: &Membership, node: NodeId) -> anyhow::Result<Option<String>> {
     let (surveyed, nodes) = (survey_nodes(&cluster.nodes).await, cluster.voters().count());
     if surveyed.iter().all(|surveyed| surveyed.member.id != node || surveyed.status.is_none()) {
-        return Err(node_down_message(node));
+        return Err(node_down_error(node));
     }
     let is_non_voting =
         |surveyed: &SurveyedNode<'_>| surveyed.status.as_ref().is_none_or(|status| status.non_voting_count > 0);
@@ -85,11 +87,11 @@ async fn check_quorum_without(cluster: &Membership, node: NodeId) -> Result<Opti
     } else {
         format!("only {up} of {nodes} voters are available, so the cluster already has no quorum")
     };
-    Err(format!("do not stop node {node}: {reason}. Bring the other nodes back first"))
+    Err(anyhow!("do not stop node {node}: {reason}. Bring the other nodes back first"))
 }
 
-fn node_down_message(node: NodeId) -> String {
-    format!("node {node} is unreachable, so it leads no groups")
+fn node_down_error(node: NodeId) -> anyhow::Error {
+    anyhow!("node {node} is unreachable, so it leads no groups")
 }
 
 /// Transfers the leadership of `group` to a node and pins it there for some minutes. `data` is the data directory of
@@ -98,12 +100,12 @@ fn node_down_message(node: NodeId) -> String {
 /// # Errors
 ///
 /// A message for the operator, if the group or the node does not exist or the transfer times out.
-pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> Result<String, String> {
+pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<String> {
     let (me, cluster) = load_member(data)?;
     let to = find_member(&cluster, node)?;
-    let groups_count = fetch_status(&to.address).await.map_err(|_| node_down_message(to.id))?.groups_count;
+    let groups_count = fetch_status(&to.address).await.map_err(|_| node_down_error(to.id))?.groups_count;
     if group > groups_count {
-        return Err(format!("group {group} does not exist: groups are numbered 0 to {groups_count}"));
+        bail!("group {group} does not exist: groups are numbered 0 to {groups_count}");
     }
     let started = Instant::now();
     loop {
@@ -113,7 +115,7 @@ pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> Result<S
             Some(leader) => {
                 send_admin_request(leader, &me, &HandshakeRequest::TransferLeadership { group, to: to.id }).await
             }
-            None => Err(format!("group {group} currently has no leader")),
+            None => Err(anyhow!("group {group} currently has no leader")),
         };
         if leader == Some(to.id) && result.is_ok() {
             return Ok(format!(
@@ -125,7 +127,7 @@ pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> Result<S
         if started.elapsed() > TRANSFER_TIMEOUT {
             return Err(result
                 .err()
-                .unwrap_or_else(|| format!("timed out waiting for node {} to take over leadership", to.id)));
+                .unwrap_or_else(|| anyhow!("timed out waiting for node {} to take over leadership", to.id)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -13,6 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
+
 use crate::cluster::admin::configurations::{latest_membership, recording_order};
 use crate::cluster::admin::tier_check::require_same_tier;
 use crate::cluster::node_address::{NodeAddress, StatusError, fetch_member_status, is_up, join, verify_join_target};
@@ -30,7 +32,7 @@ pub(crate) async fn replace(
     data: &Path,
     (lost, also_lost): (&str, &[String]),
     target: &NodeAddress,
-) -> Result<String, String> {
+) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let current = latest_membership(local, &me).await;
     let other_lost = resolve_also_lost(&current, lost, also_lost).await?;
@@ -42,14 +44,14 @@ pub(crate) async fn replace(
         complete_interrupted_change(others.iter().copied(), &me, &current).await?;
     }
     for node in &others {
-        let status = fetch_status_with_retry(node).await.map_err(unavailable_node_message)?;
+        let status = fetch_status_with_retry(node).await.map_err(unavailable_node_error)?;
         require_same_tier([&status, &successor])?;
         if status.non_voting_count > 0 && next.has_vote(node) && successor.cluster.is_none() {
-            return Err(format!(
+            bail!(
                 "node {} is still catching up and is non-voting, so another new node would leave no quorum. Run \
                  this command again once `millrace cluster status` shows that it has caught up",
                 node.id
-            ));
+            );
         }
     }
     record_membership(others.iter().copied(), &me, &next).await?;
@@ -86,14 +88,15 @@ async fn membership_after_replacement(
     lost: &str,
     successor: &NodeStatus,
     target: &NodeAddress,
-) -> Result<Membership, String> {
+) -> anyhow::Result<Membership> {
     if let Some(member) = current.member(successor.id.into()) {
         if member.address != target.address {
-            return Err(format!(
+            bail!(
                 "node {} is already a cluster member at {}, and its address cannot be changed. Start it at that \
                  address, or replace it with a node that has an empty data directory",
-                member.id, member.address
-            ));
+                member.id,
+                member.address
+            );
         }
         // A node can replace another at the same address, so only its id shows that it was named as the lost one.
         let is_lost_gone = find_member(current, lost).map_or(true, |node| node == member && node.address == lost);
@@ -104,28 +107,25 @@ async fn membership_after_replacement(
     }
     let lost = find_member(current, lost)?;
     if current.origin.is_some_and(|origin| origin.is_alone && origin.node == lost.id) {
-        return Err(format!(
+        bail!(
             "node {} has the only complete copy of the data, because it has not promoted any other node yet. \
              Recover it from a backup, or with `millrace restore`",
             lost.id
-        ));
+        );
     }
     if successor.cluster.is_some() || current.member(successor.id.into()).is_some() {
-        return Err(format!(
-            "node {} already belongs to a cluster. Start the new node with an empty data directory",
-            successor.id
-        ));
+        bail!("node {} already belongs to a cluster. Start the new node with an empty data directory", successor.id);
     }
     if successor.has_data {
-        return Err(format!("node {} has data. Start the new node with an empty data directory", successor.id));
+        bail!("node {} has data. Start the new node with an empty data directory", successor.id);
     }
     require_down(lost).await?;
     Ok(current.with_replacement(lost.id, target.to_member(successor)))
 }
 
-async fn require_down(node: &Member) -> Result<(), String> {
+async fn require_down(node: &Member) -> anyhow::Result<()> {
     if is_up(node).await? {
-        return Err(format!("node {} is still running. Stop it permanently, and run this command again", node.id));
+        bail!("node {} is still running. Stop it permanently, and run this command again", node.id);
     }
     Ok(())
 }
@@ -138,7 +138,7 @@ pub(crate) async fn resolve_also_lost(
     current: &Membership,
     lost: &str,
     also_lost: &[String],
-) -> Result<Vec<NodeId>, String> {
+) -> anyhow::Result<Vec<NodeId>> {
     let mut other_lost = Vec::new();
     for name in also_lost {
         let node = find_member(current, name)?;
@@ -148,16 +148,14 @@ pub(crate) async fn resolve_also_lost(
     let is_survivor = |node: &&Member| !other_lost.contains(&node.id) && !matches_name(node, lost);
     let (surviving, all) = (current.voters().filter(is_survivor).count(), current.voters().count());
     if !other_lost.is_empty() && 2 * surviving <= all {
-        return Err(format!(
-            "only {surviving} of {all} voters would remain, which is not a quorum. Bring one of the lost nodes back"
-        ));
+        bail!("only {surviving} of {all} voters would remain, which is not a quorum. Bring one of the lost nodes back");
     }
     Ok(other_lost)
 }
 
-fn unavailable_node_message(error: StatusError) -> String {
+fn unavailable_node_error(error: StatusError) -> anyhow::Error {
     let StatusError::Unreachable(reason) = error else { return error.into() };
-    format!(
+    anyhow!(
         "all remaining nodes must be up for a membership change: {reason}. If that node is lost, run `millrace \
          cluster replace` or `remove` for it first. If several nodes are lost, list the others with \
          `--also-lost`"
@@ -169,11 +167,11 @@ pub(crate) async fn complete_interrupted_change<'a>(
     nodes: impl IntoIterator<Item = &'a Member>,
     me: &Identity,
     current: &Membership,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let nodes: Vec<&Member> = nodes.into_iter().collect();
     let mut behind = Vec::new();
     for node in &nodes {
-        if fetch_status_with_retry(node).await.map_err(unavailable_node_message)?.cluster.as_ref() != Some(current) {
+        if fetch_status_with_retry(node).await.map_err(unavailable_node_error)?.cluster.as_ref() != Some(current) {
             behind.push(*node);
         }
     }
@@ -203,8 +201,8 @@ async fn fetch_status_with_retry(node: &Member) -> Result<NodeStatus, StatusErro
 }
 
 /// Loads the identity and the membership from a data directory. The identity's key authenticates the command.
-pub(crate) fn load_member(data: &Path) -> Result<(Arc<Identity>, Membership), String> {
-    let membership = Membership::load(data)?.ok_or_else(|| {
+pub(crate) fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, Membership)> {
+    let membership = Membership::load(data)?.with_context(|| {
         format!(
             "{} is not the data directory of a cluster member. Run this command on a member's machine, and pass \
          that member's --data",
@@ -215,8 +213,8 @@ pub(crate) fn load_member(data: &Path) -> Result<(Arc<Identity>, Membership), St
 }
 
 /// Finds a member by its ID or its address.
-pub(crate) fn find_member<'a>(cluster: &'a Membership, name: &str) -> Result<&'a Member, String> {
-    cluster.nodes.iter().find(|node| matches_name(node, name)).ok_or_else(|| {
+pub(crate) fn find_member<'a>(cluster: &'a Membership, name: &str) -> anyhow::Result<&'a Member> {
+    cluster.nodes.iter().find(|node| matches_name(node, name)).with_context(|| {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| format!("{} at {}", node.id, node.address)).collect();
         format!("the cluster has no node {name}. Its members are {}", nodes.join(", "))
     })
@@ -227,12 +225,12 @@ fn matches_name(node: &Member, name: &str) -> bool {
 }
 
 /// Sends an administrative request to a node, authenticated as the member `me`.
-pub(crate) async fn send_admin_request(node: &Member, me: &Identity, hello: &HandshakeRequest) -> Result<(), String> {
+pub(crate) async fn send_admin_request(node: &Member, me: &Identity, hello: &HandshakeRequest) -> anyhow::Result<()> {
     expect_done(&node.address, exchange(node, me, hello).await)
 }
 
 /// Sends an idempotent administrative request, with retries while the node may be restarting.
-async fn send_admin_request_with_retry(node: &Member, me: &Identity, hello: &HandshakeRequest) -> Result<(), String> {
+async fn send_admin_request_with_retry(node: &Member, me: &Identity, hello: &HandshakeRequest) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
         match exchange(node, me, hello).await {
@@ -256,19 +254,19 @@ async fn exchange(
     receive_handshake(&mut stream).await
 }
 
-fn expect_done(address: &str, response: io::Result<HandshakeResponse>) -> Result<(), String> {
+fn expect_done(address: &str, response: io::Result<HandshakeResponse>) -> anyhow::Result<()> {
     match response {
         Ok(HandshakeResponse::Done) => Ok(()),
         Ok(HandshakeResponse::Rejected { reason }) => {
-            Err(format!("the node at {address} rejected the request: {reason}"))
+            Err(anyhow!("the node at {address} rejected the request: {reason}"))
         }
         Ok(
             HandshakeResponse::Node(_)
             | HandshakeResponse::Joined
             | HandshakeResponse::Connected { .. }
             | HandshakeResponse::StaleDirectory { .. },
-        ) => Err(format!("the node at {address} sent an unexpected response")),
-        Err(error) => Err(format!("no response from {address}: {error}. Run this command again")),
+        ) => Err(anyhow!("the node at {address} sent an unexpected response")),
+        Err(error) => Err(anyhow!("no response from {address}: {error}. Run this command again")),
     }
 }
 
@@ -277,11 +275,11 @@ pub(crate) async fn record_membership<'a>(
     nodes: impl IntoIterator<Item = &'a Member>,
     me: &Identity,
     next: &Membership,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let nodes: Vec<&Member> = nodes.into_iter().collect();
     let mut responses = Vec::new();
     for node in &nodes {
-        responses.push(fetch_status_with_retry(node).await.map_err(unavailable_node_message)?);
+        responses.push(fetch_status_with_retry(node).await.map_err(unavailable_node_error)?);
     }
     for node in recording_order(&nodes, &responses, next).await? {
         send_admin_request_with_retry(&node, me, &HandshakeRequest::RecordMembership { membership: next.clone() })
@@ -291,7 +289,7 @@ pub(crate) async fn record_membership<'a>(
 }
 
 /// Restarts a node if necessary, and waits until `next` is active there and all groups have leaders.
-pub(crate) async fn restart_and_await_leaders(node: &Member, me: &Identity, next: &Membership) -> Result<(), String> {
+pub(crate) async fn restart_and_await_leaders(node: &Member, me: &Identity, next: &Membership) -> anyhow::Result<()> {
     restart(node, me, next, |status| status.leaders.len() == status.groups_count as usize + 1).await
 }
 
@@ -301,7 +299,7 @@ async fn restart(
     me: &Identity,
     next: &Membership,
     is_ready: fn(&NodeStatus) -> bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let is_active = |status: &NodeStatus| status.cluster.as_ref() == Some(next);
     if !is_active(&fetch_status_with_retry(node).await?) {
         send_admin_request_with_retry(node, me, &HandshakeRequest::Restart).await?;
@@ -309,11 +307,12 @@ async fn restart(
     let started = Instant::now();
     while !fetch_member_status(node).await.is_ok_and(|status| is_active(&status) && is_ready(&status)) {
         if started.elapsed() > RESTART_TIMEOUT {
-            return Err(format!(
+            bail!(
                 "node {} at {} did not come back after the requested restart. Check its log, start it, and run \
                  this command again",
-                node.id, node.address
-            ));
+                node.id,
+                node.address
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -11,6 +11,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
+
 use crate::cluster::admin::configurations::latest_membership;
 use crate::cluster::admin::replace::{
     UNREACHABLE_TIMEOUT, complete_interrupted_change, find_member, load_member, record_membership, resolve_also_lost,
@@ -29,7 +31,7 @@ use crate::peers::membership::{Member, Membership};
 /// # Errors
 ///
 /// A message for the operator, if a node cannot join or a member does not take part.
-pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> Result<String, String> {
+pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let mut cluster = latest_membership(local, &me).await;
     let mut statuses = Vec::new();
@@ -40,16 +42,14 @@ pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> Result<String, 
     let new: Vec<&(&NodeAddress, NodeStatus)> = statuses.iter().filter(|(_, status)| is_new(status)).collect();
     if let Some((target, status)) = new.iter().find(|(_, status)| status.cluster.is_some() || status.has_data) {
         let (id, address) = (status.id, &target.address);
-        return Err(format!(
-            "node {id} at {address} has data or belongs to another cluster. Start it with an empty data directory"
-        ));
+        bail!("node {id} at {address} has data or belongs to another cluster. Start it with an empty data directory");
     }
     if cluster.nodes.len() + new.len() > NODES_MAX {
-        return Err(format!(
+        bail!(
             "a cluster can have at most {NODES_MAX} nodes, because every node stores all data, and this cluster \
              already has {}",
             cluster.nodes.len()
-        ));
+        );
     }
     if !new.is_empty() {
         complete_interrupted_change(&cluster.nodes, &me, &cluster).await?;
@@ -83,7 +83,7 @@ pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> Result<String, 
 /// # Errors
 ///
 /// A message for the operator, if the removal is not safe or a remaining node does not take part.
-pub(crate) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> Result<String, String> {
+pub(crate) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let cluster = latest_membership(local, &me).await;
     let other_lost = resolve_also_lost(&cluster, node, also_lost).await?;
@@ -103,15 +103,13 @@ pub(crate) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
         Err(reason) => return Err(reason),
     };
     if departing.key == me.fingerprint() {
-        return Err(
-            "--data is the directory of the node to be removed. Run this command on a node that stays".to_owned()
-        );
+        bail!("--data is the directory of the node to be removed. Run this command on a node that stays");
     }
     if cluster.nodes.len() <= NODES_MIN || (cluster.has_vote(departing) && cluster.voters().count() <= NODES_MIN) {
-        return Err(format!(
+        bail!(
             "a cluster with fewer than {NODES_MIN} voters cannot tolerate any failure. Replace the node with \
              `millrace cluster replace`, or first add voters with `millrace cluster add`"
-        ));
+        );
     }
     let next = cluster.without(departing.id);
     let is_up = is_up(departing).await?;
@@ -140,7 +138,7 @@ fn describe_fault_tolerance(cluster: &Membership) -> String {
 }
 
 /// Activates `cluster` with a rolling restart, and skips nodes on which it is already active.
-async fn rolling_restart(cluster: &Membership, nodes: &[Member], me: &Identity) -> Result<(), String> {
+async fn rolling_restart(cluster: &Membership, nodes: &[Member], me: &Identity) -> anyhow::Result<()> {
     for node in nodes {
         restart_and_await_leaders(node, me, cluster).await?;
     }
@@ -150,17 +148,14 @@ async fn rolling_restart(cluster: &Membership, nodes: &[Member], me: &Identity) 
 /// Waits until `cluster` is active on all `nodes` and every group has a serving leader.
 ///
 /// With `require_caught_up`, also waits until no replica lags by more than the entries in flight.
-async fn wait_until_serving(cluster: &Membership, nodes: &[Member], require_caught_up: bool) -> Result<(), String> {
+async fn wait_until_serving(cluster: &Membership, nodes: &[Member], require_caught_up: bool) -> anyhow::Result<()> {
     let (mut all_reachable_at, mut reported_at) = (Instant::now(), Instant::now());
     loop {
         let surveyed = survey_nodes(nodes).await;
         let reason = if let Some(SurveyedNode { member, .. }) = surveyed.iter().find(|node| node.status.is_none()) {
             format!("node {} at {} is unreachable", member.id, member.address)
         } else if let Some(SurveyedNode { member, .. }) = surveyed.iter().find(|node| !node.has_activated(cluster)) {
-            return Err(format!(
-                "node {} has not activated an earlier membership change yet. Run this command again",
-                member.id
-            ));
+            bail!("node {} has not activated an earlier membership change yet. Run this command again", member.id);
         } else {
             all_reachable_at = Instant::now();
             match blocking_reason(&surveyed, require_caught_up) {
@@ -169,9 +164,7 @@ async fn wait_until_serving(cluster: &Membership, nodes: &[Member], require_caug
             }
         };
         if all_reachable_at.elapsed() > UNREACHABLE_TIMEOUT {
-            return Err(format!(
-                "all nodes must be up for a membership change, but {reason}. Start it, and run this command again"
-            ));
+            bail!("all nodes must be up for a membership change, but {reason}. Start it, and run this command again");
         }
         if reported_at.elapsed() > PROGRESS_INTERVAL {
             eprintln!("waiting: {reason}");

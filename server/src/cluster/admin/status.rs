@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use anyhow::{Context as _, bail};
 use clap::Args;
 use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
@@ -89,13 +90,10 @@ impl GroupSummary {
 /// # Errors
 ///
 /// A message for the operator, if the given node is unreachable or is not a cluster member.
-pub(crate) async fn status(args: &StatusArgs) -> Result<(String, bool), String> {
+pub(crate) async fn status(args: &StatusArgs) -> anyhow::Result<(String, bool)> {
     let node_status = fetch_status(&args.node).await?;
     let Some(membership) = node_status.cluster else {
-        return Err(format!(
-            "node {} has not joined a cluster yet. Create one with `millrace cluster init`",
-            node_status.id
-        ));
+        bail!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", node_status.id);
     };
     let mut surveyed = survey_nodes(&membership.nodes).await;
     let mut foreign_nodes = Vec::new();
@@ -257,11 +255,11 @@ fn selected_groups(args: &StatusArgs, groups_count: u32) -> Vec<u32> {
     }
 }
 
-fn parse_stream_slot(text: &str) -> Result<Slot, String> {
+fn parse_stream_slot(text: &str) -> anyhow::Result<Slot> {
     let names = text.strip_prefix("s2://").unwrap_or(text).split_once('/');
-    let (basin, stream) = names.ok_or("expected BASIN/STREAM")?;
-    let basin = BasinName::try_from(basin).map_err(|error| error.to_string())?;
-    Ok(Slot::of(&basin, &StreamName::try_from(stream).map_err(|error| error.to_string())?))
+    let (basin, stream) = names.context("expected BASIN/STREAM")?;
+    let basin = BasinName::try_from(basin)?;
+    Ok(Slot::of(&basin, &StreamName::try_from(stream)?))
 }
 
 fn or_dash(known: Option<impl ToString>) -> String {

@@ -6,6 +6,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 use crate::cluster::PeerServer;
 use crate::cluster::admin::survey::survey_nodes;
 use crate::peers::handshake::NodeStatus;
@@ -48,8 +50,8 @@ pub(crate) async fn compare_tiers_periodically(server: Rc<PeerServer>) {
 /// # Errors
 ///
 /// A message for the operator, if the tiers differ.
-pub(crate) fn require_same_tier<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Result<(), String> {
-    find_tier_mismatch(nodes.into_iter()).map_or(Ok(()), |mismatch| Err(mismatch.text))
+pub(crate) fn require_same_tier<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
+    find_tier_mismatch(nodes.into_iter()).map_or(Ok(()), |mismatch| Err(anyhow!(mismatch.text)))
 }
 
 /// Returns the first mismatch between the tiers of `nodes`. Ignores nodes that have not identified their bucket yet.

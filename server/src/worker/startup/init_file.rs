@@ -9,6 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use api::json::{self, BasinResource, ResourceSpec, StreamResource};
 use engine::event::{BasinInfo, Provision};
 use model::{Failure, Rejected, Unavailable};
@@ -59,19 +60,19 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is not a valid resource spec.
-    pub(crate) fn load(path: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn load(path: &Path) -> anyhow::Result<Option<Self>> {
         if path.as_os_str().is_empty() {
             return Ok(None);
         }
         let mut bytes = Vec::new();
         std::fs::File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(|e| format!("cannot read the init file {}: {e}", path.display()))?;
+            .with_context(|| format!("cannot read the init file {}", path.display()))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(format!("the init file {} is larger than {FILE_BYTES_MAX} bytes", path.display()));
+            bail!("the init file {} is larger than {FILE_BYTES_MAX} bytes", path.display());
         }
         let resources = json::parse_resources(&bytes)
-            .map_err(|error| format!("the init file {} is not valid: {error}", path.display()))?;
+            .map_err(|error| anyhow!("the init file {} is not valid: {error}", path.display()))?;
         Ok(Some(Self { path: path.to_owned(), resources }))
     }
 
@@ -80,15 +81,12 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator that names the resource that failed, and the reason.
-    pub(crate) async fn apply(self, store: AuthorizedClient<'_>, router: &Router) -> Result<InitSummary, String> {
+    pub(crate) async fn apply(self, store: AuthorizedClient<'_>, router: &Router) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
             if let Err((resource, error)) = apply_basin(store, router, basin, &mut summary).await {
-                return Err(format!(
-                    "cannot create or update {resource} from the init file {}: {error}",
-                    summary.path.display()
-                ));
+                bail!("cannot create or update {resource} from the init file {}: {error}", summary.path.display());
             }
         }
         Ok(summary)

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use tokio::sync::watch;
 
 use super::init_file::{InitFile, InitSummary};
@@ -27,7 +28,7 @@ pub(crate) struct StartupOutcome {
 }
 
 /// The message to the main thread: the results of the start-up tasks, or the reason why the server cannot start.
-pub(crate) type StartupResult = Result<StartupOutcome, String>;
+pub(crate) type StartupResult = anyhow::Result<StartupOutcome>;
 
 /// One worker's side of the start-up barrier.
 pub(crate) enum StartupBarrier {
@@ -98,7 +99,7 @@ pub(crate) fn wait_for_startup(
         match prepared.recv_timeout(SHUTDOWN_POLL_INTERVAL) {
             Ok(prepared) => return Some(prepared),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                return Some(Err("worker 0 exited before start-up was complete".to_owned()));
+                return Some(Err(anyhow!("worker 0 exited before start-up was complete")));
             }
             Err(mpsc::RecvTimeoutError::Timeout) if shutdown.try_recv().is_ok() => return None,
             Err(mpsc::RecvTimeoutError::Timeout) => {}

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use engine::event::{LastAdministrator, Op};
 use model::{AccessToken, BasinId, Failure, NamePrefix, Scope, SecretHash, TokenId};
 
@@ -63,14 +64,14 @@ pub(crate) async fn reconcile(
     router: &Router,
     authenticator: &Authenticator,
     output: &RootTokenOutput,
-) -> Result<RootTokenOutcome, String> {
+) -> anyhow::Result<RootTokenOutcome> {
     // The shard replies only after it has published all basins and tokens in its log.
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
     let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
     store
         .request(router.metadata_shard(), barrier)
         .await
-        .map_err(|e| format!("cannot load the access tokens from shard 0: {e}"))?;
+        .map_err(|failure| anyhow!("cannot load the access tokens from shard 0: {failure}"))?;
     let now_ms = now_ms();
     if let Some(root) = authenticator.root() {
         return Ok(revoke(store, router, authenticator, root).await);
@@ -79,7 +80,7 @@ pub(crate) async fn reconcile(
     if has_root || !authenticator.is_required() {
         return Ok(RootTokenOutcome::Unchanged);
     }
-    let secret = Secret::new().map_err(ToOwned::to_owned)?;
+    let secret = Secret::new().map_err(anyhow::Error::msg)?;
     let token = Arc::new(root_token(secret.hash(), now_ms));
     // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
     let saved = output.save(secret)?;
@@ -87,7 +88,7 @@ pub(crate) async fn reconcile(
         Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
         Err(error) => {
             saved.discard();
-            Err(format!("cannot store a root token: {error}"))
+            Err(anyhow!("cannot store a root token: {error}"))
         }
     }
 }

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use model::SecretHash;
 
 use crate::auth::secret::{self, Secret};
@@ -58,12 +59,12 @@ impl RootTokenOutput {
     /// # Errors
     ///
     /// A message for the operator, if it does not.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         match self {
             Self::Banner | Self::DataDirectory(_) => Ok(()),
             Self::File(path) if path.parent().is_some_and(Path::is_dir) => Ok(()),
             Self::File(path) => {
-                Err(format!("root-token-out is {}, but its parent directory does not exist", path.display()))
+                Err(anyhow!("root-token-out is {}, but its parent directory does not exist", path.display()))
             }
         }
     }
@@ -79,14 +80,14 @@ impl RootTokenOutput {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be written or must not be overwritten.
-    pub(crate) fn save(&self, secret: Secret) -> Result<SavedRootToken, String> {
+    pub(crate) fn save(&self, secret: Secret) -> anyhow::Result<SavedRootToken> {
         let path = match self {
             Self::Banner => return Ok(SavedRootToken::Printed(secret)),
             Self::DataDirectory(path) => {
                 // An earlier start may have crashed after writing the file and before storing the token.
                 match fs::remove_file(path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(format!("cannot write the root token to {}: {error}", path.display()));
+                        bail!("cannot write the root token to {}: {error}", path.display());
                     }
                     Ok(()) | Err(_) => path,
                 }
@@ -95,12 +96,12 @@ impl RootTokenOutput {
         };
         match write(path, secret.reveal()) {
             Ok(()) => Ok(SavedRootToken::InFile(path.clone())),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(format!(
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(anyhow!(
                 "cannot write the generated root token to {}: the file already exists. Move it away, or choose \
                  another file with --root-token-out",
                 path.display()
             )),
-            Err(error) => Err(format!("cannot write the root token to {}: {error}", path.display())),
+            Err(error) => Err(anyhow!("cannot write the root token to {}: {error}", path.display())),
         }
     }
 }
@@ -213,7 +214,10 @@ mod tests {
         let path = dir.path().join(FILE);
         fs::write(&path, "mine").expect("it is written");
         let error = RootTokenOutput::File(path.clone()).save(secret()).err().expect("it is there");
-        assert!(error.contains("Move it away") && fs::read_to_string(&path).expect("it stays") == "mine", "{error}");
+        assert!(
+            error.to_string().contains("Move it away") && fs::read_to_string(&path).expect("it stays") == "mine",
+            "{error}"
+        );
         RootTokenOutput::DataDirectory(path.clone()).save(secret()).map(|_| ()).expect("a leftover");
         assert!(fs::read_to_string(&path).expect("it is new").starts_with("mr_"));
         assert!(RootTokenOutput::File(dir.path().join("no/where")).check().is_err());
