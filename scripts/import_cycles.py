@@ -15,7 +15,8 @@ import re
 KEYWORDS = {"crate", "self", "super"}
 # Matches text that is not code: comments, string literals and character literals (but not lifetimes).
 NOT_CODE = re.compile(
-    r"""//[^\n]* | /\*.*?\*/ | b?r(\#*)".*?"\1 | b?"(?:[^"\\]|\\.)*" | b?'(?:[^'\\\n]|\\[^\n]|\\u\{[0-9a-fA-F]+\}|\\x[0-9a-fA-F]{2})'""",
+    r"""//[^\n]* | /\*.*?\*/ | b?r(\#*)".*?"\1 | b?"(?:[^"\\]|\\.)*"
+    | b?'(?:[^'\\\n]|\\[^\n]|\\u\{[0-9a-fA-F]+\}|\\x[0-9a-fA-F]{2})'""",
     re.S | re.X,
 )
 ATTRIBUTES = r"((?:\#!?\[(?:[^\[\]]|\[[^\]]*\])*\]\s*)*)"
@@ -67,8 +68,15 @@ def find_cycles(crate_root):
             if None not in pair and above not in pair and pair[0] is not pair[1]:
                 sibling_edges[pair].extend(names)
         for subtrees in strongly_connected_components(sibling_edges):
-            inside = {pair: names for pair, names in sibling_edges.items() if pair[0] in subtrees and pair[1] in subtrees}
-            found.append((above.qualified_name(), {(a.qualified_name(), b.qualified_name()): names for (a, b), names in inside.items()}))
+            inside = {
+                pair: names for pair, names in sibling_edges.items() if pair[0] in subtrees and pair[1] in subtrees
+            }
+            found.append(
+                (
+                    above.qualified_name(),
+                    {(a.qualified_name(), b.qualified_name()): names for (a, b), names in inside.items()},
+                )
+            )
     return found
 
 
@@ -281,7 +289,10 @@ def format_cycle(cycle):
     successors = collections.defaultdict(list)
     for a, b in sorted(edges):
         successors[a].append(b)
-    chain = min((chain for subtree in successors if (chain := shortest_cycle(successors, subtree))), key=lambda chain: (len(chain), chain))
+    chain = min(
+        (chain for subtree in successors if (chain := shortest_cycle(successors, subtree))),
+        key=lambda chain: (len(chain), chain),
+    )
     pairs = list(zip(chain, chain[1:]))
     lines = [f"cycle in {above}: " + " -> ".join(subtree.removeprefix(above + "::") for subtree in chain)]
     for pair in [*pairs, *sorted(pair for pair in edges if pair not in pairs)]:

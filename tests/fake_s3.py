@@ -113,7 +113,13 @@ class Request(http.server.BaseHTTPRequestHandler):
         self.body = self._read_body(endpoint)
         endpoint.requests.append((self.operation, self.key))
         if not endpoint.intercept(self):
-            handlers = {"GET": self._get, "HEAD": self._get, "PUT": self._put, "DELETE": self._delete, "LIST": self._list}
+            handlers = {
+                "GET": self._get,
+                "HEAD": self._get,
+                "PUT": self._put,
+                "DELETE": self._delete,
+                "LIST": self._list,
+            }
             handlers.get(self.operation, lambda _: self.fail(501, "NotImplemented"))(endpoint)
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve

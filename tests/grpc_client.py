@@ -52,7 +52,11 @@ class Caller:
     def call(self, name, requests):
         method = self.reflected.methods[name]
         response_type = message_factory.GetMessageClass(method.output_type)
-        kind = ("stream" if method.client_streaming else "unary") + "_" + ("stream" if method.server_streaming else "unary")
+        kind = (
+            ("stream" if method.client_streaming else "unary")
+            + "_"
+            + ("stream" if method.server_streaming else "unary")
+        )
         path = f"/{method.containing_service.full_name}/{name}"
         stub = getattr(self.reflected.channel, kind)(
             path, request_serializer=lambda m: m.SerializeToString(), response_deserializer=response_type.FromString

@@ -56,7 +56,11 @@ class Cluster:
 
     def command(self, *arguments):
         return subprocess.run(
-            [millrace_process.binary(), "cluster", *arguments, *self.certificate_flags], capture_output=True, text=True, timeout=120, check=False
+            [millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
         )
 
     def move_all_leaders_to(self, node):
@@ -81,7 +85,9 @@ class Cluster:
     def leads(self, node, stream):
         """Returns whether `node` leads the group of `stream`, which is given as BASIN/STREAM."""
         status = self.status("--stream", stream)
-        return any(each["address"] == node.peer and each["id"] == status["groups"][0]["leader"] for each in status["nodes"])
+        return any(
+            each["address"] == node.peer and each["id"] == status["groups"][0]["leader"] for each in status["nodes"]
+        )
 
     def wait(self, nodes=None):
         """Waits until the given nodes, or all nodes, are ready."""
@@ -118,7 +124,11 @@ class Cluster:
     def balancer(self):
         """Runs a load balancer that prefers the nodes in order, and yields its URL."""
         listen = f"127.0.0.10:{millrace_process.free_port()}"
-        command = [millrace_process.ROOT / "scripts" / "dev-balancer", listen, *(f"{node.host}:{node.port}" for node in self.nodes)]
+        command = [
+            millrace_process.ROOT / "scripts" / "dev-balancer",
+            listen,
+            *(f"{node.host}:{node.port}" for node in self.nodes),
+        ]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as balancer:
             try:
                 assert balancer.stdout.readline().startswith(b"listening")

@@ -69,7 +69,10 @@ def has_io_uring():
 
 def memory_bound(server):
     """Returns the resident memory limit in bytes from the startup banner, plus the allowance for connections so far."""
-    matches = re.findall(r"total memory: up to (\d+) MiB, plus up to (\d+) KiB per connection", server.log_path.read_text("utf-8", "replace"))
+    matches = re.findall(
+        r"total memory: up to (\d+) MiB, plus up to (\d+) KiB per connection",
+        server.log_path.read_text("utf-8", "replace"),
+    )
     assert matches, server.log_end()
     mib, kib = map(int, matches[-1])
     return (mib << 20) + (kib << 10) * int(server.metric("millrace_connections_total"))
@@ -152,7 +155,9 @@ class Millrace:
         """Like `kill`, but raises an error if the process had already exited."""
         self.kill()
         if self.process.returncode != -signal.SIGKILL:
-            raise RuntimeError(f"the server exited unexpectedly with status {self.process.returncode}:\n{self.log_end()}")
+            raise RuntimeError(
+                f"the server exited unexpectedly with status {self.process.returncode}:\n{self.log_end()}"
+            )
 
     def terminate(self):
         """Sends SIGTERM and returns the exit status."""

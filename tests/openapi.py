@@ -16,7 +16,16 @@ import raw_http
 
 METHODS = ("get", "put", "post", "patch", "delete")
 # Standard HTTP headers. Every other response header must be in the document.
-HTTP_HEADERS = {"content-type", "content-length", "content-encoding", "transfer-encoding", "connection", "date", "vary", "allow"}
+HTTP_HEADERS = {
+    "content-type",
+    "content-length",
+    "content-encoding",
+    "transfer-encoding",
+    "connection",
+    "date",
+    "vary",
+    "allow",
+}
 CORS_HEADERS = ("access-control-",)
 
 
@@ -52,7 +61,13 @@ class Document:
                 found.append((template.count("{"), template))
         best = min(found)[1] if found else None
         # `/v1/{basin}/{stream}` matches only paths outside the named resources.
-        if best == "/v1/{basin}/{stream}" and segments[2] in ("basins", "streams", "metrics", "access-tokens", "locations"):
+        if best == "/v1/{basin}/{stream}" and segments[2] in (
+            "basins",
+            "streams",
+            "metrics",
+            "access-tokens",
+            "locations",
+        ):
             return None
         return best
 
@@ -81,7 +96,16 @@ class Document:
         else:
             assert media_type in documented.get("content", {}), f"the document has no {media_type} for {where}"
         if media_type == "application/json":
-            pointer = ["paths", template, method.lower(), "responses", str(response.status), "content", media_type, "schema"]
+            pointer = [
+                "paths",
+                template,
+                method.lower(),
+                "responses",
+                str(response.status),
+                "content",
+                media_type,
+                "schema",
+            ]
             _validate(self.responses(pointer), json.loads(plain(response)), where)
         return method, template, response.status, media_type
 
@@ -144,7 +168,9 @@ def _validators(document):
     checker = jsonschema.FormatChecker(["date-time"])
 
     def at(pointer):
-        escaped = "/".join(step.replace("~", "~0").replace("/", "~1").replace("{", "%7B").replace("}", "%7D") for step in pointer)
+        escaped = "/".join(
+            step.replace("~", "~0").replace("/", "~1").replace("{", "%7B").replace("}", "%7D") for step in pointer
+        )
         schema = {"$ref": f"urn:openapi#/{escaped}"}
         return jsonschema.Draft202012Validator(schema, registry=registry, format_checker=checker)
 

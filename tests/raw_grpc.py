@@ -44,8 +44,15 @@ def call(target, path, body, headers=(), timeout=10):
     response = Response()
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as sock:
         connection.initiate_connection()
-        head = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "localhost", "te": "trailers",
-                "content-type": "application/grpc", **dict(headers)}
+        head = {
+            ":method": "POST",
+            ":scheme": "http",
+            ":path": path,
+            ":authority": "localhost",
+            "te": "trailers",
+            "content-type": "application/grpc",
+            **dict(headers),
+        }
         connection.send_headers(1, list(head.items()))
         for at in range(0, len(body), 16384):
             connection.send_data(1, body[at : at + 16384])

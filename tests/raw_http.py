@@ -231,9 +231,16 @@ class Session(Conversation):
     @classmethod
     def append(cls, stream, headers=None, timeout=30):
         session = cls(stream.target, timeout)
-        session.send_head("POST", "/v1" + stream.path + "/records", {
-            "s2-basin": stream.basin.name, "content-type": "s2s/proto", "transfer-encoding": "chunked", **(headers or {}),
-        })
+        session.send_head(
+            "POST",
+            "/v1" + stream.path + "/records",
+            {
+                "s2-basin": stream.basin.name,
+                "content-type": "s2s/proto",
+                "transfer-encoding": "chunked",
+                **(headers or {}),
+            },
+        )
         return session
 
     @classmethod
@@ -392,10 +399,12 @@ def read_batch(data):
     for item in fields.get(1, []):
         record = message(item)
         headers = [message(header) for header in record.get(3, [])]
-        records.append({
-            "seq_num": record.get(1, [0])[0],
-            "timestamp": record.get(2, [0])[0],
-            "headers": [(h.get(1, [b""])[0], h.get(2, [b""])[0]) for h in headers],
-            "body": record.get(4, [b""])[0],
-        })
+        records.append(
+            {
+                "seq_num": record.get(1, [0])[0],
+                "timestamp": record.get(2, [0])[0],
+                "headers": [(h.get(1, [b""])[0], h.get(2, [b""])[0]) for h in headers],
+                "body": record.get(4, [b""])[0],
+            }
+        )
     return {"records": records, "tail": position(fields[2][0]) if 2 in fields else None}

@@ -17,8 +17,21 @@ RUNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 def bench(node, scenario, *arguments, repeat=1, seconds=2):
     """Runs `millrace bench` and returns its result rows."""
     out = node.data.with_name(f"{scenario}.json")
-    command = [os.environ["MILLRACE_BIN"], "bench", "--endpoint", node.target, "--scenario", scenario, "--json", out, "--baseline-dir", out.parent]
-    subprocess.run([*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=True, capture_output=True)
+    command = [
+        os.environ["MILLRACE_BIN"],
+        "bench",
+        "--endpoint",
+        node.target,
+        "--scenario",
+        scenario,
+        "--json",
+        out,
+        "--baseline-dir",
+        out.parent,
+    ]
+    subprocess.run(
+        [*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=True, capture_output=True
+    )
     return json.loads(out.read_text())["rows"]
 
 
@@ -30,7 +43,10 @@ def compare(rows):
     """Prints p50 and p99 for each named list of rows, and their ratios to the first list."""
     first = next(iter(rows.values()))
     for name, samples in rows.items():
-        columns = (f"{f[:3]} {median(samples, f):6.0f} us, x {median(samples, f) / median(first, f):.2f}" for f in ("p50_us", "p99_us"))
+        columns = (
+            f"{f[:3]} {median(samples, f):6.0f} us, x {median(samples, f) / median(first, f):.2f}"
+            for f in ("p50_us", "p99_us")
+        )
         print(f"{name:40}", *columns, sep="   ", flush=True)
 
 

@@ -17,8 +17,14 @@ ROOT = "the-root-token-of-these-tests"
 OPS = {
     "account": {
         "read": ["list-basins", "list-access-tokens", "account-metrics", "list-locations", "get-default-location"],
-        "write": ["create-basin", "delete-basin", "reconfigure-basin", "issue-access-token", "revoke-access-token",
-                  "set-default-location"],
+        "write": [
+            "create-basin",
+            "delete-basin",
+            "reconfigure-basin",
+            "issue-access-token",
+            "revoke-access-token",
+            "set-default-location",
+        ],
     },
     "basin": {
         "read": ["get-basin-config", "list-streams", "basin-metrics"],
@@ -90,8 +96,12 @@ def root(server):
 
 def test_every_route_except_health_requires_a_known_token(server, root):
     for method, path, _, _ in ROUTES:
-        for headers in ({}, {"authorization": "Bearer"}, {"authorization": "Bearer no-such-token"},
-                        {"authorization": f"Basic {ROOT}"}):
+        for headers in (
+            {},
+            {"authorization": "Bearer"},
+            {"authorization": "Bearer no-such-token"},
+            {"authorization": f"Basic {ROOT}"},
+        ):
             response = raw_http.request(server.target, method, "/v1" + path, {"s2-basin": root.name, **headers}, b"")
             assert_error(response, 401, "authn")
     for path in ("/health", "/ping", "/metrics"):
@@ -148,8 +158,11 @@ def test_each_operation_group_permits_its_operations(root):
 
 def test_ensure_requires_create_and_reconfigure(root):
     name = raw_http.unique("stream")
-    for ops, status in [(["create-stream"], 403), (["reconfigure-stream"], 403),
-                        (["create-stream", "reconfigure-stream"], 201)]:
+    for ops, status in [
+        (["create-stream"], 403),
+        (["reconfigure-stream"], 403),
+        (["create-stream", "reconfigure-stream"], 201),
+    ]:
         assert new_client(root, scope={"ops": ops}).send("PUT", f"/streams/{name}").status == status, ops
     name = raw_http.unique("basin")
     for ops, status in [(["create-basin"], 403), (["create-basin", "reconfigure-basin"], 201)]:
@@ -162,7 +175,9 @@ def test_ensure_requires_create_and_reconfigure(root):
 def test_names_out_of_scope_are_denied_whether_they_exist_or_not(root):
     root.create_stream(name="in")
     root.create_stream(name="out")
-    client = new_client(root, scope={"basins": {"exact": root.name}, "streams": {"exact": "in"}, "op_groups": ALL_GROUPS})
+    client = new_client(
+        root, scope={"basins": {"exact": root.name}, "streams": {"exact": "in"}, "op_groups": ALL_GROUPS}
+    )
     assert client.stream("in").append("x").status == 200
     for name in ("out", "none", "inn"):
         assert_error(client.stream(name).append("x"), 403, "permission_denied", "`append`")
@@ -172,7 +187,9 @@ def test_names_out_of_scope_are_denied_whether_they_exist_or_not(root):
         assert_error(client.send("POST", "/streams", {"stream": name}), 403, "permission_denied")
     assert_error(client.send("GET", "/basins/other-basin"), 403, "permission_denied")
     assert_error(client.send("POST", "/basins", {"basin": "other-basin"}), 403, "permission_denied")
-    assert_error(TokenClient(root.target, "other-basin", client.secret).send("GET", "/streams"), 403, "permission_denied")
+    assert_error(
+        TokenClient(root.target, "other-basin", client.secret).send("GET", "/streams"), 403, "permission_denied"
+    )
     for empty_scope in (None, {"exact": ""}):
         none = new_client(root, scope={"streams": empty_scope, "op_groups": ALL_GROUPS})
         assert_error(none.stream("in").append("x"), 403, "permission_denied")
@@ -208,14 +225,21 @@ def test_listings_are_filtered_by_scope_and_paginate_correctly(root):
         ({"prefix": "ab"}, "?prefix=a&limit=1", (["ab"], True)),
         ({"prefix": "ab"}, "?prefix=b", ([], False)),
     ]:
-        client = TokenClient(root.target, names[0], new_client(root, scope={"streams": streams, "ops": ["list-streams"]}).secret)
+        client = TokenClient(
+            root.target, names[0], new_client(root, scope={"streams": streams, "ops": ["list-streams"]}).secret
+        )
         assert page_names(client.send("GET", "/streams" + query), "streams") == expected, (streams, query)
 
 
 def test_commands_need_their_own_operation_in_unary_appends_and_sessions(root):
     stream = root.create_stream().name
-    for ops, permitted in [(["append"], set()), (["append", "trim"], {"trim"}), (["append", "fence"], {"fence"}),
-                     (["append", "trim", "fence"], {"trim", "fence"}), (["trim"], {"trim"})]:
+    for ops, permitted in [
+        (["append"], set()),
+        (["append", "trim"], {"trim"}),
+        (["append", "fence"], {"fence"}),
+        (["append", "trim", "fence"], {"trim", "fence"}),
+        (["trim"], {"trim"}),
+    ]:
         client = new_client(root, scope={"ops": ops}).stream(stream)
         for name, response in [("fence", client.fence("")), ("trim", client.trim(0))]:
             if name in permitted:
@@ -233,7 +257,9 @@ def test_commands_need_their_own_operation_in_unary_appends_and_sessions(root):
         status, body = session.read_terminal()
         assert (status, body["code"]) == (403, "permission_denied")
     before = root.stream(stream).tail()["seq_num"]
-    assert_error(client.append_records([{"body": "x"}, raw_http.command("fence", "me")]), 403, "permission_denied", "`fence`")
+    assert_error(
+        client.append_records([{"body": "x"}, raw_http.command("fence", "me")]), 403, "permission_denied", "`fence`"
+    )
     assert root.stream(stream).tail()["seq_num"] == before, "the whole batch must be denied"
 
 
@@ -256,19 +282,37 @@ def test_auto_creation_requires_append_or_read_permission(root):
 def test_issued_token_can_be_listed_and_revoked(root):
     token_id = raw_http.unique("app/with slash")
     expires = "2099-01-02T03:04:05Z"
-    scope = {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "ops": ["read"],
-             "op_groups": {"stream": {"write": True}}}
-    response = root.send("POST", "/access-tokens", {
-        "id": token_id, "expires_at": expires, "auto_prefix_streams": True, "scope": scope})
+    scope = {
+        "basins": {"exact": root.name},
+        "streams": {"prefix": "a/"},
+        "ops": ["read"],
+        "op_groups": {"stream": {"write": True}},
+    }
+    response = root.send(
+        "POST", "/access-tokens", {"id": token_id, "expires_at": expires, "auto_prefix_streams": True, "scope": scope}
+    )
     assert response.status == 201
     client = TokenClient(root.target, root.name, response.json()["access_token"])
     query = urllib.parse.urlencode({"prefix": token_id})
     page = root.send("GET", "/access-tokens?" + query).json()
     none = {"read": False, "write": False}
-    assert page == {"has_more": False, "access_tokens": [{
-        "id": token_id, "expires_at": "2099-01-02T03:04:05.000Z", "auto_prefix_streams": True,
-        "scope": {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "access_tokens": None, "ops": ["read"],
-                  "op_groups": {"account": none, "basin": none, "stream": {"read": False, "write": True}}}}]}
+    assert page == {
+        "has_more": False,
+        "access_tokens": [
+            {
+                "id": token_id,
+                "expires_at": "2099-01-02T03:04:05.000Z",
+                "auto_prefix_streams": True,
+                "scope": {
+                    "basins": {"exact": root.name},
+                    "streams": {"prefix": "a/"},
+                    "access_tokens": None,
+                    "ops": ["read"],
+                    "op_groups": {"account": none, "basin": none, "stream": {"read": False, "write": True}},
+                },
+            }
+        ],
+    }
     assert_error(issue(root, token_id, scope={"ops": ["read"]}), 409, "resource_already_exists", token_id)
     assert_error(issue(root, "root", scope={"ops": ["read"]}), 409, "resource_already_exists")
     assert client.stream("s").read(seq_num=0).code == "stream_not_found"
@@ -288,27 +332,43 @@ def test_token_listing_is_paginated_and_filtered_by_scope(root):
     for n in range(4):
         new_client(root, f"{prefix}-{n}", scope={"ops": ["read"]})
     ids = [f"{prefix}-{n}" for n in range(4)]
-    list_ids = lambda requester, query: page_names(requester.send("GET", f"/access-tokens?prefix={prefix}{query}"), "access_tokens", "id")
+    list_ids = lambda requester, query: page_names(
+        requester.send("GET", f"/access-tokens?prefix={prefix}{query}"), "access_tokens", "id"
+    )
     assert list_ids(root, "&limit=3") == (ids[:3], True)
     assert list_ids(root, f"&start_after={ids[2]}") == (ids[3:], False)
-    client = new_client(root, scope={"access_tokens": {"exact": ids[1]}, "op_groups": {"account": {"read": True, "write": True}}})
+    client = new_client(
+        root, scope={"access_tokens": {"exact": ids[1]}, "op_groups": {"account": {"read": True, "write": True}}}
+    )
     assert list_ids(client, "") == ([ids[1]], False)
     assert_error(client.send("DELETE", f"/access-tokens/{ids[0]}"), 403, "permission_denied")
     assert client.send("DELETE", f"/access-tokens/{ids[1]}").status == 204
 
 
 def test_issued_token_cannot_exceed_its_issuers_permissions(root):
-    scope = {"basins": {"exact": root.name}, "streams": {"prefix": "a/"}, "access_tokens": {"prefix": "mine-"},
-             "ops": ["issue-access-token", "read"]}
+    scope = {
+        "basins": {"exact": root.name},
+        "streams": {"prefix": "a/"},
+        "access_tokens": {"prefix": "mine-"},
+        "ops": ["issue-access-token", "read"],
+    }
     client = new_client(root, scope=scope, expires_at=time_from_now(600))
     valid_scope = {**scope, "ops": ["read"]}
     name = lambda: raw_http.unique("mine-")
     assert issue(client, name(), scope=valid_scope).status == 201
-    for wider in [{"ops": ["append"]}, {"op_groups": {"stream": {"read": True}}}, {"basins": {"prefix": root.name}},
-                 {"streams": {"prefix": ""}}, {"streams": {"exact": "b"}}, {"access_tokens": {"prefix": ""}}]:
+    for wider in [
+        {"ops": ["append"]},
+        {"op_groups": {"stream": {"read": True}}},
+        {"basins": {"prefix": root.name}},
+        {"streams": {"prefix": ""}},
+        {"streams": {"exact": "b"}},
+        {"access_tokens": {"prefix": ""}},
+    ]:
         assert_error(issue(client, name(), scope={**valid_scope, **wider}), 403, "permission_denied")
     assert_error(issue(client, raw_http.unique("other"), scope=valid_scope), 403, "permission_denied")
-    assert_error(issue(client, name(), scope=valid_scope, expires_at=time_from_now(3600)), 403, "permission_denied", "expir")
+    assert_error(
+        issue(client, name(), scope=valid_scope, expires_at=time_from_now(3600)), 403, "permission_denied", "expir"
+    )
     child_id = name()
     new_client(client, child_id, scope=valid_scope)
     infos = root.send("GET", "/access-tokens?prefix=" + child_id).json()["access_tokens"]
@@ -358,7 +418,10 @@ def test_auto_prefix_is_added_to_requests_and_stripped_from_responses(root):
         assert b"z" in session.read_frame()[1]
     lease = {"holder": "me", "duration_ms": 5000}
     assert client.stream("b").send("POST", "/lease", lease).status == 200
-    for response in (client.stream("b").send("POST", "/lease", lease), client.stream("b").send("PUT", "/lease", {"token": "lost"})):
+    for response in (
+        client.stream("b").send("POST", "/lease", lease),
+        client.stream("b").send("PUT", "/lease", {"token": "lost"}),
+    ):
         assert response.status == 409 and "stream `b`" in response.json()["message"], response
     with raw_http.Session.read(client.stream("b"), client.headers, seq_num=0, wait=30) as session:
         assert session.read_head() == 200 and session.read_frame()
@@ -377,8 +440,11 @@ def open_sessions(stream, headers):
     read = raw_http.Session.read(stream, headers, seq_num=0)
     assert read.read_head() == 200
     sse = raw_http.Session(stream.target)
-    sse.send_head("GET", "/v1" + stream.path + "/records?seq_num=0",
-                  {"s2-basin": stream.basin.name, "accept": "text/event-stream", **headers})
+    sse.send_head(
+        "GET",
+        "/v1" + stream.path + "/records?seq_num=0",
+        {"s2-basin": stream.basin.name, "accept": "text/event-stream", **headers},
+    )
     assert sse.read_head() == 200
     return append, read, sse
 
@@ -440,7 +506,9 @@ def make_server(data, *arguments, **environment):
 
 
 def printed_token(server):
-    """Returns the root tokens from all start-up banners so far. A banner may appear shortly after `/health` responds.
+    """Returns the root tokens from all start-up banners so far.
+
+    A banner may appear shortly after `/health` responds.
     """
     deadline = time.monotonic() + 10
     starts = server.starts = getattr(server, "starts", 0) + 1
@@ -467,10 +535,14 @@ def test_first_start_generates_a_root_token_and_restarts_keep_tokens(tmp_path):
             stop()
             server.start()
             assert printed_token(server) == [secret], "the token must be shown only once"
-            requester = lambda new_client: TokenClient(server.target, root.name, new_client.secret).send("GET", "/streams")
+            requester = lambda new_client: TokenClient(server.target, root.name, new_client.secret).send(
+                "GET", "/streams"
+            )
             assert requester(root).status == requester(client).status == 200
             assert_error(requester(revoked), 401, "authn")
-        assert page_names(TokenClient(server.target, root.name, secret).send("GET", "/access-tokens"), "access_tokens", "id")[0] == ["kept", "root"]
+        assert page_names(
+            TokenClient(server.target, root.name, secret).send("GET", "/access-tokens"), "access_tokens", "id"
+        )[0] == ["kept", "root"]
         server.kill()
         # No secret may appear in the data directory or the log.
         files = [path for path in tmp_path.rglob("*") if path.is_file()]
@@ -482,7 +554,9 @@ def test_first_start_generates_a_root_token_and_restarts_keep_tokens(tmp_path):
                     assert data == secret_text.encode() + b"\n", "the root token file must contain exactly the token"
                 else:
                     assert secret_text.encode() not in data, path
-        inspected = subprocess.run([millrace_process.binary(), "inspect", str(server.data)], capture_output=True, timeout=60)
+        inspected = subprocess.run(
+            [millrace_process.binary(), "inspect", str(server.data)], capture_output=True, timeout=60
+        )
         assert inspected.returncode == 0
         assert secret.encode() not in inspected.stdout + inspected.stderr
 
@@ -492,7 +566,9 @@ def test_loopback_server_stays_open_after_tokens_are_issued(tmp_path):
         anonymous = raw_http.Basin(server.target, "an-open-basin")
         assert anonymous.send("POST", "/basins", {"basin": anonymous.name}).status == 201
         assert raw_http.request(server.target, "GET", "/v1/basins").status == 200
-        client = new_client(TokenClient(server.target, anonymous.name, "any"), "limited", scope={"ops": ["list-streams"]})
+        client = new_client(
+            TokenClient(server.target, anonymous.name, "any"), "limited", scope={"ops": ["list-streams"]}
+        )
         assert client.send("GET", "/streams").status == 200
         assert_error(client.send("GET", "/basins"), 403, "permission_denied")
         assert anonymous.send("GET", "/basins").status == 200, "issuing a token must not lock out anonymous clients"
@@ -504,8 +580,13 @@ def test_loopback_server_stays_open_after_tokens_are_issued(tmp_path):
 def test_unsafe_settings_are_rejected_and_secrets_are_not_printed(tmp_path):
     def serve(*arguments, **environment):
         server = make_server(tmp_path / "data", **environment)
-        return subprocess.run([millrace_process.binary(), "serve", "--data", str(server.data), *arguments],
-                              capture_output=True, text=True, timeout=30, env={**__import__("os").environ, **environment})
+        return subprocess.run(
+            [millrace_process.binary(), "serve", "--data", str(server.data), *arguments],
+            capture_output=True,
+            text=True,
+            timeout=30,
+            env={**__import__("os").environ, **environment},
+        )
 
     open_to_all = serve("--listen", "0.0.0.0:0")
     assert open_to_all.returncode == 2 and "--insecure" in open_to_all.stderr

@@ -27,9 +27,13 @@ def test_concurrent_auto_creation_succeeds_or_conflicts(account):
     appended = [a for number, a in enumerate(responses) if number % 3]
     assert any(a.status == 200 for a in appended)
     assert all(a.status == 200 or (a.status, a.code) == (409, "transaction_conflict") for a in appended), appended
-    assert all(a.status in (200, 416) or a.code == "transaction_conflict" for n, a in enumerate(responses) if n % 3 == 0), responses
+    assert all(
+        a.status in (200, 416) or a.code == "transaction_conflict" for n, a in enumerate(responses) if n % 3 == 0
+    ), responses
     stream = basin.stream("made-by-all")
-    assert stream.tail()["seq_num"] == sum(a.status == 200 for a in appended), "a single stream must contain every acked append"
+    assert stream.tail()["seq_num"] == sum(a.status == 200 for a in appended), (
+        "a single stream must contain every acked append"
+    )
 
 
 def test_reader_sees_concurrent_appends_once_and_in_order(stream):
@@ -52,7 +56,9 @@ def test_reader_sees_concurrent_appends_once_and_in_order(stream):
     assert timestamps == sorted(timestamps)
     for writer, numbers in enumerate(acked):
         own_records = [r for r in records if r["body"].startswith(f"{writer}:".encode())]
-        assert [r["body"] for r in own_records] == [f"{writer}:{n}".encode() for n in range(records_per_writer)], "each writer's order is kept"
+        assert [r["body"] for r in own_records] == [f"{writer}:{n}".encode() for n in range(records_per_writer)], (
+            "each writer's order is kept"
+        )
         assert [r["seq_num"] for r in own_records] == numbers.result(), "sequence numbers match the acks"
 
 
@@ -123,7 +129,9 @@ def test_deleting_hundreds_of_basins_is_fast_and_does_not_block_appends(account)
             longest = max(longest, time.monotonic() - before)
     assert all(deletion.result().status == 202 for deletion in deletions)
     elapsed = time.monotonic() - started
-    assert elapsed < 30 and longest < 5, f"{BASINS} deletions took {elapsed:.1f} s, the slowest concurrent append {longest:.1f} s"
+    assert elapsed < 30 and longest < 5, (
+        f"{BASINS} deletions took {elapsed:.1f} s, the slowest concurrent append {longest:.1f} s"
+    )
     response = account.send("GET", "/basins/" + names[0])
     is_pending = response.status == 409 and response.json()["code"] == "basin_deletion_pending"
     assert is_pending or response.status == 404, "the basin must be deleted or pending deletion"

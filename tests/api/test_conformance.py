@@ -175,7 +175,10 @@ def test_row_13_put_replaces_the_config_and_patch_merges_it(stream):
 def test_row_14_limit_zero_and_above_1000_mean_1000(basin, stream, limit):
     response = basin.send("GET", f"/streams?limit={limit}")
     assert response.status == 200 and len(response.json()["streams"]) <= 1000
-    assert any(info["name"] == stream.name for info in basin.send("GET", f"/streams?prefix={stream.name}&limit={limit}").json()["streams"])
+    assert any(
+        info["name"] == stream.name
+        for info in basin.send("GET", f"/streams?prefix={stream.name}&limit={limit}").json()["streams"]
+    )
 
 
 def test_row_15_a_failed_condition_comes_after_the_acks_before_it(stream):
@@ -248,7 +251,9 @@ def test_row_19_draining_server_advises_a_reconnect_and_returns_server_draining(
             assert (response.status, response.code) == (503, "server_draining"), response
             session.send_frame(append_input([b"after"]))
             flag, ack = session.read_frame()
-            assert flag == 0x10 and raw_http.append_ack(ack)["end"]["seq_num"] == 2, "still acknowledged, with the advice"
+            assert flag == 0x10 and raw_http.append_ack(ack)["end"]["seq_num"] == 2, (
+                "still acknowledged, with the advice"
+            )
             session.finish_body()
             assert session.read_frame() is None
         assert server.process.wait(millrace_process.STOP_SECONDS_MAX) == 0

@@ -46,7 +46,9 @@ def test_a_request_token_has_36_bytes_at_most(account):
     assert account.send("POST", "/basins", value, {"s2-request-token": "x" * 36}).status == 201
 
 
-@pytest.mark.parametrize("name", ["short", "x" * 49, "-starts-with-dash", "ends-with-dash-", "UPPERCASE-NAME", "under_score_s"])
+@pytest.mark.parametrize(
+    "name", ["short", "x" * 49, "-starts-with-dash", "ends-with-dash-", "UPPERCASE-NAME", "under_score_s"]
+)
 def test_bad_basin_name_is_rejected_in_body_path_and_header(account, name):
     response = account.send("POST", "/basins", {"basin": name})
     assert (response.status, response.code) == (400, "bad_json"), response
@@ -62,7 +64,9 @@ def test_bad_stream_name_is_rejected(basin, name):
     assert (response.status, response.code) == (400, "bad_json"), response
 
 
-@pytest.mark.parametrize("name", ["a/b/c", "with space", "ünï/cödé", "x" * 512, "per%cent", "q?u#e&r=y", "tab\tand\nline", "..."])
+@pytest.mark.parametrize(
+    "name", ["a/b/c", "with space", "ünï/cödé", "x" * 512, "per%cent", "q?u#e&r=y", "tab\tand\nline", "..."]
+)
 def test_any_other_stream_name_works_as_one_path_segment(basin, name):
     stream = basin.create_stream(name=name)
     assert stream.append("x").status == 200
@@ -78,7 +82,9 @@ def test_any_other_stream_name_works_as_one_path_segment(basin, name):
 def test_defaults_come_from_the_basin_at_creation_only(account):
     basin = account.create_basin({"default_stream_config": {"retention_policy": {"age": 77}}})
     before = basin.create_stream()
-    response = account.send("PATCH", "/basins/" + basin.name, {"default_stream_config": {"retention_policy": {"infinite": {}}}})
+    response = account.send(
+        "PATCH", "/basins/" + basin.name, {"default_stream_config": {"retention_policy": {"infinite": {}}}}
+    )
     assert response.status == 200
     assert response.json()["default_stream_config"]["retention_policy"] == {"infinite": {}}
     after = basin.create_stream()
@@ -137,7 +143,9 @@ def test_pages_are_in_byte_order_and_has_more_is_exact(account):
     assert page(limit=2) == (["B", "a/1"], True)
     assert page(limit=2, start_after="a/1") == (["a/10", "a/2"], True)
     assert page(prefix="a/", limit=3) == (["a/1", "a/10", "a/2"], False)
-    assert page(prefix="a/", start_after="A") == (["a/1", "a/10", "a/2"], False), "a cursor before the prefix lists from the start of the prefix"
+    assert page(prefix="a/", start_after="A") == (["a/1", "a/10", "a/2"], False), (
+        "a cursor before the prefix lists from the start of the prefix"
+    )
     assert page(prefix="a/", start_after="b") == ([], False)
     assert page(prefix="zzz") == ([], False)
 
@@ -166,7 +174,10 @@ def test_recreated_stream_starts_from_zero(account):
     assert stream.send("DELETE").status == 202
     deadline = time.monotonic() + 70
     while (response := basin.send("POST", "/streams", {"stream": "again"})).status != 201:
-        assert (response.status, response.code) == (409, "stream_deletion_pending") or response.code == "resource_already_exists", response
+        assert (response.status, response.code) == (
+            409,
+            "stream_deletion_pending",
+        ) or response.code == "resource_already_exists", response
         assert time.monotonic() < deadline, "the name was not released"
         time.sleep(0.2)
     assert stream.tail() == {"seq_num": 0, "timestamp": 0}
@@ -184,7 +195,9 @@ def test_a_basin_with_streams_can_be_deleted(account):
     assert (response.status, response.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], response
     assert all(listed["deleted_at"] for listed in account.send("GET", "/basins?prefix=" + basin.name).json()["basins"])
     deadline = time.monotonic() + 10
-    while (response := basin.send("POST", "/streams", {"stream": "late"})).status == 201 and time.monotonic() < deadline:
+    while (
+        response := basin.send("POST", "/streams", {"stream": "late"})
+    ).status == 201 and time.monotonic() < deadline:
         time.sleep(0.1)
     assert (response.status, response.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], response
 

@@ -119,9 +119,12 @@ class H2Appender(Appender):
             self.encoder, self.decoder = hpack.Encoder(), hpack.Decoder()
         body = self.body()
         head = [
-            (":method", "POST"), (":scheme", "http"), (":authority", "localhost"),
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":authority", "localhost"),
             (":path", "/v1" + self.stream.path + "/records"),
-            ("s2-basin", self.stream.basin.name), ("content-type", "application/json"),
+            ("s2-basin", self.stream.basin.name),
+            ("content-type", "application/json"),
         ]
         frame = raw_h2.frame
         data = json.dumps({"records": [{"body": body}]}).encode()
@@ -148,7 +151,9 @@ class H2Appender(Appender):
             elif kind == raw_h2.GOAWAY:
                 self.received_goaway = True
                 last, code = int.from_bytes(payload[:4], "big"), int.from_bytes(payload[4:8], "big")
-                assert code == 0 and last >= self.stream_id, f"GOAWAY {code} at {last} before the response on {self.stream_id}"
+                assert code == 0 and last >= self.stream_id, (
+                    f"GOAWAY {code} at {last} before the response on {self.stream_id}"
+                )
             elif kind == raw_h2.HEADERS:
                 status = int(dict(self.decoder.decode(payload))[":status"])
             elif kind == raw_h2.DATA:
@@ -192,7 +197,9 @@ class SessionAppender(Appender):
                     assert session.read_frame() is None, "a frame after the last ack"
                     return
                 got = session.read_frame()
-                assert got is not None, f"the session ended without a terminal frame, with {len(waiting)} inputs in flight"
+                assert got is not None, (
+                    f"the session ended without a terminal frame, with {len(waiting)} inputs in flight"
+                )
                 flag, payload = got
                 if flag & raw_http.TERMINAL:
                     status, response = raw_http.terminal(payload)
@@ -264,7 +271,9 @@ class EventReader(Reader):
 
 @pytest.fixture
 def server(tmp_path):
-    with millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--workers", "2"]) as server:
+    with millrace_process.Millrace(
+        tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--workers", "2"]
+    ) as server:
         yield server
 
 
@@ -305,7 +314,12 @@ def test_restart_under_load_loses_nothing_and_rejects_explicitly(server):
         *(SessionAppender(basin.create_stream(), follows_advice) for follows_advice in (True, True, False)),
     ]
     read = appenders[6].stream
-    readers = [SessionReader(read, True), SessionReader(read, False), EventReader(read), EventReader(appenders[0].stream)]
+    readers = [
+        SessionReader(read, True),
+        SessionReader(read, False),
+        EventReader(read),
+        EventReader(appenders[0].stream),
+    ]
     workers = appenders + readers
     for worker in workers:
         worker.start()
@@ -434,7 +448,9 @@ def test_new_connections_are_served_rejected_or_refused_but_never_reset(server):
 
 
 def run(*arguments, **options):
-    return subprocess.run([millrace_process.binary(), *map(str, arguments)], capture_output=True, text=True, timeout=60, **options)
+    return subprocess.run(
+        [millrace_process.binary(), *map(str, arguments)], capture_output=True, text=True, timeout=60, **options
+    )
 
 
 def test_the_command_drains_and_waits(server):
@@ -462,7 +478,9 @@ def test_locked_and_invalid_directories_have_distinct_exit_statuses(server, tmp_
     assert run("inspect", tmp_path / "nothing").returncode == 2
 
 
-@pytest.mark.parametrize("arguments", [["sim", "--seeds", "1..3", "--minutes", "1"], ["inspect"]], ids=["sim", "inspect"])
+@pytest.mark.parametrize(
+    "arguments", [["sim", "--seeds", "1..3", "--minutes", "1"], ["inspect"]], ids=["sim", "inspect"]
+)
 def test_closed_pipe_ends_a_command_silently(server, arguments):
     if arguments == ["inspect"]:
         server.terminate()
@@ -470,5 +488,7 @@ def test_closed_pipe_ends_a_command_silently(server, arguments):
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "wb") as closed:
-        result = subprocess.run([millrace_process.binary(), *arguments], stdout=closed, stderr=subprocess.PIPE, timeout=60)
+        result = subprocess.run(
+            [millrace_process.binary(), *arguments], stdout=closed, stderr=subprocess.PIPE, timeout=60
+        )
     assert (result.returncode, result.stderr) == (141, b""), result

@@ -84,9 +84,13 @@ def test_encrypted_records_round_trip(encrypted_stream, wire):
         Encoded(append_record(b"\x00\xff", [(b"k", b"\xfe"), (b"k", b"")], timestamp=12345)),
         Encoded(append_record(b"", [], timestamp=12345)),
     ]
-    response = encrypted_stream.send("POST", "/records", None, with_key(**{"content-type": "application/protobuf"}), append_input(records))
+    response = encrypted_stream.send(
+        "POST", "/records", None, with_key(**{"content-type": "application/protobuf"}), append_input(records)
+    )
     assert response.status == 200, response
-    response = encrypted_stream.append_records([{"body": "json", "headers": [["a", "b"]], "timestamp": 12346}], with_key())
+    response = encrypted_stream.append_records(
+        [{"body": "json", "headers": [["a", "b"]], "timestamp": 12346}], with_key()
+    )
     assert response.status == 200, response
     if wire == "application/protobuf":
         assert read_proto(encrypted_stream, seq_num=0) == [
@@ -115,14 +119,23 @@ def test_missing_key_is_rejected_on_every_append_and_read_path(encrypted_stream,
 def test_missing_key_is_reported_for_every_read_position(encrypted_stream, cipher, records):
     if records:
         encrypted_stream.append(SECRET, headers=with_key())
-    starts = [{"seq_num": 0}, {"seq_num": 1}, {"seq_num": 9}, {"tail_offset": 0}, {"timestamp": 1 << 50}, {"seq_num": 0, "wait": 1}]
+    starts = [
+        {"seq_num": 0},
+        {"seq_num": 1},
+        {"seq_num": 9},
+        {"tail_offset": 0},
+        {"timestamp": 1 << 50},
+        {"seq_num": 0, "wait": 1},
+    ]
     for query in starts:
         for accept in ["application/json", "application/protobuf", "text/event-stream"]:
             response = encrypted_stream.read({"accept": accept}, count=1, **query)
             assert response.status == 400 and response.json() == missing_key_error(cipher), (query, accept, response)
         with Session.read(encrypted_stream, count=1, **query) as session:
             assert session.read_head() == 400
-    assert encrypted_stream.read(with_key("?"), seq_num=9).status == 400, "a malformed key is also reported before the range error"
+    assert encrypted_stream.read(with_key("?"), seq_num=9).status == 400, (
+        "a malformed key is also reported before the range error"
+    )
     assert encrypted_stream.read(with_key(), seq_num=9).status == 416
     assert encrypted_stream.read(with_key(), tail_offset=0).status == 416
 
@@ -130,7 +143,10 @@ def test_missing_key_is_reported_for_every_read_position(encrypted_stream, ciphe
 @pytest.mark.parametrize("key", ["?", "AAEC", KEY[:-1], KEY + "A", "", "A" * 45])
 def test_malformed_key_is_a_bad_header(encrypted_stream, key):
     encrypted_stream.append(SECRET, headers=with_key())
-    for response in [encrypted_stream.append("x", headers=with_key(key)), encrypted_stream.read(with_key(key), seq_num=0)]:
+    for response in [
+        encrypted_stream.append("x", headers=with_key(key)),
+        encrypted_stream.read(with_key(key), seq_num=0),
+    ]:
         assert response.status == 400 and response.code == "bad_header", response
         assert len(key) < 4 or key not in response.body.decode()
     assert encrypted_stream.tail()["seq_num"] == 1
@@ -169,7 +185,9 @@ def test_the_largest_record_and_batch_fit(encrypted_stream):
     proto = {"content-type": "application/protobuf"}
     for records in [[largest], [b"y" * 1040] * 1000]:
         assert encrypted_stream.send("POST", "/records", None, with_key(**proto), append_input(records)).status == 200
-    assert encrypted_stream.send("POST", "/records", None, with_key(**proto), append_input([largest + b"x"])).status == 422
+    assert (
+        encrypted_stream.send("POST", "/records", None, with_key(**proto), append_input([largest + b"x"])).status == 422
+    )
     with Session.append(encrypted_stream, with_key()) as session:
         session.send_frame(append_input([largest]))
         session.send_frame(append_input([b"y" * 1040] * 1000))

@@ -23,13 +23,35 @@ pytestmark = pytest.mark.ours
 
 # These pairs are fixed, because clients trust a code only when it comes with its own status.
 STATUSES = {
-    "access_token_not_found": 404, "authn": 401, "bad_frame": 400, "bad_header": 400, "bad_json": 400, "bad_path": 400,
-    "bad_proto": 400, "bad_query": 400, "basin_deletion_pending": 409, "basin_not_found": 404, "client_hangup": 499,
-    "decryption_failed": 400, "hot_server": 502, "invalid": 422, "not_implemented": 501, "other": 500, "permission_denied": 403,
-    "quota_exhausted": 403, "rate_limited": 429, "request_timeout": 408, "resource_already_exists": 409, "server_draining": 503,
-    "storage": 500, "stream_deletion_pending": 409, "stream_not_found": 404, "transaction_conflict": 409, "unavailable": 503,
+    "access_token_not_found": 404,
+    "authn": 401,
+    "bad_frame": 400,
+    "bad_header": 400,
+    "bad_json": 400,
+    "bad_path": 400,
+    "bad_proto": 400,
+    "bad_query": 400,
+    "basin_deletion_pending": 409,
+    "basin_not_found": 404,
+    "client_hangup": 499,
+    "decryption_failed": 400,
+    "hot_server": 502,
+    "invalid": 422,
+    "not_implemented": 501,
+    "other": 500,
+    "permission_denied": 403,
+    "quota_exhausted": 403,
+    "rate_limited": 429,
+    "request_timeout": 408,
+    "resource_already_exists": 409,
+    "server_draining": 503,
+    "storage": 500,
+    "stream_deletion_pending": 409,
+    "stream_not_found": 404,
+    "transaction_conflict": 409,
+    "unavailable": 503,
     "upstream_timeout": 504,
-}  # fmt: skip
+}
 
 UNTRIGGERABLE = {
     "other": "sent when the OS provides no random bytes or the usage thread has exited; a client cannot cause either",
@@ -124,15 +146,31 @@ def client_hangup(account):
     """A client that half-closes its connection in the middle of a body still receives the error."""
     host, port = raw_http.host_and_port(account.target)
     with socket.create_connection((host, port), timeout=20) as connection:
-        connection.sendall(b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{")
+        connection.sendall(
+            b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: "
+            b"application/json\r\ncontent-length: 100\r\n\r\n{"
+        )
         connection.shutdown(socket.SHUT_WR)
         return read_response(connection)
 
 
 TRIGGERS = [
-    access_token_not_found, bad_header, bad_json, bad_path, bad_proto, bad_query, bad_frame, basin_deletion_pending, basin_not_found,
-    client_hangup, decryption_failed, invalid, resource_already_exists, stream_deletion_pending, stream_not_found,
-]  # fmt: skip
+    access_token_not_found,
+    bad_header,
+    bad_json,
+    bad_path,
+    bad_proto,
+    bad_query,
+    bad_frame,
+    basin_deletion_pending,
+    basin_not_found,
+    client_hangup,
+    decryption_failed,
+    invalid,
+    resource_already_exists,
+    stream_deletion_pending,
+    stream_not_found,
+]
 
 
 def check(code, response):
@@ -161,7 +199,9 @@ def start(tmp_path):
     started = []
 
     def start(*arguments, **environment):
-        server = millrace_process.Millrace(tmp_path / f"data{len(started)}", os.environ.get("MILLRACE_DRIVER", "auto"), arguments)
+        server = millrace_process.Millrace(
+            tmp_path / f"data{len(started)}", os.environ.get("MILLRACE_DRIVER", "auto"), arguments
+        )
         server.environment = environment
         started.append(server)
         return server.start()
@@ -247,7 +287,9 @@ def test_draining_server_returns_server_draining(start):
         assert session.read_head() == 200
         server.start_drain()
         check("server_draining", account.send("GET", "/basins"))
-        assert raw_http.request(server.target, "GET", "/openapi.json").status == 200, "the document must still be served"
+        assert raw_http.request(server.target, "GET", "/openapi.json").status == 200, (
+            "the document must still be served"
+        )
         session.finish_body()
         session.read_rest()
     assert server.process.wait(millrace_process.STOP_SECONDS_MAX) == 0
@@ -276,8 +318,15 @@ def test_body_that_takes_two_minutes_triggers_request_timeout(target):
 
 
 TRIGGERED_SEPARATELY = {
-    "authn", "permission_denied", "quota_exhausted", "rate_limited", "hot_server", "storage", "server_draining", "request_timeout",
-}  # fmt: skip
+    "authn",
+    "permission_denied",
+    "quota_exhausted",
+    "rate_limited",
+    "hot_server",
+    "storage",
+    "server_draining",
+    "request_timeout",
+}
 
 
 def test_every_documented_code_is_triggered_or_listed_as_untriggerable(validate_responses):

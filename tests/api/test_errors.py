@@ -53,11 +53,22 @@ def test_unknown_stream(basin):
 @pytest.mark.parametrize(
     "body",
     [
-        b"", b"{", b"[]", b"null", b'"x"', b'{"records":1}', b'{"records":[1]}', b'{"records":[{"body":5}]}',
-        b'{"records":[{"headers":[["only-name"]]}]}', b'{"records":[{"headers":[["a","b","c"]]}]}', b'{"records":[{"timestamp":-1}]}',
-        b'{"records":[{"timestamp":18446744073709551616}]}', b'{"records":[{"body":"\xff"}]}', b'{"records":[]} trailing',
+        b"",
+        b"{",
+        b"[]",
+        b"null",
+        b'"x"',
+        b'{"records":1}',
+        b'{"records":[1]}',
+        b'{"records":[{"body":5}]}',
+        b'{"records":[{"headers":[["only-name"]]}]}',
+        b'{"records":[{"headers":[["a","b","c"]]}]}',
+        b'{"records":[{"timestamp":-1}]}',
+        b'{"records":[{"timestamp":18446744073709551616}]}',
+        b'{"records":[{"body":"\xff"}]}',
+        b'{"records":[]} trailing',
     ],
-)  # fmt: skip
+)
 def test_bad_json(stream, body):
     check(stream.send("POST", "/records", None, JSON, body), 400, "bad_json")
 
@@ -80,7 +91,9 @@ def test_a_body_without_a_known_content_type_is_bad_json(stream):
         assert response.status == 200, (content_type, response)
 
 
-@pytest.mark.parametrize("body", [b"\xff", b"\x0a\x05ab", b"\x0a", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f", b"\x07"])
+@pytest.mark.parametrize(
+    "body", [b"\xff", b"\x0a\x05ab", b"\x0a", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f", b"\x07"]
+)
 def test_bad_proto(stream, body):
     check(stream.send("POST", "/records", None, PROTO, body), 400, "bad_proto")
 

@@ -117,8 +117,14 @@ def test_basins_are_created_listed_configured_and_deleted(api):
     changed = api.ReconfigureBasin(
         basin=name,
         config={"default_stream_config": INFINITE, "create_stream_on_read": True},
-        mask={"paths": ["default_stream_config.retention_policy", "default_stream_config.storage_class",
-                        "create_stream_on_append", "create_stream_on_read"]},
+        mask={
+            "paths": [
+                "default_stream_config.retention_policy",
+                "default_stream_config.storage_class",
+                "create_stream_on_append",
+                "create_stream_on_read",
+            ]
+        },
     ).config
     assert changed.default_stream_config.HasField("infinite") and changed.default_stream_config.storage_class == 2
     assert (changed.create_stream_on_append, changed.create_stream_on_read) == (False, True)
@@ -127,7 +133,9 @@ def test_basins_are_created_listed_configured_and_deleted(api):
     api.DeleteBasin(basin=name)
     error = expect_error(Code.FAILED_PRECONDITION, api.CreateBasin, basin=name)
     assert detail(error, api).code == "basin_deletion_pending"
-    assert detail(expect_error(Code.NOT_FOUND, api.GetBasinConfig, basin="no-such-basin"), api).code == "basin_not_found"
+    assert (
+        detail(expect_error(Code.NOT_FOUND, api.GetBasinConfig, basin="no-such-basin"), api).code == "basin_not_found"
+    )
     for bad in [{"basin": "Short"}, {"basin": name, "config": {"default_stream_config": {"age": 0}}}]:
         expect_error(Code.INVALID_ARGUMENT, api.CreateBasin, **bad)
     error = expect_error(Code.INVALID_ARGUMENT, api.ReconfigureBasin, basin=name, mask={"paths": ["colour"]})
@@ -275,7 +283,9 @@ def test_first_heartbeat_is_immediate_when_requested(client, stream):
     assert not next(session).HasField("output") and time.monotonic() - started_at < 3
     assert not next(session).HasField("output") and time.monotonic() - started_at < 15.5
     session.cancel()
-    expect_session_error(Code.DEADLINE_EXCEEDED, expect_no_messages(client.within(1).ReadSession(stream=stream, seq_num=1)))
+    expect_session_error(
+        Code.DEADLINE_EXCEEDED, expect_no_messages(client.within(1).ReadSession(stream=stream, seq_num=1))
+    )
 
 
 def expect_no_messages(session):
@@ -286,14 +296,22 @@ def expect_no_messages(session):
 
 def test_conditions_and_their_details(api, client, stream):
     append(client, stream, "a", match_seq_num=0)
-    error = expect_error(Code.FAILED_PRECONDITION, client.Append, input={"stream": stream, "records": records("b"), "match_seq_num": 0})
+    error = expect_error(
+        Code.FAILED_PRECONDITION, client.Append, input={"stream": stream, "records": records("b"), "match_seq_num": 0}
+    )
     assert detail(error, api).seq_num_mismatch == 1 and detail(error, api).code == "seq_num_mismatch"
     fence = {"headers": [{"value": b"fence"}], "body": b"mine"}
     client.Append(input={"stream": stream, "records": [fence]})
-    error = expect_error(Code.FAILED_PRECONDITION, client.Append, input={"stream": stream, "records": records("b"), "fencing_token": ""})
+    error = expect_error(
+        Code.FAILED_PRECONDITION, client.Append, input={"stream": stream, "records": records("b"), "fencing_token": ""}
+    )
     assert detail(error, api).fencing_token_mismatch == "mine"
     assert append(client, stream, "b", fencing_token="mine").start_seq_num == 2
-    for bad in [{"stream": stream}, {"records": records("x")}, {"stream": stream, "records": records("x"), "fencing_token": "x" * 37}]:
+    for bad in [
+        {"stream": stream},
+        {"records": records("x")},
+        {"stream": stream, "records": records("x"), "fencing_token": "x" * 37},
+    ]:
         expect_error(Code.INVALID_ARGUMENT, client.Append, input=bad)
     expect_error(Code.INVALID_ARGUMENT, client.Append)
 
@@ -332,7 +350,10 @@ def test_failure_ends_an_append_session_after_earlier_acks(api, client, stream):
         (Code.NOT_FOUND, [{"stream": "no/such", "records": records("x")}]),
         (Code.INVALID_ARGUMENT, [{"records": records("x")}]),
         (Code.INVALID_ARGUMENT, [{"stream": "STREAM", "records": []}]),
-        (Code.INVALID_ARGUMENT, [{"stream": "STREAM", "records": records("x")}, {"stream": "other", "records": records("x")}]),
+        (
+            Code.INVALID_ARGUMENT,
+            [{"stream": "STREAM", "records": records("x")}, {"stream": "other", "records": records("x")}],
+        ),
     ],
 )
 def test_bad_inputs_end_an_append_session(api, client, stream, code, inputs):
@@ -368,18 +389,28 @@ def test_records_are_encrypted_with_the_key_in_the_metadata(api, account, cipher
     with_key = api.with_metadata(("s2-basin", basin.name), ("s2-encryption-key", KEY))
     without_key = api.with_metadata(("s2-basin", basin.name))
     append(with_key, stream, "sealed")
-    ack = next(with_key.AppendSession(iter([api.types.AppendSessionRequest(input={"stream": stream, "records": records("too")})])))
+    ack = next(
+        with_key.AppendSession(
+            iter([api.types.AppendSessionRequest(input={"stream": stream, "records": records("too")})])
+        )
+    )
     assert ack.output.end_seq_num == 2
     assert bodies(with_key.Read(stream=stream).output.batch) == ["sealed", "too"]
     responses = list(with_key.ReadSession(stream=stream, limit={"count": 2}))
     assert [b for a in responses for b in bodies(a.output.batch)] == ["sealed", "too"]
-    for call, fields in [(without_key.Append, {"input": {"stream": stream, "records": records("x")}}), (without_key.Read, {"stream": stream})]:
+    for call, fields in [
+        (without_key.Append, {"input": {"stream": stream, "records": records("x")}}),
+        (without_key.Read, {"stream": stream}),
+    ]:
         error = expect_error(Code.INVALID_ARGUMENT, call, **fields)
         assert "missing encryption key" in error.details()
     other = base64.b64encode(b"\xff" * 32).decode()
     wrong = api.with_metadata(("s2-basin", basin.name), ("s2-encryption-key", other))
     assert detail(expect_error(Code.INVALID_ARGUMENT, wrong.Read, stream=stream), api).code == "decryption_failed"
-    assert detail(expect_session_error(Code.INVALID_ARGUMENT, wrong.ReadSession(stream=stream)), api).code == "decryption_failed"
+    assert (
+        detail(expect_session_error(Code.INVALID_ARGUMENT, wrong.ReadSession(stream=stream)), api).code
+        == "decryption_failed"
+    )
 
 
 def test_auto_created_stream_uses_the_config_in_the_metadata(api, account):
@@ -407,8 +438,16 @@ def test_leases(api, client, stream):
     error = expect_error(Code.FAILED_PRECONDITION, client.Renew, stream=stream, token="other")
     assert detail(error, api).code == "lease_lost"
     client.Release(stream=stream, token=response.token)
-    expect_error(Code.FAILED_PRECONDITION, client.Append, input={"stream": stream, "records": records("x"), "fencing_token": response.token})
-    for bad in [{"holder": "", "duration_ms": 5000}, {"holder": "x", "duration_ms": 1}, {"holder": "x", "duration_ms": 5000, "wait_ms": 60_001}]:
+    expect_error(
+        Code.FAILED_PRECONDITION,
+        client.Append,
+        input={"stream": stream, "records": records("x"), "fencing_token": response.token},
+    )
+    for bad in [
+        {"holder": "", "duration_ms": 5000},
+        {"holder": "x", "duration_ms": 1},
+        {"holder": "x", "duration_ms": 5000, "wait_ms": 60_001},
+    ]:
         expect_error(Code.INVALID_ARGUMENT, client.Acquire, stream=stream, **bad)
 
 
@@ -435,7 +474,9 @@ def test_messages_may_be_compressed_with_zstd(target, api, client, stream):
     body = b"z" * 50_000
     sent = api.types.AppendRequest(input={"stream": stream, "records": [{"body": body}]}).SerializeToString()
     small = zstandard.compress(sent)
-    response = raw_grpc.call(target, "/s2.v1alpha.StreamService/Append", raw_grpc.framed(small, raw_grpc.COMPRESSED), metadata)
+    response = raw_grpc.call(
+        target, "/s2.v1alpha.StreamService/Append", raw_grpc.framed(small, raw_grpc.COMPRESSED), metadata
+    )
     assert response.status == 0 and response.head["grpc-encoding"] == "zstd"
     ((flag, ack),) = raw_grpc.messages(response.body)
     assert flag == raw_grpc.PLAIN and api.types.AppendResponse.FromString(ack).output.end_seq_num == 1
@@ -479,7 +520,10 @@ def test_bad_framing_is_rejected_with_a_status(target, status, body, headers):
 
 def test_grpc_is_not_served_over_http_1(target):
     headers = {"content-type": "application/grpc"}
-    assert raw_http.request(target, "POST", "/s2.v1alpha.AccountService/ListBasins", headers, raw_grpc.framed(b"")).status == 404
+    assert (
+        raw_http.request(target, "POST", "/s2.v1alpha.AccountService/ListBasins", headers, raw_grpc.framed(b"")).status
+        == 404
+    )
 
 
 def test_deadline_ends_sessions_and_waiting_calls(api, client, stream):
@@ -602,7 +646,9 @@ def test_access_tokens(tmp_path):
         info = {"id": "app", "auto_prefix_streams": True, "scope": scope, "expires_at": int(time.time()) + 3600}
         secret = root.IssueAccessToken(info=info).access_token
         (listed,) = root.ListAccessTokens(prefix="app").access_tokens
-        assert listed == api.types.AccessTokenInfo(**{**info, "scope": {**scope, "op_groups": {"account": {}, "basin": {}, "stream": {"read": True}}}})
+        assert listed == api.types.AccessTokenInfo(
+            **{**info, "scope": {**scope, "op_groups": {"account": {}, "basin": {}, "stream": {"read": True}}}}
+        )
         app = api.with_metadata(("authorization", f"Bearer {secret}"), ("s2-basin", "first-basin"))
         append(app, "a", "x")
         assert bodies(app.Read(stream="a").output.batch) == ["x"]
@@ -641,7 +687,9 @@ def test_access_tokens(tmp_path):
             assert detail(expect_session_error(Code.UNAUTHENTICATED, responses), api).code == "authn"
         inputs.close()
         assert detail(expect_error(Code.UNAUTHENTICATED, app.CheckTail, stream="a"), api).code == "authn"
-        assert detail(expect_error(Code.NOT_FOUND, root.RevokeAccessToken, id="app"), api).code == "access_token_not_found"
+        assert (
+            detail(expect_error(Code.NOT_FOUND, root.RevokeAccessToken, id="app"), api).code == "access_token_not_found"
+        )
 
 
 @skip_for_other_drivers
@@ -654,10 +702,15 @@ def test_worker_at_its_session_limit_returns_retry_after(tmp_path):
         channel.close()
         with plain(server.target) as first, plain(server.target) as second:
             raw = {"request_serializer": lambda m: m.SerializeToString(), "response_deserializer": bytes}
-            path, request = "/s2.v1alpha.StreamService/ReadSession", client.types.ReadSessionRequest(stream="s", seq_num=0, heartbeats=True)
+            path, request = (
+                "/s2.v1alpha.StreamService/ReadSession",
+                client.types.ReadSessionRequest(stream="s", seq_num=0, heartbeats=True),
+            )
             held = first.unary_stream(path, **raw)(request, metadata=client.metadata)
             assert next(held) == b""
-            error = expect_session_error(Code.RESOURCE_EXHAUSTED, second.unary_stream(path, **raw)(request, metadata=client.metadata))
+            error = expect_session_error(
+                Code.RESOURCE_EXHAUSTED, second.unary_stream(path, **raw)(request, metadata=client.metadata)
+            )
             assert int(dict(error.trailing_metadata())["retry-after-ms"]) > 0
             held.cancel()
 
@@ -717,7 +770,10 @@ def test_session_without_input_counts_toward_the_limit(tmp_path):
         acks = client.AppendSession(inputs)
         acks.initial_metadata()
         extra_request = api.types.AppendSessionRequest(input={"stream": "s", "records": records("x")})
-        assert detail(expect_session_error(Code.RESOURCE_EXHAUSTED, client.AppendSession(iter([extra_request]))), api).code == "rate_limited"
+        assert (
+            detail(expect_session_error(Code.RESOURCE_EXHAUSTED, client.AppendSession(iter([extra_request]))), api).code
+            == "rate_limited"
+        )
         inputs.send("it has its place", stream="s")
         assert next(acks).output.end_seq_num == 1
         inputs.close()

@@ -45,10 +45,24 @@ def test_head_is_a_get_without_its_body(target, basin, stream):
     stream.append("a", "b")
     records = f"/v1{stream.path}/records"
     paths = [
-        "/", "/health", "/ping", "/livez", "/readyz", "/openapi.json", "/v1/basins?limit=1", "/v1/basins/" + basin.name, "/v1/streams?limit=1",
-        "/v1" + stream.path, records + "?seq_num=0", records + "?seq_num=9", records + "/tail", f"/v1{stream.path}/lease", "/v1/locations",
-        "/v1/nothing", "/v1/basins/there-is-no-such-basin",
-    ]  # fmt: skip
+        "/",
+        "/health",
+        "/ping",
+        "/livez",
+        "/readyz",
+        "/openapi.json",
+        "/v1/basins?limit=1",
+        "/v1/basins/" + basin.name,
+        "/v1/streams?limit=1",
+        "/v1" + stream.path,
+        records + "?seq_num=0",
+        records + "?seq_num=9",
+        records + "/tail",
+        f"/v1{stream.path}/lease",
+        "/v1/locations",
+        "/v1/nothing",
+        "/v1/basins/there-is-no-such-basin",
+    ]
     for path in paths:
         for accept_headers in ({}, {"accept-encoding": "gzip"}, {"accept": "application/json"}):
             headers = {"s2-basin": basin.name, **accept_headers}
@@ -80,9 +94,16 @@ def test_allow_header_lists_head_where_it_is_supported(account):
 
 def test_root_path_identifies_the_server(target):
     text = raw_http.request(target, "GET", "/")
-    assert text.headers["content-type"] == "text/plain" and text.body.startswith(b"millrace 0.") and b"/openapi.json" in text.body
+    assert (
+        text.headers["content-type"] == "text/plain"
+        and text.body.startswith(b"millrace 0.")
+        and b"/openapi.json" in text.body
+    )
     identity = raw_http.request(target, "GET", "/", {"accept": "application/json"}).json()
-    assert identity["name"] == "millrace" and raw_http.request(target, "GET", identity["openapi"]).json()["info"]["version"] == identity["version"]
+    assert (
+        identity["name"] == "millrace"
+        and raw_http.request(target, "GET", identity["openapi"]).json()["info"]["version"] == identity["version"]
+    )
 
 
 def test_health_liveness_and_readiness_endpoints_return_ok(target):
@@ -96,20 +117,34 @@ def test_health_liveness_and_readiness_endpoints_return_ok(target):
 
 def test_request_requires_exactly_one_host_header(target):
     head = b"GET /health HTTP/1.1\r\n"
-    for hosts, status in [(b"host: localhost\r\n", 200), (b"", 400), (b"host: localhost\r\nhost: localhost\r\n", 400), (b"host: a\r\nHost: localhost\r\n", 400)]:
+    for hosts, status in [
+        (b"host: localhost\r\n", 200),
+        (b"", 400),
+        (b"host: localhost\r\nhost: localhost\r\n", 400),
+        (b"host: a\r\nHost: localhost\r\n", 400),
+    ]:
         received = send_raw(target, head + hosts + b"connection: close\r\n\r\n")
         assert statuses(received) == [status], (hosts, received)
         assert status == 200 or json.loads(received.split(b"\r\n\r\n", 1)[1])["code"] == "bad_header"
-    assert statuses(send_raw(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], "HTTP/1.0 does not require a Host header"
+    assert statuses(send_raw(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], (
+        "HTTP/1.0 does not require a Host header"
+    )
 
 
-@pytest.mark.parametrize("name, data, status", [
-    ("too many headers", b"GET / HTTP/1.1\r\n" + b"".join(b"h%d: x\r\n" % i for i in range(200)) + b"\r\n", 431),
-    ("a header that is too long", b"GET / HTTP/1.1\r\nhost: localhost\r\nx: " + b"x" * 2_000_000 + b"\r\n\r\n", 431),
-    ("a header without a colon", b"GET / HTTP/1.1\r\nhost localhost\r\n\r\n", 400),
-    ("no HTTP at all", b"\x01\x02\x03 what is this\r\n\r\n", 400),
-    ("a target that is too long", b"GET /" + b"a" * 70_000 + b" HTTP/1.1\r\nhost: localhost\r\n\r\n", 414),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "name, data, status",
+    [
+        ("too many headers", b"GET / HTTP/1.1\r\n" + b"".join(b"h%d: x\r\n" % i for i in range(200)) + b"\r\n", 431),
+        (
+            "a header that is too long",
+            b"GET / HTTP/1.1\r\nhost: localhost\r\nx: " + b"x" * 2_000_000 + b"\r\n\r\n",
+            431,
+        ),
+        ("a header without a colon", b"GET / HTTP/1.1\r\nhost localhost\r\n\r\n", 400),
+        ("no HTTP at all", b"\x01\x02\x03 what is this\r\n\r\n", 400),
+        ("a target that is too long", b"GET /" + b"a" * 70_000 + b" HTTP/1.1\r\nhost: localhost\r\n\r\n", 414),
+    ],
+)
 def test_unparsable_request_head_gets_an_error_response(target, name, data, status):
     received = send_raw(target, data)
     assert statuses(received) == [status], (name, received[:200])
@@ -121,7 +156,10 @@ def test_unparsable_request_head_gets_an_error_response(target, name, data, stat
 # ---------------------------------------------------------------- bodies
 
 
-@pytest.mark.parametrize("method, subpath", [("GET", "/records?seq_num=0"), ("GET", "/records/tail"), ("GET", ""), ("HEAD", ""), ("GET", "/lease")])
+@pytest.mark.parametrize(
+    "method, subpath",
+    [("GET", "/records?seq_num=0"), ("GET", "/records/tail"), ("GET", ""), ("HEAD", ""), ("GET", "/lease")],
+)
 def test_unexpected_body_is_discarded_and_the_connection_is_reused(stream, method, subpath):
     stream.append("a")
     host, port = raw_http.host_and_port(stream.target)
@@ -184,8 +222,12 @@ def request_h2(target, head, body=None, hold_seconds=0, timeout=15):
 
 def append_head(stream, *extra):
     return [
-        (":method", "POST"), (":path", f"/v1{stream.path}/records"), ("s2-basin", stream.basin.name), ("content-type", "application/json"), *extra,
-    ]  # fmt: skip
+        (":method", "POST"),
+        (":path", f"/v1{stream.path}/records"),
+        ("s2-basin", stream.basin.name),
+        ("content-type", "application/json"),
+        *extra,
+    ]
 
 
 @pytest.mark.parametrize("hold_seconds", [0, 1])
@@ -253,6 +295,8 @@ def test_oversized_http2_headers_get_431_and_do_not_affect_other_streams(stream)
 def test_slow_response_is_not_cut_off_by_the_expect_timeout(stream):
     lease = {"holder": "first", "duration_ms": 60_000}
     assert stream.send("POST", "/lease", lease).status == 200
-    head = [(name, value.replace("/records", "/lease")) for name, value in append_head(stream, ("expect", "100-continue"))]
+    head = [
+        (name, value.replace("/records", "/lease")) for name, value in append_head(stream, ("expect", "100-continue"))
+    ]
     response = request_h2(stream.target, head, json.dumps(lease | {"wait_ms": 3000}).encode(), 0)
     assert (response.status, json.loads(response.body)["code"]) == (409, "lease_held")

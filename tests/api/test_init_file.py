@@ -45,7 +45,9 @@ def start(server, spec):
     log_offset = len(server.log_end(1 << 20))
     server.start()
     deadline = time.monotonic() + 10
-    while not (lines := [line for line in server.log_end(1 << 20)[log_offset:].splitlines() if line.startswith("init file ")]):
+    while not (
+        lines := [line for line in server.log_end(1 << 20)[log_offset:].splitlines() if line.startswith("init file ")]
+    ):
         assert time.monotonic() < deadline, server.log_end()
         time.sleep(0.02)
     return lines[0].split(": ", 1)[1]
@@ -61,9 +63,14 @@ def test_start_creates_the_listed_resources_and_a_restart_changes_nothing(server
     assert start(server, SPEC) == "4 created, 0 updated, 0 unchanged"
     assert get(server, "/basins/init-first") == {
         "default_stream_config": {
-            "storage_class": "express", "retention_policy": {"age": 86400}, "timestamping": None, "delete_on_empty": None,
+            "storage_class": "express",
+            "retention_policy": {"age": 86400},
+            "timestamping": None,
+            "delete_on_empty": None,
         },
-        "stream_cipher": None, "create_stream_on_append": True, "create_stream_on_read": False,
+        "stream_cipher": None,
+        "create_stream_on_append": True,
+        "create_stream_on_read": False,
     }
     kept = get(server, "/streams/kept", "init-first")
     assert (kept["retention_policy"], kept["delete_on_empty"]) == ({"infinite": {}}, {"min_age_secs": 9000})
@@ -152,7 +159,11 @@ def test_start_up_fails_if_a_resource_cannot_be_created(server):
     status, message = start_and_expect_exit(server)
     elapsed = time.monotonic() - started_at
     assert status == 73, message
-    assert "cannot create or update stream `new-" in message and "`init-second`" in message and "the log is full" in message, message
+    assert (
+        "cannot create or update stream `new-" in message
+        and "`init-second`" in message
+        and "the log is full" in message
+    ), message
     assert elapsed < 15, elapsed
     server.arguments = server.arguments[2:]
     server.start()

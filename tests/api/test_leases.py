@@ -246,7 +246,10 @@ def test_acknowledged_lease_survives_a_kill(tmp_path):
                 stream = raw_http.Basin(server.target, basin.name).stream(name)
                 current = inspect(stream)
                 if name in acknowledged:
-                    assert (current["holder"], current["generation"]) == (acknowledged[name]["holder"], acknowledged[name]["generation"])
+                    assert (current["holder"], current["generation"]) == (
+                        acknowledged[name]["holder"],
+                        acknowledged[name]["generation"],
+                    )
                     assert stream.append("x", fencing_token=acknowledged[name]["token"]).status == 200
                 if current is not None:
                     # The kill may have lost the response that held the token, so set a new fencing token to end the

@@ -16,7 +16,9 @@ def test_only_location_is_the_default(account):
         assert (response.status, response.json()) == (200, LOCAL), response
 
 
-@pytest.mark.parametrize("value,status,code", [("aws:us-east-1", 422, "invalid"), ("", 400, "bad_json"), (7, 400, "bad_json")])
+@pytest.mark.parametrize(
+    "value,status,code", [("aws:us-east-1", 422, "invalid"), ("", 400, "bad_json"), (7, 400, "bad_json")]
+)
 def test_other_location_cannot_be_the_default(account, value, status, code):
     response = account.send("PUT", "/locations/default", value)
     assert (response.status, response.code) == (status, code), response

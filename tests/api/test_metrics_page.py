@@ -41,9 +41,15 @@ def test_requests_are_timed_by_their_route(target, stream):
 def test_process_metrics_are_exported(target):
     values = dict(line.rsplit(" ", 1) for line in page(target).splitlines() if line.startswith("process_"))
     assert set(values) == {
-        "process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes", "process_open_fds", "process_max_fds",
+        "process_cpu_seconds_total",
+        "process_resident_memory_bytes",
+        "process_virtual_memory_bytes",
+        "process_open_fds",
+        "process_max_fds",
         "process_start_time_seconds",
-    }  # fmt: skip
+    }
     assert float(values["process_open_fds"]) > 3 and float(values["process_cpu_seconds_total"]) > 0
     build = re.search(r'^millrace_build_info\{version="([^"]+)",commit="([^"]+)"\} 1$', page(target), re.M)
-    assert build[1] == raw_http.request(target, "GET", "/", {"accept": "application/json"}).json()["version"] and build[2]
+    assert (
+        build[1] == raw_http.request(target, "GET", "/", {"accept": "application/json"}).json()["version"] and build[2]
+    )

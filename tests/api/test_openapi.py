@@ -59,7 +59,11 @@ def call_basins(account):
     account.send("GET", "/basins/" + name)
     account.send("PUT", "/basins/" + name, {"config": {"create_stream_on_read": True}})
     account.send("PUT", "/basins/" + raw_http.unique("basin"))
-    account.send("PATCH", "/basins/" + name, {"default_stream_config": {"retention_policy": {"infinite": {}}}, "stream_cipher": "aegis-256"})
+    account.send(
+        "PATCH",
+        "/basins/" + name,
+        {"default_stream_config": {"retention_policy": {"infinite": {}}}, "stream_cipher": "aegis-256"},
+    )
     account.send("GET", "/basins/" + name)
     account.send("DELETE", "/basins/" + name)
     account.send("GET", f"/basins?prefix={name}")
@@ -70,7 +74,10 @@ def call_streams(account):
     stream = basin.create_stream()
     basin.send("GET", f"/streams?prefix={stream.name}")
     basin.send("PUT", "/streams/" + raw_http.unique("stream"))
-    for config in ({"timestamping": {"mode": "arrival"}, "delete_on_empty": {"min_age_secs": 9}}, {"storage_class": "native"}):
+    for config in (
+        {"timestamping": {"mode": "arrival"}, "delete_on_empty": {"min_age_secs": 9}},
+        {"storage_class": "native"},
+    ):
         stream.send("PUT", "", config)
         stream.send("GET")
         stream.send("PATCH", "", {"timestamping": {"uncapped": True}})
@@ -113,7 +120,12 @@ def call_leases(account):
 
 def call_access_tokens(account):
     token = raw_http.unique("token")
-    scope = {"basins": {"exact": "some-basin"}, "streams": {"prefix": "a"}, "op_groups": {"stream": {"read": True}}, "ops": ["trim"]}
+    scope = {
+        "basins": {"exact": "some-basin"},
+        "streams": {"prefix": "a"},
+        "op_groups": {"stream": {"read": True}},
+        "ops": ["trim"],
+    }
     account.send("POST", "/access-tokens", {"id": token, "scope": scope, "expires_at": "2126-01-31T12:00:00.5Z"})
     assert account.send("GET", f"/access-tokens?prefix={token}").json()["access_tokens"]
     account.send("DELETE", "/access-tokens/" + token)
@@ -138,8 +150,15 @@ def call_locations(account):
 
 
 CALLS = [
-    call_server_endpoints, call_basins, call_streams, call_records, call_leases, call_access_tokens, call_metrics, call_locations,
-]  # fmt: skip
+    call_server_endpoints,
+    call_basins,
+    call_streams,
+    call_records,
+    call_leases,
+    call_access_tokens,
+    call_metrics,
+    call_locations,
+]
 
 # Error statuses that are specific to an operation.
 OPERATION_ERROR_STATUSES = (409, 412, 416)
@@ -152,7 +171,11 @@ def test_every_operation_responds_as_documented(account, document, witness):
     for (method, template), operation in document.operations().items():
         for status, response in operation["responses"].items():
             media_types = response.get("content", {None: None})
-            if status.startswith("2") or (template.endswith("/lease") and method != "GET" and status == "409") or status in ("412", "416"):
+            if (
+                status.startswith("2")
+                or (template.endswith("/lease") and method != "GET" and status == "409")
+                or status in ("412", "416")
+            ):
                 expected |= {(method, template, int(status), media_type) for media_type in media_types}
     missing = expected - witness.seen
     assert not missing
@@ -163,7 +186,12 @@ def test_validator_detects_extra_and_missing_keys(document, stream):
     response = stream.send("GET", "/records/tail")
     path = f"/v1{stream.path}/records/tail"
     assert document.check("GET", path, response)
-    for body in [{"tail": {"seq_num": 0}}, {"tail": {"seq_num": 0, "timestamp": 0, "more": 1}}, {}, {"tail": {"seq_num": -1, "timestamp": 0}}]:
+    for body in [
+        {"tail": {"seq_num": 0}},
+        {"tail": {"seq_num": 0, "timestamp": 0, "more": 1}},
+        {},
+        {"tail": {"seq_num": -1, "timestamp": 0}},
+    ]:
         with pytest.raises(AssertionError):
             document.check("GET", path, raw_http.Response(200, response.headers, json.dumps(body).encode()))
     with pytest.raises(AssertionError, match="has no 201"):
@@ -175,39 +203,110 @@ def test_validator_detects_extra_and_missing_keys(document, stream):
         document.check("GET", path, raw_http.Response(400, {"content-type": "application/json"}, body))
 
 
-# ---------------------------------------------------------------- bodies: accepted exactly when the document permits them
+# -------- bodies: accepted exactly when the document permits them
 
 
 CONFIGS = [
-    None, {}, {"storage_class": "native"}, {"storage_class": None}, {"storage_class": "x" * 65}, {"storage_class": 5},
-    {"retention_policy": {"age": 1}}, {"retention_policy": {"age": 0}}, {"retention_policy": {"age": -1}},
-    {"retention_policy": {"infinite": {}}}, {"retention_policy": {"infinite": []}}, {"retention_policy": {}}, {"retention_policy": {"age": 1, "infinite": {}}},
-    {"retention_policy": "for-ever"}, {"timestamping": {"mode": "arrival", "uncapped": True}}, {"timestamping": {"mode": "sundial"}},
-    {"timestamping": {"mode": None}}, {"timestamping": {"uncapped": 1}}, {"timestamping": []}, {"delete_on_empty": [60]}, {"delete_on_empty": {"min_age_secs": 60}},
-    {"delete_on_empty": {"min_age_secs": "60"}}, {"delete_on_empty": {}}, {"delete_on_empty": None}, {"unknown": 1}, [], "text", 7,
-]  # fmt: skip
-BASIN_CONFIGS = [
-    {"default_stream_config": config} for config in CONFIGS
-] + [
-    None, {"create_stream_on_append": True}, {"create_stream_on_append": 1}, {"create_stream_on_read": "yes"},
-    {"stream_cipher": "aegis-256"}, {"stream_cipher": "aes-256-gcm"}, {"stream_cipher": "rot13"}, {"stream_cipher": None}, [],
-]  # fmt: skip
+    None,
+    {},
+    {"storage_class": "native"},
+    {"storage_class": None},
+    {"storage_class": "x" * 65},
+    {"storage_class": 5},
+    {"retention_policy": {"age": 1}},
+    {"retention_policy": {"age": 0}},
+    {"retention_policy": {"age": -1}},
+    {"retention_policy": {"infinite": {}}},
+    {"retention_policy": {"infinite": []}},
+    {"retention_policy": {}},
+    {"retention_policy": {"age": 1, "infinite": {}}},
+    {"retention_policy": "for-ever"},
+    {"timestamping": {"mode": "arrival", "uncapped": True}},
+    {"timestamping": {"mode": "sundial"}},
+    {"timestamping": {"mode": None}},
+    {"timestamping": {"uncapped": 1}},
+    {"timestamping": []},
+    {"delete_on_empty": [60]},
+    {"delete_on_empty": {"min_age_secs": 60}},
+    {"delete_on_empty": {"min_age_secs": "60"}},
+    {"delete_on_empty": {}},
+    {"delete_on_empty": None},
+    {"unknown": 1},
+    [],
+    "text",
+    7,
+]
+BASIN_CONFIGS = [{"default_stream_config": config} for config in CONFIGS] + [
+    None,
+    {"create_stream_on_append": True},
+    {"create_stream_on_append": 1},
+    {"create_stream_on_read": "yes"},
+    {"stream_cipher": "aegis-256"},
+    {"stream_cipher": "aes-256-gcm"},
+    {"stream_cipher": "rot13"},
+    {"stream_cipher": None},
+    [],
+]
 SCOPES = [
-    {"ops": ["read"]}, {"ops": ["fly"]}, {"ops": "read"}, {"ops": ["read"], "basins": {"exact": "my-basin"}}, {"ops": ["read"], "basins": {}},
-    {"ops": ["read"], "streams": {"prefix": ""}}, {"ops": ["read"], "streams": {"prefix": "a", "exact": "a"}},
-    {"op_groups": {"account": {"read": True}}}, {"op_groups": {"stream": None, "basin": {"read": True, "write": None}}},
-    {"op_groups": {"account": {"read": "yes"}}}, {"op_groups": [], "ops": ["read"]}, None, [],
+    {"ops": ["read"]},
+    {"ops": ["fly"]},
+    {"ops": "read"},
+    {"ops": ["read"], "basins": {"exact": "my-basin"}},
+    {"ops": ["read"], "basins": {}},
+    {"ops": ["read"], "streams": {"prefix": ""}},
+    {"ops": ["read"], "streams": {"prefix": "a", "exact": "a"}},
+    {"op_groups": {"account": {"read": True}}},
+    {"op_groups": {"stream": None, "basin": {"read": True, "write": None}}},
+    {"op_groups": {"account": {"read": "yes"}}},
+    {"op_groups": [], "ops": ["read"]},
+    None,
+    [],
 ] + [
     {"ops": ["read"], kind: {match_kind: name}}
     for kind in ("basins", "streams", "access_tokens")
     for match_kind in ("exact", "prefix")
-    for name in ("", "a", "a-", "-a", "A", "a b", "my-basin", "a" * 48, "a" * 49, "a" * 96, "a" * 97, "a" * 512, "a" * 513, ".", "..", "a\0", "ä", 5)
-]  # fmt: skip
+    for name in (
+        "",
+        "a",
+        "a-",
+        "-a",
+        "A",
+        "a b",
+        "my-basin",
+        "a" * 48,
+        "a" * 49,
+        "a" * 96,
+        "a" * 97,
+        "a" * 512,
+        "a" * 513,
+        ".",
+        "..",
+        "a\0",
+        "ä",
+        5,
+    )
+]
 RECORDS = [
-    {}, {"body": "x"}, {"body": None}, {"body": 5}, {"timestamp": 0}, {"timestamp": None}, {"timestamp": -1}, {"timestamp": 1.5},
-    {"timestamp": 2**64 - 1}, {"timestamp": 2**64}, {"headers": []}, {"headers": [["a", "b"]]}, {"headers": [["a"]]},
-    {"headers": [["a", "b", "c"]]}, {"headers": [["a", 1]]}, {"headers": {}}, {"unknown": 1}, [], 7,
-]  # fmt: skip
+    {},
+    {"body": "x"},
+    {"body": None},
+    {"body": 5},
+    {"timestamp": 0},
+    {"timestamp": None},
+    {"timestamp": -1},
+    {"timestamp": 1.5},
+    {"timestamp": 2**64 - 1},
+    {"timestamp": 2**64},
+    {"headers": []},
+    {"headers": [["a", "b"]]},
+    {"headers": [["a"]]},
+    {"headers": [["a", "b", "c"]]},
+    {"headers": [["a", 1]]},
+    {"headers": {}},
+    {"unknown": 1},
+    [],
+    7,
+]
 
 
 def basin_bodies():
@@ -233,10 +332,23 @@ def token_bodies():
         yield {"id": token_id, "scope": {"ops": ["read"]}}
     for scope in SCOPES:
         yield {"id": raw_http.unique("token"), "scope": scope}
-    for fields in ({"expires_at": None}, {"expires_at": "2126-01-31T12:00:00Z"}, {"expires_at": "tomorrow"}, {"expires_at": 5}, {"expires_at": ""},
-                 {"expires_at": "1969-12-31T23:59:59Z"}, {"expires_at": "2126-02-30T00:00:00Z"}, {"expires_at": "2126-01-31T12:00:00"},
-                 {"expires_at": "2126-01-31T12:00:00.25+01:30"}, {"expires_at": "2126-01-31"}, {"expires_at": "2126-13-01T00:00:00Z"},
-                 {"auto_prefix_streams": False}, {"auto_prefix_streams": None}, {"auto_prefix_streams": "no"}, {"unknown": 1}):  # fmt: skip
+    for fields in (
+        {"expires_at": None},
+        {"expires_at": "2126-01-31T12:00:00Z"},
+        {"expires_at": "tomorrow"},
+        {"expires_at": 5},
+        {"expires_at": ""},
+        {"expires_at": "1969-12-31T23:59:59Z"},
+        {"expires_at": "2126-02-30T00:00:00Z"},
+        {"expires_at": "2126-01-31T12:00:00"},
+        {"expires_at": "2126-01-31T12:00:00.25+01:30"},
+        {"expires_at": "2126-01-31"},
+        {"expires_at": "2126-13-01T00:00:00Z"},
+        {"auto_prefix_streams": False},
+        {"auto_prefix_streams": None},
+        {"auto_prefix_streams": "no"},
+        {"unknown": 1},
+    ):
         yield {"id": raw_http.unique("token"), "scope": {"ops": ["read"]}, **fields}
     yield from ({"id": raw_http.unique("token")}, {}, [])
 
@@ -244,9 +356,24 @@ def token_bodies():
 def append_bodies():
     for record in RECORDS:
         yield {"records": [record]}
-    yield from ({"records": []}, {"records": [{}] * 1000}, {"records": [{}] * 1001}, {"records": {}}, {}, [], {"records": [{}], "x": 1})
-    for fields in ({"match_seq_num": None}, {"match_seq_num": "0"}, {"match_seq_num": -1}, {"fencing_token": None}, {"fencing_token": ""},
-                 {"fencing_token": "x" * 37}, {"fencing_token": 5}):  # fmt: skip
+    yield from (
+        {"records": []},
+        {"records": [{}] * 1000},
+        {"records": [{}] * 1001},
+        {"records": {}},
+        {},
+        [],
+        {"records": [{}], "x": 1},
+    )
+    for fields in (
+        {"match_seq_num": None},
+        {"match_seq_num": "0"},
+        {"match_seq_num": -1},
+        {"fencing_token": None},
+        {"fencing_token": ""},
+        {"fencing_token": "x" * 37},
+        {"fencing_token": 5},
+    ):
         yield {"records": [{}], **fields}
 
 
@@ -256,20 +383,49 @@ def legacy_append_bodies():
         yield {"records": [record]}
     yield {"records": [{"headers": [["YQ==", "Yg=="], {"name": "YQ==", "value": "Yg=="}, {"name": "YQ=="}]}]}
     for text in ("eA==", "eA", "eA=", "eB==", "eHg=", "eHl=", "eHh4", "eHh4 ", "e-A=", "=", "\u00e4"):
-        yield from ({"records": [{"body": text}]}, {"records": [{"headers": [["YQ==", text]]}]}, {"records": [{"headers": [{"name": "YQ==", "value": text}]}]})
+        yield from (
+            {"records": [{"body": text}]},
+            {"records": [{"headers": [["YQ==", text]]}]},
+            {"records": [{"headers": [{"name": "YQ==", "value": text}]}]},
+        )
     yield from ({"records": []}, {"records": [{"headers": [{"name": 7}]}]}, {"records": [{}], "latest_seq_num": None})
     yield from ({"records": [{}], "latest_seq_num": -1}, {"records": [{}], "latest_seq_num": "1"})
 
 
 def acquire_bodies():
-    for body in ({}, {"holder": ""}, {"holder": "x" * 65}, {"holder": 5}, {"holder": "a\nb"}, {"holder": "\u0085"}, {"holder": "a b"}, {"duration_ms": 999}, {"duration_ms": 3_600_001}, {"duration_ms": "1000"},
-                 {"duration_ms": 3_600_000}, {"wait_ms": None}, {"wait_ms": 60_001}, {"wait_ms": -1}, {"wait_ms": 0}, {"unknown": 1}):  # fmt: skip
+    for body in (
+        {},
+        {"holder": ""},
+        {"holder": "x" * 65},
+        {"holder": 5},
+        {"holder": "a\nb"},
+        {"holder": "\u0085"},
+        {"holder": "a b"},
+        {"duration_ms": 999},
+        {"duration_ms": 3_600_001},
+        {"duration_ms": "1000"},
+        {"duration_ms": 3_600_000},
+        {"wait_ms": None},
+        {"wait_ms": 60_001},
+        {"wait_ms": -1},
+        {"wait_ms": 0},
+        {"unknown": 1},
+    ):
         yield {"holder": "one", "duration_ms": 1000, **body}
     yield from ({"holder": "one"}, {"duration_ms": 1000}, [], None)
 
 
 def renew_bodies(token):
-    for body in ({}, {"token": ""}, {"token": "x" * 37}, {"token": None}, {"duration_ms": 1000}, {"duration_ms": None}, {"duration_ms": 1}, {"unknown": 1}):
+    for body in (
+        {},
+        {"token": ""},
+        {"token": "x" * 37},
+        {"token": None},
+        {"duration_ms": 1000},
+        {"duration_ms": None},
+        {"duration_ms": 1},
+        {"unknown": 1},
+    ):
         yield {"token": token, **body}
     yield from ({}, [], None)
 
@@ -286,7 +442,12 @@ def body_cases(account):
     stream = basin.create_stream({"timestamping": {"uncapped": True}})
     fresh_stream = lambda: basin.create_stream().path
     yield "POST", "/basins", list(basin_bodies()), {}
-    yield "PUT", lambda: "/basins/" + raw_http.unique("basin"), [None, {}, [], 7] + [{"config": c} for c in BASIN_CONFIGS], {}
+    yield (
+        "PUT",
+        lambda: "/basins/" + raw_http.unique("basin"),
+        [None, {}, [], 7] + [{"config": c} for c in BASIN_CONFIGS],
+        {},
+    )
     yield "PATCH", "/basins/" + basin.name, patches(BASIN_CONFIGS), {}
     yield "POST", "/streams", list(stream_bodies()), basin_header
     yield "PUT", lambda: "/streams/" + raw_http.unique("stream"), CONFIGS, basin_header
@@ -299,7 +460,12 @@ def body_cases(account):
     leased = basin.create_stream()
     token = leased.send("POST", "/lease", {"holder": "one", "duration_ms": 600_000}).json()["token"]
     yield "PUT", leased.path + "/lease", list(renew_bodies(token)), basin_header
-    yield "PUT", "/locations/default", ["", "a b", 5, None, {}, account.send("GET", "/locations/default").json()["name"]], {}
+    yield (
+        "PUT",
+        "/locations/default",
+        ["", "a b", 5, None, {}, account.send("GET", "/locations/default").json()["name"]],
+        {},
+    )
 
 
 def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, document):
@@ -315,11 +481,17 @@ def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, do
             assert response.status in (200, 201, 400, 422), response
             verdicts.add(permitted)
             if permitted != (response.status < 300):
-                mismatches.append(f"{method} {template} {json.dumps(body)[:200]}: permitted {permitted}, but {response}")
+                mismatches.append(
+                    f"{method} {template} {json.dumps(body)[:200]}: permitted {permitted}, but {response}"
+                )
         assert verdicts == {True, False}, f"{method} {template}: the cases must include valid and invalid bodies"
         tried.add((method, template))
     assert not mismatches, "\n".join(mismatches)
-    with_json = {key for key, op in document.operations().items() if "application/json" in op.get("requestBody", {}).get("content", {})}
+    with_json = {
+        key
+        for key, op in document.operations().items()
+        if "application/json" in op.get("requestBody", {}).get("content", {})
+    }
     assert tried == with_json
 
 
@@ -327,17 +499,56 @@ def test_server_accepts_exactly_the_bodies_that_the_document_permits(account, do
 
 
 NUMBERS = ["0", "1", "-1", "1.5", "x", "", str(2**32 - 1), str(2**32), str(2**64 - 1), str(2**64)]
-NAMES = ["", "a", "a-", "-a", "A", "my-basin", "a" * 48, "a" * 49, "a" * 96, "a" * 97, "a" * 512, "a" * 513, "a\0", ".", ".."]
+NAMES = [
+    "",
+    "a",
+    "a-",
+    "-a",
+    "A",
+    "my-basin",
+    "a" * 48,
+    "a" * 49,
+    "a" * 96,
+    "a" * 97,
+    "a" * 512,
+    "a" * 513,
+    "a\0",
+    ".",
+    "..",
+]
 KEYS = ["", "x", "A" * 43 + "=", "A" * 44, "A" * 42 + "B=", "A" * 43, "_" * 43 + "="]
 PARAMETERS = {
-    "prefix": NAMES, "start_after": NAMES, "limit": NUMBERS, "seq_num": NUMBERS, "timestamp": NUMBERS, "tail_offset": NUMBERS,
-    "count": NUMBERS, "bytes": NUMBERS, "until": NUMBERS, "wait": ["0", "1", "-1", "x", "1.5", str(2**32)],
-    "clamp": ["true", "false", "yes", "", "TRUE", "1"], "token": ["", "a", "x" * 36, "x" * 37],
-    "s2-format": ["raw", "base64", "json", "json-binsafe", "text", ""], "s2-basin": ["Not-A-Name", "short", "a" * 49, "some-basin-"],
-    "s2-request-token": ["", "a", "x" * 36, "x" * 37], "s2-encryption-key": KEYS, "last-event-id": ["1,2,3", "1,2", "a,b,c", "", "1,2,3,4", "-1,2,3"],
-    "s2-stream-config": ["{}", '{"storage_class":"x"}', '{"retention_policy":{"age":0}}', '{"storage_class":5}', "[]", "text", ""],
-    "set": ["append-ops", "no-such-set", ""], "interval": ["minute", "hour", "second", ""], "start": NUMBERS, "end": NUMBERS,
-}  # fmt: skip
+    "prefix": NAMES,
+    "start_after": NAMES,
+    "limit": NUMBERS,
+    "seq_num": NUMBERS,
+    "timestamp": NUMBERS,
+    "tail_offset": NUMBERS,
+    "count": NUMBERS,
+    "bytes": NUMBERS,
+    "until": NUMBERS,
+    "wait": ["0", "1", "-1", "x", "1.5", str(2**32)],
+    "clamp": ["true", "false", "yes", "", "TRUE", "1"],
+    "token": ["", "a", "x" * 36, "x" * 37],
+    "s2-format": ["raw", "base64", "json", "json-binsafe", "text", ""],
+    "s2-basin": ["Not-A-Name", "short", "a" * 49, "some-basin-"],
+    "s2-request-token": ["", "a", "x" * 36, "x" * 37],
+    "s2-encryption-key": KEYS,
+    "last-event-id": ["1,2,3", "1,2", "a,b,c", "", "1,2,3,4", "-1,2,3"],
+    "s2-stream-config": [
+        "{}",
+        '{"storage_class":"x"}',
+        '{"retention_policy":{"age":0}}',
+        '{"storage_class":5}',
+        "[]",
+        "text",
+        "",
+    ],
+    "set": ["append-ops", "no-such-set", ""],
+    "interval": ["minute", "hour", "second", ""],
+    "start": NUMBERS,
+    "end": NUMBERS,
+}
 PARAMETER_ERROR_CODES = ("bad_query", "bad_header", "bad_path")
 
 
@@ -363,8 +574,7 @@ def permits_parameter(document, parameter, pointer, text):
 
 
 def test_server_accepts_every_parameter_that_the_document_permits(account, document):
-    """The converse is not checked: the server may ignore an irrelevant value, such as a key for an unencrypted stream.
-    """
+    """The converse is not checked: the server may ignore an irrelevant value, such as an unneeded encryption key."""
     basin = account.create_basin({"stream_cipher": "aegis-256"})
     stream = basin.create_stream()
     plain = account.create_basin().create_stream()
@@ -377,9 +587,20 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
             pointer = ["paths", template, method.lower(), "parameters", str(index)]
             for text in PARAMETERS[name]:
                 target_stream = stream if name == "s2-encryption-key" else plain
-                path = template.replace("/v1", "", 1).replace("{basin}", target_stream.basin.name).replace("{stream}", target_stream.name).replace("{id}", "none")
+                path = (
+                    template.replace("/v1", "", 1)
+                    .replace("{basin}", target_stream.basin.name)
+                    .replace("{stream}", target_stream.name)
+                    .replace("{id}", "none")
+                )
                 headers = {"s2-basin": target_stream.basin.name, "content-type": "application/json"}
-                query = "?seq_num=0" if template.endswith("/records") and method == "GET" and name not in ("seq_num", "timestamp", "tail_offset") else ""
+                query = (
+                    "?seq_num=0"
+                    if template.endswith("/records")
+                    and method == "GET"
+                    and name not in ("seq_num", "timestamp", "tail_offset")
+                    else ""
+                )
                 if location == "header":
                     headers[name] = text
                 else:
@@ -387,9 +608,17 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
                 if name == "last-event-id":
                     headers["accept"] = "text/event-stream"
                     query += "&count=0"
-                body = b'{"records":[{"body":""}]}' if template.endswith(("/records", "{stream}")) and method == "POST" else b"{}"
-                response = account.send(method, path + query, None, headers, None if method in ("GET", "DELETE") else body)
-                was_rejected = response.status in (400, 422) and response.json().get("code") in PARAMETER_ERROR_CODES + ("invalid",)
+                body = (
+                    b'{"records":[{"body":""}]}'
+                    if template.endswith(("/records", "{stream}")) and method == "POST"
+                    else b"{}"
+                )
+                response = account.send(
+                    method, path + query, None, headers, None if method in ("GET", "DELETE") else body
+                )
+                was_rejected = response.status in (400, 422) and response.json().get(
+                    "code"
+                ) in PARAMETER_ERROR_CODES + ("invalid",)
                 permitted = permits_parameter(document, parameter, pointer, text)
                 if permitted and was_rejected and name not in response.json()["message"] and response.code == "invalid":
                     was_rejected = False  # The request was rejected for a reason other than this value.
@@ -397,6 +626,8 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
                     mismatches.append(f"{method} {template} {name}={text!r}: permitted, but {response}")
             tried.add(name)
     assert not mismatches, "\n".join(mismatches)
-    documented = {p["name"] for op in document.operations().values() for p in op.get("parameters", []) if p["in"] != "path"}
+    documented = {
+        p["name"] for op in document.operations().values() for p in op.get("parameters", []) if p["in"] != "path"
+    }
     assert documented <= set(PARAMETERS), documented - set(PARAMETERS)
     assert tried == documented - {"set", "interval", "start", "end"}

@@ -118,7 +118,11 @@ def test_without_limits_nothing_is_rejected_or_counted(start):
         assert stream.append("x" * 1000).status == 200
     for scope in SCOPES:
         for kind in ("appends", "bytes", "sessions"):
-            assert server.counter_value("rate_limited_total", scope, kind) == server.counter_value("rate_limit_waits_total", scope, kind) == 0
+            assert (
+                server.counter_value("rate_limited_total", scope, kind)
+                == server.counter_value("rate_limit_waits_total", scope, kind)
+                == 0
+            )
 
 
 @pytest.mark.parametrize("scope", SCOPES)
@@ -249,7 +253,10 @@ def test_revocation_ends_a_throttled_session_without_applying_its_batch(start):
 def test_session_reports_a_failure_while_later_batches_are_throttled(start):
     stream = start("--stream-limits", "appends-per-second=1, burst-ms=1").stream()
     with session(stream) as writer:
-        writer.send_chunk(raw_http.frame(raw_http.append_input([b"x"], match_seq_num=7)) + raw_http.frame(raw_http.append_input([b"y"])))
+        writer.send_chunk(
+            raw_http.frame(raw_http.append_input([b"x"], match_seq_num=7))
+            + raw_http.frame(raw_http.append_input([b"y"]))
+        )
         status, error = writer.read_terminal()
     assert (status, error) == (412, {"seq_num_mismatch": 0})
     assert stream.tail()["seq_num"] == 0
@@ -289,7 +296,9 @@ def test_sessions_beyond_the_limit_are_rejected_until_one_ends(start, scope):
             assert third.read_head() == 429
             assert third.headers["retry-after-ms"] == "1000"
             error = json.loads(third.read_rest() if "content-length" not in third.headers else read_body(third))
-        assert error["code"] == "rate_limited" and f"this {scope} reached its limit of 2 open sessions" in error["message"]
+        assert (
+            error["code"] == "rate_limited" and f"this {scope} reached its limit of 2 open sessions" in error["message"]
+        )
     assert server.counter_value("rate_limited_total", scope, "sessions") == 2
     # Unary requests do not count as sessions.
     assert stream.append("x").status == 200 and stream.read(seq_num=0).status == 200
@@ -331,18 +340,24 @@ def test_connection_beyond_the_limit_gets_a_429(start):
 # ---------------------------------------------------------------- settings
 
 
-@pytest.mark.parametrize("text, message", [
-    ("200", "appends-per-second=200"),
-    ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
-    ("appends-per-second=lots", "must be a whole number"),
-    ("burst-ms=100", "set appends-per-second or bytes-per-second"),
-])
+@pytest.mark.parametrize(
+    "text, message",
+    [
+        ("200", "appends-per-second=200"),
+        ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
+        ("appends-per-second=lots", "must be a whole number"),
+        ("burst-ms=100", "set appends-per-second or bytes-per-second"),
+    ],
+)
 def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
     config = tmp_path / "millrace.toml"
     config.write_text(f'stream-limits = "{text}"\n')
     for arguments in (["--stream-limits", text], ["--config", str(config)]):
         result = subprocess.run(
-            [millrace_process.binary(), "serve", "--print-config", *arguments], capture_output=True, text=True, timeout=60
+            [millrace_process.binary(), "serve", "--print-config", *arguments],
+            capture_output=True,
+            text=True,
+            timeout=60,
         )
         assert result.returncode == 2 and message in result.stderr, result
 

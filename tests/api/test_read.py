@@ -43,7 +43,15 @@ def test_start_and_limits(timed_stream, query, expected):
 
 @pytest.mark.parametrize(
     "query",
-    [{"seq_num": 6}, {"seq_num": 7}, {"tail_offset": 0}, {}, {"timestamp": 61}, {"seq_num": 99, "clamp": "true"}, {"timestamp": 99, "clamp": "true"}],
+    [
+        {"seq_num": 6},
+        {"seq_num": 7},
+        {"tail_offset": 0},
+        {},
+        {"timestamp": 61},
+        {"seq_num": 99, "clamp": "true"},
+        {"timestamp": 99, "clamp": "true"},
+    ],
 )
 def test_at_and_beyond_the_tail_is_416(timed_stream, query):
     response = timed_stream.read(**query)
@@ -55,7 +63,9 @@ def test_beyond_the_tail_is_416_even_with_wait(timed_stream):
     assert timed_stream.read(seq_num=7, wait=1).status == 416
 
 
-@pytest.mark.parametrize("query", [{"seq_num": 99, "clamp": "true", "wait": 1}, {"tail_offset": 0, "wait": 1}, {"wait": 1}])
+@pytest.mark.parametrize(
+    "query", [{"seq_num": 99, "clamp": "true", "wait": 1}, {"tail_offset": 0, "wait": 1}, {"wait": 1}]
+)
 def test_waiting_at_the_tail_ends_empty(timed_stream, query):
     started = time.monotonic()
     assert seq_nums(timed_stream.read(**query)) == []
@@ -90,7 +100,9 @@ def test_response_has_at_most_one_mebibyte(stream):
     assert len(seq_nums(stream.read(seq_num=0, bytes=1 << 30))) == 1
 
 
-@pytest.mark.parametrize("query", [{"seq_num": 0, "timestamp": 1}, {"seq_num": 0, "tail_offset": 1}, {"timestamp": 0, "tail_offset": 1}])
+@pytest.mark.parametrize(
+    "query", [{"seq_num": 0, "timestamp": 1}, {"seq_num": 0, "tail_offset": 1}, {"timestamp": 0, "tail_offset": 1}]
+)
 def test_two_starts_are_422(timed_stream, query):
     response = timed_stream.read(**query)
     assert (response.status, response.code) == (422, "invalid")
@@ -103,7 +115,10 @@ def test_an_end_before_the_start_is_422(timed_stream):
     assert "exceeds or equal to" in response.json()["message"]
 
 
-@pytest.mark.parametrize("query", ["seq_num=x", "seq_num=-1", "seq_num=18446744073709551616", "count=1.5", "wait=-1", "clamp=perhaps", "until="])
+@pytest.mark.parametrize(
+    "query",
+    ["seq_num=x", "seq_num=-1", "seq_num=18446744073709551616", "count=1.5", "wait=-1", "clamp=perhaps", "until="],
+)
 def test_a_malformed_value_is_bad_query(timed_stream, query):
     response = timed_stream.send("GET", "/records?" + query)
     assert (response.status, response.code) == (400, "bad_query"), response

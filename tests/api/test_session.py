@@ -107,7 +107,12 @@ BAD_INPUTS = [
     ("corrupt protobuf", frame(b"\xff\xff"), 400, "bad_frame"),
     ("a gzip bomb", frame(gzip.compress(b"\0" * 50_000_000), GZIP), 400, "bad_frame"),
     ("no records", frame(b""), 422, "invalid"),
-    ("unknown command", frame(append_input([raw_http.Encoded(raw_http.append_record(b"", [(b"", b"burn")]))])), 422, "invalid"),
+    (
+        "unknown command",
+        frame(append_input([raw_http.Encoded(raw_http.append_record(b"", [(b"", b"burn")]))])),
+        422,
+        "invalid",
+    ),
 ]
 
 
@@ -245,7 +250,9 @@ def test_wait_ends_an_idle_read_session(stream):
     assert 1.5 < time.monotonic() - started < 8
 
 
-@pytest.mark.parametrize("accept_encoding,flag", [("gzip", GZIP), ("zstd", ZSTD), ("gzip, zstd", ZSTD), ("br", 0), ("gzip, zstd;q=0", GZIP)])
+@pytest.mark.parametrize(
+    "accept_encoding,flag", [("gzip", GZIP), ("zstd", ZSTD), ("gzip, zstd", ZSTD), ("br", 0), ("gzip, zstd;q=0", GZIP)]
+)
 def test_large_frames_are_compressed_as_requested(stream, accept_encoding, flag):
     stream.append("x" * 4000)
     with Session.read(stream, {"accept-encoding": accept_encoding}, seq_num=0, count=1) as session:

@@ -34,7 +34,11 @@ class Events(raw_http.Conversation):
 
 
 def ids_and_bodies(events):
-    return [(dict(e)["id"], [r["body"] for r in json.loads(dict(e)["data"])["records"]]) for e in events if e[0] == ("event", "batch")]
+    return [
+        (dict(e)["id"], [r["body"] for r in json.loads(dict(e)["data"])["records"]])
+        for e in events
+        if e[0] == ("event", "batch")
+    ]
 
 
 def test_a_bounded_read_ends_with_done(stream):
@@ -46,7 +50,9 @@ def test_a_bounded_read_ends_with_done(stream):
         *batches, done = events.read_all()
     assert done == [("data", "[DONE]")]
     assert [name for name, _ in batches[0]] == ["event", "id", "data"]
-    assert ids_and_bodies(batches)[-1][0] == "1,2,19", "the ID is the last sequence number, record count and metered bytes"
+    assert ids_and_bodies(batches)[-1][0] == "1,2,19", (
+        "the ID is the last sequence number, record count and metered bytes"
+    )
 
 
 def test_resume_continues_after_the_last_event_and_keeps_its_counts(stream):

@@ -23,7 +23,18 @@ pytestmark = [
 def make_certificate(folder, name, signer=None):
     """Returns `(certificate, key)` for 127.0.0.1. The certificate is signed by `signer`, or else self-signed."""
     cert, key = folder / f"{name}.crt", folder / f"{name}.key"
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
+    command = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "2",
+    ]
     command += ["-subj", f"/CN={name}", "-keyout", key, "-out", cert]
     if signer:
         command += ["-CA", signer[0], "-CAkey", signer[1], "-addext", "basicConstraints=critical,CA:FALSE"]
@@ -134,7 +145,9 @@ def test_plaintext_request_is_advised_to_use_https(tls_server):
     assert response.status == 400 and b"https" in response.read()
 
 
-@pytest.mark.parametrize("sent", [b"\x16\x03\x01\xff\xff" + b"\0" * 5000, b"\0" * 64, b"\x80\x2e\x01\x00\x02", os.urandom(3000)])
+@pytest.mark.parametrize(
+    "sent", [b"\x16\x03\x01\xff\xff" + b"\0" * 5000, b"\0" * 64, b"\x80\x2e\x01\x00\x02", os.urandom(3000)]
+)
 def test_malformed_handshake_closes_only_its_own_connection(tls_server, sent):
     with socket.create_connection(("127.0.0.1", tls_server.port), timeout=20) as stream:
         stream.sendall(sent)
@@ -198,7 +211,14 @@ def test_client_certificate_is_required_when_a_client_ca_is_set(tmp_path):
     folder.mkdir()
     authority, untrusted = make_certificate(folder, "authority"), make_certificate(folder, "stranger")
     server_cert, client = (make_certificate(folder, name, authority) for name in ["server", "client"])
-    arguments = ["--tls-cert", str(server_cert[0]), "--tls-key", str(server_cert[1]), "--tls-client-ca", str(authority[0])]
+    arguments = [
+        "--tls-cert",
+        str(server_cert[0]),
+        "--tls-key",
+        str(server_cert[1]),
+        "--tls-client-ca",
+        str(authority[0]),
+    ]
     with TlsServer(tmp_path / "data", arguments, trust=authority[0], client_cert=client) as server:
         assert server.request("GET", "/health")[0] == 200
         for client_cert in [None, untrusted]:

@@ -48,7 +48,11 @@ def test_head_has_no_body_and_keeps_the_connection_usable(target, basin, stream)
     for path in ["/health", "/v1" + stream.path, "/v1" + stream.path + "/records/tail", "/v1/nothing"]:
         response = raw_http.request_on(connection, "HEAD", path, {"s2-basin": basin.name})
         assert response.body == b""
-        assert response.status == (404 if path == "/v1/nothing" else response.status) and response.status in (200, 404, 405), (path, response)
+        assert response.status == (404 if path == "/v1/nothing" else response.status) and response.status in (
+            200,
+            404,
+            405,
+        ), (path, response)
     assert raw_http.request_on(connection, "GET", "/health").status == 200
     connection.close()
 
@@ -66,11 +70,17 @@ def test_many_requests_on_one_connection(basin, stream):
 
 def test_cors_preflight_and_responses(target):
     origin = {"origin": "http://localhost:3000"}
-    preflight_headers = {"access-control-request-method": "PUT", "access-control-request-headers": "s2-basin,s2-format,content-type"}
+    preflight_headers = {
+        "access-control-request-method": "PUT",
+        "access-control-request-headers": "s2-basin,s2-format,content-type",
+    }
     response = raw_http.request(target, "OPTIONS", "/v1/basins", {**origin, **preflight_headers})
     assert response.status in (200, 204)
     assert response.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
-    assert "PUT" in response.headers["access-control-allow-methods"] or response.headers["access-control-allow-methods"] == "*"
+    assert (
+        "PUT" in response.headers["access-control-allow-methods"]
+        or response.headers["access-control-allow-methods"] == "*"
+    )
     allowed = response.headers["access-control-allow-headers"].lower()
     assert allowed == "*" or {"s2-basin", "s2-format", "content-type"} <= {name.strip() for name in allowed.split(",")}
     response = raw_http.request(target, "GET", "/v1/basins", origin)
@@ -87,9 +97,16 @@ def test_browsers_may_read_the_provision_result(target):
 def test_expect_100_continue(stream):
     with raw_http.Conversation(stream.target) as conversation:
         body = b'{"records":[{"body":"x"}]}'
-        conversation.send_head("POST", "/v1" + stream.path + "/records", {
-            "s2-basin": stream.basin.name, "content-type": "application/json", "content-length": len(body), "expect": "100-continue",
-        })
+        conversation.send_head(
+            "POST",
+            "/v1" + stream.path + "/records",
+            {
+                "s2-basin": stream.basin.name,
+                "content-type": "application/json",
+                "content-length": len(body),
+                "expect": "100-continue",
+            },
+        )
         assert conversation.read_head() == 100
         conversation.socket.sendall(body)
         assert conversation.read_head() == 200
@@ -97,9 +114,15 @@ def test_expect_100_continue(stream):
 
 def test_a_chunked_unary_body(stream):
     with raw_http.Conversation(stream.target) as conversation:
-        conversation.send_head("POST", "/v1" + stream.path + "/records", {
-            "s2-basin": stream.basin.name, "content-type": "application/json", "transfer-encoding": "chunked",
-        })
+        conversation.send_head(
+            "POST",
+            "/v1" + stream.path + "/records",
+            {
+                "s2-basin": stream.basin.name,
+                "content-type": "application/json",
+                "transfer-encoding": "chunked",
+            },
+        )
         conversation.send_chunk(b'{"records":[{"bo')
         conversation.send_chunk(b'dy":"x"}]}')
         conversation.finish_body()
@@ -111,9 +134,15 @@ def test_oversized_body_is_rejected_before_it_is_read(stream):
     """Sends only the headers, so any response shows that the server checked the declared length first."""
     for size in [64 << 20, 1 << 40]:
         with raw_http.Conversation(stream.target, timeout=10) as conversation:
-            conversation.send_head("POST", "/v1" + stream.path + "/records", {
-                "s2-basin": stream.basin.name, "content-type": "application/json", "content-length": size,
-            })
+            conversation.send_head(
+                "POST",
+                "/v1" + stream.path + "/records",
+                {
+                    "s2-basin": stream.basin.name,
+                    "content-type": "application/json",
+                    "content-length": size,
+                },
+            )
             assert conversation.read_head() in (400, 413)
 
 
@@ -121,9 +150,15 @@ def test_an_endless_chunked_body_is_cut_off(stream):
     """The server may keep reading for a while so that the client receives the response, but it must eventually stop."""
     sent = 0
     with raw_http.Conversation(stream.target, timeout=20) as conversation:
-        conversation.send_head("POST", "/v1" + stream.path + "/records", {
-            "s2-basin": stream.basin.name, "content-type": "application/json", "transfer-encoding": "chunked",
-        })
+        conversation.send_head(
+            "POST",
+            "/v1" + stream.path + "/records",
+            {
+                "s2-basin": stream.basin.name,
+                "content-type": "application/json",
+                "transfer-encoding": "chunked",
+            },
+        )
         try:
             while sent < 256 << 20:
                 conversation.send_chunk(b" " * 65536)
@@ -141,7 +176,9 @@ SLOW_CLIENTS = {
     "half a request line": b"GET /heal",
     "half a header": b"GET /health HTTP/1.1\r\nhos",
     "half an h2 preface": raw_h2.PREFACE[:10],
-    "a body of which one byte comes": b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{",
+    "a body of which one byte comes": (
+        b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{"
+    ),
 }
 
 
@@ -194,14 +231,21 @@ def test_h2_announces_at_least_100_streams(target):
     with raw_h2.Connection(target) as connection:
         kind, _, _, payload = connection.read_frame()
         assert kind == raw_h2.SETTINGS
-        settings = {int.from_bytes(payload[i : i + 2], "big"): int.from_bytes(payload[i + 2 : i + 6], "big") for i in range(0, len(payload), 6)}
+        settings = {
+            int.from_bytes(payload[i : i + 2], "big"): int.from_bytes(payload[i + 2 : i + 6], "big")
+            for i in range(0, len(payload), 6)
+        }
         assert settings.get(3, 1 << 30) >= 100
 
 
 def test_h2_garbage_closes_only_its_own_connection(target):
     with raw_h2.Connection(target) as bystander:
         assert bystander.get("/health") == 200
-        for garbage in [b"\xff" * 100, raw_h2.frame(raw_h2.HEADERS, 5, 1, b"\xff" * 30), raw_h2.frame(raw_h2.DATA, 0, 0, b"x")]:
+        for garbage in [
+            b"\xff" * 100,
+            raw_h2.frame(raw_h2.HEADERS, 5, 1, b"\xff" * 30),
+            raw_h2.frame(raw_h2.DATA, 0, 0, b"x"),
+        ]:
             with raw_h2.Connection(target) as connection:
                 connection.send(garbage)
                 with pytest.raises((EOFError, ConnectionError)):

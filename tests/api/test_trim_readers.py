@@ -1,4 +1,6 @@
-"""Tests trims during reads. A reader that had reached a record before the trim still gets it; a later reader does not.
+"""Tests trims during reads.
+
+A reader that had reached a record before the trim still gets it; a later reader does not.
 """
 
 import base64
@@ -98,5 +100,7 @@ def test_waiting_read_gets_records_that_their_own_batch_trims(stream):
     append(stream, "one", command(b"trim", TRIM_ALL))
     reader.join(30)
     assert responses[0].json()["records"][0]["body"] == "one"
-    assert stream.read(seq_num=1).json() == {"records": []}, "a read before the tail is empty if all records are trimmed"
+    assert stream.read(seq_num=1).json() == {"records": []}, (
+        "a read before the tail is empty if all records are trimmed"
+    )
     assert stream.read(seq_num=3).status == 416

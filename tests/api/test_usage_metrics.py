@@ -115,9 +115,9 @@ def test_storage_is_a_gauge_per_basin_and_stream(server):
     def basin_storage():
         return gauge(metric_set(account, path, "storage", start=now() - 7200))
 
-    (at, stored), = stream_storage(second)
+    ((at, stored),) = stream_storage(second)
     assert stored == 2 * METERED and at % 60 == 0 and now() - 120 < at <= now()
-    (at, stored), = basin_storage()
+    ((at, stored),) = basin_storage()
     assert stored == 3 * METERED and at % 3600 == 0
     # Storage history is not kept for streams, so a past range is empty.
     assert gauge(metric_set(account, f"{path}/{second.name}", "storage", start=now() - 7200, end=now() - 3600)) == []
@@ -164,7 +164,9 @@ def test_points_are_aggregated_by_interval(server):
         (metric,) = metric_set(account, path, "read-throughput", interval=interval, start=now() - 2 * DAY)
         points = metric["accumulation"]["values"]
         assert metric["accumulation"]["interval"] == interval and all(at % secs == 0 for at, _ in points)
-    assert metric_set(account, path, "read-ops", start=now() - 7200, end=now() - 3600)[0]["accumulation"]["values"] == []
+    assert (
+        metric_set(account, path, "read-ops", start=now() - 7200, end=now() - 3600)[0]["accumulation"]["values"] == []
+    )
 
 
 def test_metered_usage_survives_a_restart(server):

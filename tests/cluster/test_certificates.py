@@ -86,7 +86,11 @@ def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
         (tmp_path / "thief" / "cluster.toml").write_bytes((first.data / "cluster.toml").read_bytes())
         result = cluster.command("drain", "--undo", "--data", tmp_path / "thief", first.peer)
         assert "only a cluster member" in result.stderr, "a certificate alone must not grant membership"
-        for cluster.certificate_flags in ([], CertificateAuthority(tmp_path, "theirs").issue("127.0.0.2"), ca.issue("127.0.0.3", days=-1)):
+        for cluster.certificate_flags in (
+            [],
+            CertificateAuthority(tmp_path, "theirs").issue("127.0.0.2"),
+            ca.issue("127.0.0.3", days=-1),
+        ):
             for command in (["status"], ["drain", "--undo", "--data", first.data]):
                 assert "requires a valid certificate" in cluster.command(*command, first.peer).stderr
         with socket.create_connection(first.peer.split(":")) as plaintext:
@@ -104,7 +108,10 @@ def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
     with cluster:
         first = cluster.nodes[0]
         assert "the certificate in peer-cert expires within 48 h" in cluster.command("status", first.peer).stdout
-        for issue_invalid, reason in ((new.issue, "UnknownIssuer"), (lambda host: old.issue(host, subject_address="10.0.0.1"), "not valid for name")):
+        for issue_invalid, reason in (
+            (new.issue, "UnknownIssuer"),
+            (lambda host: old.issue(host, subject_address="10.0.0.1"), "not valid for name"),
+        ):
             issue_invalid(first.host)
             first.process.send_signal(signal.SIGHUP)
             wait_for(lambda: reason in cluster.command("status", first.peer).stdout)
@@ -126,7 +133,9 @@ def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
     with cluster:
         first, _, expired = cluster.nodes
         ca.issue(expired.host, days=6 / 86400)
-        wait_for(lambda: "because of a certificate error, but may be serving" in cluster.command("status", first.peer).stdout)
+        wait_for(
+            lambda: "because of a certificate error, but may be serving" in cluster.command("status", first.peer).stdout
+        )
         assert b"peer-cert has expired" in raw_http.request(expired.target, "GET", "/health").body
         wait_for(lambda: "open connections could not be re-established" in first.log_end())
 
@@ -157,7 +166,12 @@ def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
         intended.kill()
         intended.data = tmp_path / "impostor"
         intended.spawn()
-        wait_for(lambda: "it is a different node, or the connection is intercepted" in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr)
+        wait_for(
+            lambda: (
+                "it is a different node, or the connection is intercepted"
+                in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr
+            )
+        )
 
 
 def test_node_cannot_join_at_an_address_that_its_certificate_does_not_cover(tmp_path):

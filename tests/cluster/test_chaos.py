@@ -20,7 +20,18 @@ import raw_http
 import writers
 from millrace_cluster import Cluster
 
-ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB", "--log-bytes-max", "1GiB"]
+ARGUMENTS = [
+    "--shards",
+    "1",
+    "--workers",
+    "1",
+    "--segment-bytes",
+    "16MiB",
+    "--cache-bytes-max",
+    "16MiB",
+    "--log-bytes-max",
+    "1GiB",
+]
 DISRUPTIONS = ["kill", "cut", "slow", "stall", "pause", "kill", "stop"]
 # The MILLRACE_FAULTS specification for each disruption that needs fault injection.
 FAULTS = {"cut": "peers:cut", "slow": "sync:slow=8", "stall": "sync:slow=3000"}
@@ -67,7 +78,13 @@ class Run(crash.Run):
         for at, node in enumerate(nodes):
             # Clients that track sequence numbers or trim must be unique, so they run on only one node.
             clients = self.make_clients(raw_http.Basin(node.target, self.basin_name), f"{number}.{at}", stop)
-            client_sets.append([worker for worker in clients if at == number % len(nodes) or isinstance(worker, (writers.Unary, writers.Session))])
+            client_sets.append(
+                [
+                    worker
+                    for worker in clients
+                    if at == number % len(nodes) or isinstance(worker, (writers.Unary, writers.Session))
+                ]
+            )
         unaffected = [clients for node, clients in zip(nodes, client_sets) if node is not victim]
         gap_monitor = GapMonitor([worker for worker in sum(unaffected, []) if isinstance(worker, writers.Unary)])
         for worker in sum(client_sets, []):
@@ -84,7 +101,11 @@ class Run(crash.Run):
                 raise RuntimeError(f"{worker.name} hangs")
             if worker.problem:
                 raise worker.problem
-        exited = [node.data.name for node in nodes if not node.alive() and (node is not victim or disruption not in ("kill", "stop"))]
+        exited = [
+            node.data.name
+            for node in nodes
+            if not node.alive() and (node is not victim or disruption not in ("kill", "stop"))
+        ]
         if exited:
             raise stream_oracle.Violation(f"{exited} exited unexpectedly after {disruption} of {victim.data.name}")
         if not victim.alive():
@@ -95,7 +116,10 @@ class Run(crash.Run):
         self.acked += acked
         self.verified += sum(records)
         self.longest_gap = max(self.longest_gap, gap_monitor.longest)
-        return f"{disruption} {victim.data.name}, {acked} batches acked, longest gap {gap_monitor.longest:.2f} s, {records[0]} records verified"
+        return (
+            f"{disruption} {victim.data.name}, {acked} batches acked, "
+            f"longest gap {gap_monitor.longest:.2f} s, {records[0]} records verified"
+        )
 
     def disrupt(self, victim, disruption):
         if disruption == "kill":

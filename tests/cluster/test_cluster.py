@@ -135,7 +135,13 @@ def test_resources_created_on_one_node_are_visible_on_all(cluster):
 
 def test_legacy_append_creates_its_basin_through_any_node(cluster):
     for number in range(30):
-        response = raw_http.request(cluster.nodes[number % 3].target, "POST", f"/v1/first-basin-{number}/s", {}, b'{"records":[{"body":"eA=="}]}')
+        response = raw_http.request(
+            cluster.nodes[number % 3].target,
+            "POST",
+            f"/v1/first-basin-{number}/s",
+            {},
+            b'{"records":[{"body":"eA=="}]}',
+        )
         assert response.status == 200, response
 
 
@@ -230,7 +236,9 @@ def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
             wait_until(lambda: leads(cluster)[0] == 0)
             acked = [len(pipeline.acks) for pipeline in pipelines]
             node.kill()
-            wait_until(lambda: all(len(pipeline.acks) > count_before + 10 for pipeline, count_before in zip(pipelines, acked)))
+            wait_until(
+                lambda: all(len(pipeline.acks) > count_before + 10 for pipeline, count_before in zip(pipelines, acked))
+            )
             node.spawn()
             wait_until_healthy(cluster)
     for pipeline in pipelines:
@@ -253,7 +261,10 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
     response = stream.append("maybe")
     assert response.status in (502, 503) and time.monotonic() - started_at < 10, response
     assert stream.send("GET", "/records/tail").status in (502, 503)
-    assert [raw_http.request(cluster.nodes[0].target, "GET", path).status for path in ("/livez", "/health")] == [200, 503]
+    assert [raw_http.request(cluster.nodes[0].target, "GET", path).status for path in ("/livez", "/health")] == [
+        200,
+        503,
+    ]
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[0].peer)
     assert drained.returncode == 2 and "the cluster already has no quorum" in drained.stderr, drained
     drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[1].peer)
@@ -267,16 +278,22 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
 def test_a_revoked_token_is_refused_by_every_node_at_once(tmp_path):
     root = ["--auth", "required", "--root-token", "a-root-token-for-tests"]
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS + root) as cluster:
+
         def send(node, token, method, path, body=None):
             return raw_http.request(
-                node.target, method, f"/v1{path}", {"authorization": f"Bearer {token}", "content-type": "application/json"},
+                node.target,
+                method,
+                f"/v1{path}",
+                {"authorization": f"Bearer {token}", "content-type": "application/json"},
                 json.dumps(body).encode() if body else b"",
             )
 
         for number in range(6):
             issuer, revoker = cluster.nodes[number % 3], cluster.nodes[(number + 1) % 3]
             scope = {"basins": {"prefix": ""}, "op_groups": {"account": {"read": True}}}
-            issued = send(issuer, "a-root-token-for-tests", "POST", "/access-tokens", {"id": f"t{number}", "scope": scope})
+            issued = send(
+                issuer, "a-root-token-for-tests", "POST", "/access-tokens", {"id": f"t{number}", "scope": scope}
+            )
             assert issued.status == 201, issued
             token = json.loads(issued.body)["access_token"]
             assert [send(node, token, "GET", "/basins").status for node in cluster.nodes] == [200] * 3
@@ -284,11 +301,15 @@ def test_a_revoked_token_is_refused_by_every_node_at_once(tmp_path):
             assert [send(node, token, "GET", "/basins").status for node in cluster.nodes] == [401] * 3
         # A node that cannot learn of revocations stops accepting tokens.
         scope = {"basins": {"prefix": ""}, "streams": {"prefix": ""}, "op_groups": {"stream": {"write": True}}}
-        issued = send(cluster.nodes[0], "a-root-token-for-tests", "POST", "/access-tokens", {"id": "last", "scope": scope})
+        issued = send(
+            cluster.nodes[0], "a-root-token-for-tests", "POST", "/access-tokens", {"id": "last", "scope": scope}
+        )
         basin = {"basin": "some-basin", "config": {"create_stream_on_append": True}}
         assert send(cluster.nodes[0], "a-root-token-for-tests", "POST", "/basins", basin).status == 201
         stream, paused = basins(cluster)[2].stream("s"), cluster.nodes[2]
-        append = lambda: stream.append("x", headers={"authorization": f"Bearer {json.loads(issued.body)['access_token']}"})
+        append = lambda: stream.append(
+            "x", headers={"authorization": f"Bearer {json.loads(issued.body)['access_token']}"}
+        )
         assert append().status == 200
         cluster.move_all_leaders_to(cluster.nodes[0])
         paused.process.send_signal(signal.SIGSTOP)
@@ -335,8 +356,10 @@ def test_metric_sets_aggregate_all_nodes(cluster):
         return {
             "active-basins": ["other-basin"] * (second > 0) + ["some-basin"],
             ("account-ops", "create-basin"): (first > 0) + (second > 0),
-            ("append-throughput", "native"): 20 * appends, ("append-ops", "native"): appends,
-            ("basin-ops", "create-stream"): 1, ("basin-ops", "append"): appends,
+            ("append-throughput", "native"): 20 * appends,
+            ("append-ops", "native"): appends,
+            ("basin-ops", "create-stream"): 1,
+            ("basin-ops", "append"): appends,
             # Every node stores all records, but they count once.
             "storage": 20 * 8,
         }
@@ -344,7 +367,12 @@ def test_metric_sets_aggregate_all_nodes(cluster):
     def assert_all_report(expected, clients):
         reported = []
         try:
-            wait_until(lambda: reported.append([metric_sets(basin) for basin in clients]) or reported[-1] == [expected] * len(clients))
+            wait_until(
+                lambda: (
+                    reported.append([metric_sets(basin) for basin in clients])
+                    or reported[-1] == [expected] * len(clients)
+                )
+            )
         except AssertionError:
             assert reported[-1] == [expected] * len(clients)
 
@@ -461,7 +489,9 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     first, _, third = cluster.nodes
     stream = raw_http.Account(first.target).create_basin().create_stream()
     assert stream.append("x").status == 200 and stream.tail()["seq_num"] == 1
-    replication_state = lambda: [(group["in_sync_replicas"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]]
+    replication_state = lambda: [
+        (group["in_sync_replicas"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]
+    ]
     metric_sum = lambda name: sum(node.metric(name) for node in cluster.nodes)
     wait_until(lambda: replication_state() == [(3, 0, 0)] * 31)
     for stage in ("local_sync", "quorum", "read_index"):
@@ -469,7 +499,10 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     assert 0 < metric_sum("millrace_peer_round_trip_seconds") < 30
     third.kill()
     wait_until(lambda: replication_state() == [(2, 0, 0)] * 31)
-    assert cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0].count("\n") == 30
+    assert (
+        cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0].count("\n")
+        == 30
+    )
 
 
 def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
@@ -481,7 +514,10 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
     try:
         for node in cluster.nodes[:2]:
             cluster.spawn_new(node)
-        for other, reported in ((arguments[: -len(right)], "has no tier"), (arguments[: -len(right)] + wrong, "use different tier buckets")):
+        for other, reported in (
+            (arguments[: -len(right)], "has no tier"),
+            (arguments[: -len(right)] + wrong, "use different tier buckets"),
+        ):
             third.arguments = other
             cluster.spawn_new(third)
             refused = cluster.command("init", *peers)
@@ -510,7 +546,9 @@ def test_a_copy_of_a_directory_is_refused_while_its_node_runs(cluster):
         copy.start()
     wait_until_healthy(cluster)
     assert original.terminate() == 0
-    inspected = subprocess.run([millrace_process.binary(), "inspect", original.data], capture_output=True, text=True, check=False)
+    inspected = subprocess.run(
+        [millrace_process.binary(), "inspect", original.data], capture_output=True, text=True, check=False
+    )
     assert inspected.returncode == 0 and "recovery would replay" in inspected.stdout, inspected
 
 
@@ -521,7 +559,14 @@ def test_peer_port_rejects_unauthenticated_clients(cluster):
     stream = basin_client.create_stream(name="s")
     host, port = cluster.nodes[1].peer.split(":")
     connections = []
-    for reported in [b"", b"m", b"m" + b"\xff" * 64, b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff" + b"\x00" * 100, os.urandom(5000)] * 50:
+    for reported in [
+        b"",
+        b"m",
+        b"m" + b"\xff" * 64,
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\x16\x03\x01\xff\xff" + b"\x00" * 100,
+        os.urandom(5000),
+    ] * 50:
         intruder = socket.create_connection((host, int(port)), timeout=10)
         connections.append(intruder)
         try:

@@ -45,7 +45,9 @@ def test_deletion_frees_space_in_full_logs(cluster):
     with concurrent.futures.ThreadPoolExecutor() as pool:
         refusals = list(pool.map(fill, streams))
     assert {(refusal.status, refusal.code) for refusal in refusals} == {(502, "hot_server")}
-    assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, "two nodes should continue without the smallest"
+    assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, (
+        "two nodes should continue without the smallest"
+    )
     for stream in streams:
         wait_until(lambda: stream.send("DELETE").status in (202, 404))
     wait_until_healthy(cluster)

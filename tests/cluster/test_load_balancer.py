@@ -58,8 +58,16 @@ def test_typescript_sdk_continues_when_its_node_is_killed(cluster):
     with cluster.balancer() as target:
         basin = raw_http.Account(target).create_basin()
         stream, acked = basin.create_stream(), []
-        command = ["node", millrace_process.ROOT / "tests" / "node" / "count.mjs", basin.name, stream.name, str(RECORDS_COUNT)]
-        with subprocess.Popen(["timeout", "60", *command], env=os.environ | {"S2_TARGET": target}, stdout=subprocess.PIPE) as client:
+        command = [
+            "node",
+            millrace_process.ROOT / "tests" / "node" / "count.mjs",
+            basin.name,
+            stream.name,
+            str(RECORDS_COUNT),
+        ]
+        with subprocess.Popen(
+            ["timeout", "60", *command], env=os.environ | {"S2_TARGET": target}, stdout=subprocess.PIPE
+        ) as client:
             for line in client.stdout:
                 acked.append(int(line))
                 if len(acked) == RECORDS_COUNT // 10:

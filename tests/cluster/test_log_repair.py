@@ -10,7 +10,18 @@ from millrace_cluster import Cluster
 from test_cluster import Writer, wait_until_healthy, wait_until
 
 # A small cache, so that old records are read from disk.
-ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB", "--cache-bytes-max", "16MiB"]
+ARGUMENTS = [
+    "--shards",
+    "1",
+    "--workers",
+    "1",
+    "--segment-bytes",
+    "16MiB",
+    "--log-bytes-max",
+    "1GiB",
+    "--cache-bytes-max",
+    "16MiB",
+]
 MIB = 1 << 20
 
 

@@ -14,7 +14,9 @@ from millrace_cluster import Cluster
 from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, wait_until_healthy, leads, wait_until
 
 DAY_SECONDS = 86_400
-needs_fault_injection = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
+needs_fault_injection = pytest.mark.skipif(
+    "MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection"
+)
 
 
 @pytest.fixture
@@ -150,7 +152,14 @@ def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     basin = new_basin(cluster.start().nodes[0])
     writer = Writer(basin)
     large, status = basin.create_stream(name="large"), cluster.status("--stream", "some-basin/large")
-    wait_until(lambda: cluster.command("move-leader", "--data", small.data, str(status["groups"][0]["group"]), small.peer).returncode == 0)
+    wait_until(
+        lambda: (
+            cluster.command(
+                "move-leader", "--data", small.data, str(status["groups"][0]["group"]), small.peer
+            ).returncode
+            == 0
+        )
+    )
     for _ in range(200):
         wait_until(lambda: large.append("x" * 900_000).status == 200)
     wait_until(lambda: leads(cluster)[0] == 0)

@@ -19,17 +19,22 @@ def test_records_are_compressed_between_nodes_and_arrive_unchanged(tmp_path):
         written = {}
         for name in STREAMS:
             first.create_stream(name=name)
-            written[name] = [json.dumps({"stream": name, "event": "clicked", "number": number}) for number in range(5000)]
+            written[name] = [
+                json.dumps({"stream": name, "event": "clicked", "number": number}) for number in range(5000)
+            ]
             for at in range(0, 5000, 1000):
-                assert first.stream(name).append(*written[name][at:at + 1000]).status == 200
+                assert first.stream(name).append(*written[name][at : at + 1000]).status == 200
         for client in (second, third):
             for name in STREAMS:
                 found = []
                 while len(found) < 5000:
-                    found += [record["body"] for record in client.stream(name).read(seq_num=len(found)).json()["records"]]
+                    found += [
+                        record["body"] for record in client.stream(name).read(seq_num=len(found)).json()["records"]
+                    ]
                 assert found == written[name]
         sent_bytes, plain_bytes = (
-            sum(node.metric(f"millrace_peer_{which}_bytes_total") for node in cluster.nodes) for which in ("sent", "uncompressed")
+            sum(node.metric(f"millrace_peer_{which}_bytes_total") for node in cluster.nodes)
+            for which in ("sent", "uncompressed")
         )
         print("bytes sent", sent_bytes, "of", plain_bytes)
         assert plain_bytes > 2 * sum(len(body) for bodies in written.values() for body in bodies)
@@ -47,4 +52,6 @@ def test_replicating_a_single_record_has_little_overhead(tmp_path):
         for _ in range(500):
             assert basin.stream("s").append("x" * 100).status == 200
         bytes_per_follower = (leader.metric("millrace_peer_sent_bytes_total") - before) / 2
-        assert 100 < bytes_per_follower / 500 < 200, "headers should be delta-encoded; in memory they alone take 158 bytes"
+        assert 100 < bytes_per_follower / 500 < 200, (
+            "headers should be delta-encoded; in memory they alone take 158 bytes"
+        )

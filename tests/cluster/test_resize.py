@@ -19,7 +19,12 @@ def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
     try:
         for node, secret in zip(cluster.nodes, "aab"):
             node.data.with_suffix(".secret").write_text(secret * 32)
-            node.arguments += ["--join", ",".join(each.peer for each in cluster.nodes), "--join-secret-file", node.data.with_suffix(".secret")]
+            node.arguments += [
+                "--join",
+                ",".join(each.peer for each in cluster.nodes),
+                "--join-secret-file",
+                node.data.with_suffix(".secret"),
+            ]
             node.spawn()
         wait_until(lambda: f"{third.peer} has a different join secret" in first.log_end())
         third.kill()
@@ -89,7 +94,9 @@ def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
             cluster.spawn_new(node)
         with writer:
             initialized = cluster.command("init", "--encrypt", *(node.peer for node in cluster.nodes))
-            assert initialized.returncode == 0 and "The other nodes are replicating the data of node" in initialized.stdout, initialized
+            assert (
+                initialized.returncode == 0 and "The other nodes are replicating the data of node" in initialized.stdout
+            ), initialized
             # One learner is lost before it has any data or a vote.
             third.kill()
             successor = cluster.node(4)
@@ -208,7 +215,9 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
 def test_node_lost_while_being_added_can_be_removed_or_replaced(cluster, command):
     data, lost = cluster.nodes[0].data, cluster.node(4)
     cluster.spawn_new(lost)
-    with subprocess.Popen([millrace_process.binary(), "cluster", "add", "--data", data, lost.peer], stderr=subprocess.DEVNULL) as adding:
+    with subprocess.Popen(
+        [millrace_process.binary(), "cluster", "add", "--data", data, lost.peer], stderr=subprocess.DEVNULL
+    ) as adding:
         # The change is recorded on every node, but not yet active on any.
         wait_until(lambda: all("changes = 1" in (node.data / "cluster.toml").read_text() for node in cluster.nodes))
         adding.kill()

@@ -111,7 +111,9 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
         assert replaced.returncode == 0, replaced
         wait_until(lambda: cluster.command("status", first.peer).returncode == 0, "the new node catches up", 180, 0.5)
     is_previous_release = new.binary is not None
-    installed, corrupt = ("groups_copied", "damaged_reads") if is_previous_release else ("snapshots_installed", "corrupt_reads")
+    installed, corrupt = (
+        ("groups_copied", "damaged_reads") if is_previous_release else ("snapshots_installed", "corrupt_reads")
+    )
     assert new.metric(f"millrace_shard_{installed}_total") > 0
     move_leader(cluster, names[0], new)
     for name in names[:: max(1, streams_count // 100)]:

@@ -84,7 +84,8 @@ class Run:
         self.acked += acked
         self.verified += records
         return (
-            f"{'SIGTERM' if is_graceful else 'kill -9'}{' after a startup crash' if interrupted else ''}, {acked} batches acked, "
+            f"{'SIGTERM' if is_graceful else 'kill -9'}{' after a startup crash' if interrupted else ''}, "
+            f"{acked} batches acked, "
             f"{records} records verified, restarted in {restart_seconds:.2f} s"
         )
 
@@ -107,13 +108,18 @@ class Run:
 
         shared = [self.oracles["shared-a"], self.oracles["shared-b"]]
         clients = [writers.Unary(basin, shared, f"u{i}-{number}", seed(), stop) for i in range(3)]
-        clients += [writers.Session(basin, [self.oracles["session"], *shared], f"s{i}-{number}", seed(), stop) for i in range(2)]
+        clients += [
+            writers.Session(basin, [self.oracles["session"], *shared], f"s{i}-{number}", seed(), stop) for i in range(2)
+        ]
         clients += [writers.Match(basin, [self.oracles["match"]], f"m-{number}", seed(), stop)]
         clients += [writers.Fence(basin, [self.oracles["fenced"]], f"f-{number}", seed(), stop)]
         # The `Match` writer trims its own stream, because another client's trim record would break its numbering.
         trimmed = [oracle for oracle in self.oracles.values() if oracle.name != "match"]
         clients += [writers.Trim(basin, trimmed, f"t-{number}", seed(), stop)]
-        clients += [writers.Follow(basin, [oracle], f"r-{number}", seed(), stop) for oracle in (self.oracles["session"], shared[0])]
+        clients += [
+            writers.Follow(basin, [oracle], f"r-{number}", seed(), stop)
+            for oracle in (self.oracles["session"], shared[0])
+        ]
         clients += [writers.Create(basin, self.extra_streams, f"extra-{number}", seed(), stop)]
         return clients
 
@@ -131,7 +137,9 @@ class Run:
             # An append with an unused token fails, and the response reveals the active token.
             response = stream.append("never", fencing_token="an unused token")
             if response.status != 412 or response.json() != {"fencing_token_mismatch": oracle.fencing_token}:
-                raise stream_oracle.Violation(f"{oracle.name}: fencing token should be {oracle.fencing_token!r}: {response}")
+                raise stream_oracle.Violation(
+                    f"{oracle.name}: fencing token should be {oracle.fencing_token!r}: {response}"
+                )
             count += len(records)
         listed = set()
         while True:

@@ -6,6 +6,7 @@ ID. A trim's batch ID is `trim-<point>`, which is unique because trim points onl
 
 import threading
 
+
 class Violation(Exception):
     """The server violated a guarantee."""
 
@@ -109,7 +110,9 @@ class StreamOracle:
             first = records[0]["seq_num"] if records else tail["seq_num"]
             lost = [seq_num for seq_num in self.known if seq_num >= tail["seq_num"]]
             if lost:
-                raise Violation(f"{self.name}: {len(lost)} committed records lost, from {min(lost)} ({self.known[min(lost)]})")
+                raise Violation(
+                    f"{self.name}: {len(lost)} committed records lost, from {min(lost)} ({self.known[min(lost)]})"
+                )
             for batch in self.batches.values():
                 self._check_batch(batch, positions, first)
             self._adopt(records, tail, positions, first)
@@ -123,12 +126,16 @@ class StreamOracle:
             gap = next((n for n, m in zip(numbers, range(first, tail["seq_num"] + 1)) if n != m), "the end")
             raise Violation(f"{self.name}: gap in sequence numbers from {first} to {tail['seq_num']}, at {gap}")
         if first > self.trim_tried or trims_are_done and first < self.trim_acked:
-            raise Violation(f"{self.name}: begins at {first}; trims acked to {self.trim_acked}, tried to {self.trim_tried}")
+            raise Violation(
+                f"{self.name}: begins at {first}; trims acked to {self.trim_acked}, tried to {self.trim_tried}"
+            )
         timestamps = [record["timestamp"] for record in records]
         if any(later < earlier for earlier, later in zip(timestamps, timestamps[1:])):
             raise Violation(f"{self.name}: timestamps decrease")
         if timestamps and timestamps[-1] != tail["timestamp"]:
-            raise Violation(f"{self.name}: the tail has timestamp {tail['timestamp']}, but the last record has {timestamps[-1]}")
+            raise Violation(
+                f"{self.name}: the tail has timestamp {tail['timestamp']}, but the last record has {timestamps[-1]}"
+            )
 
     def _check_record(self, record, positions):
         batch_id, index = identify(record)
@@ -151,7 +158,9 @@ class StreamOracle:
         if known and known[2] is not None and known[2] != record["timestamp"]:
             raise Violation(f"{where}: had time {known[2]}, has {record['timestamp']}")
         if batch.ack and index == 0 and batch.ack["start"]["timestamp"] != record["timestamp"]:
-            raise Violation(f"{where}: was acked with time {batch.ack['start']['timestamp']}, has {record['timestamp']}")
+            raise Violation(
+                f"{where}: was acked with time {batch.ack['start']['timestamp']}, has {record['timestamp']}"
+            )
 
     def _check_batch(self, batch, positions, first):
         """Checks that a batch is whole and contiguous, or absent. Trimmed records of the batch are ignored."""

@@ -11,7 +11,12 @@ def position(seq_num, timestamp=5):
 
 
 def record(batch_id, index, seq_num, size=20, timestamp=5):
-    return {"seq_num": seq_num, "timestamp": timestamp, "headers": [], "body": stream_oracle.body(batch_id, index, size)}
+    return {
+        "seq_num": seq_num,
+        "timestamp": timestamp,
+        "headers": [],
+        "body": stream_oracle.body(batch_id, index, size),
+    }
 
 
 @pytest.fixture
@@ -54,10 +59,21 @@ def test_batch_with_unknown_outcome_may_be_whole_or_absent(oracle, records):
         A + [record("b", 0, 2, timestamp=4), record("b", 1, 3, timestamp=4)],
     ],
     ids=[
-        "lost", "half lost", "swapped", "renumbered", "duplicated", "torn", "reversed", "rejected", "foreign", "gap",
-        "corrupt", "timestamp changed", "timestamps decrease",
+        "lost",
+        "half lost",
+        "swapped",
+        "renumbered",
+        "duplicated",
+        "torn",
+        "reversed",
+        "rejected",
+        "foreign",
+        "gap",
+        "corrupt",
+        "timestamp changed",
+        "timestamps decrease",
     ],
-)  # fmt: skip
+)
 def test_violation_is_detected(oracle, records):
     tail = records[-1]["seq_num"] + 1 if records else 0
     with pytest.raises(Violation):

@@ -140,7 +140,9 @@ class Match(Writer):
             wrong = self.next_seq_num + self.rng.choice([1, 5, 1000])
             refused = self.post(self.connection, oracle, batch, match_seq_num=wrong)
             if refused is None or refused.status == 412 and refused.json() != {"seq_num_mismatch": self.next_seq_num}:
-                raise stream_oracle.Violation(f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}")
+                raise stream_oracle.Violation(
+                    f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}"
+                )
             if refused.status >= 500:
                 raise EOFError
             return
@@ -157,7 +159,9 @@ class Match(Writer):
             # The outcome is unknown, and so is the next sequence number. Stop until the next round.
             raise EOFError
         else:
-            raise stream_oracle.Violation(f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}")
+            raise stream_oracle.Violation(
+                f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}"
+            )
 
 
 class Fence(Writer):
@@ -182,7 +186,9 @@ class Fence(Writer):
         elif refused.status >= 500:
             raise EOFError
         else:
-            raise stream_oracle.Violation(f"{self.name}: {self.token!r} is the active token, but the append returned {refused}")
+            raise stream_oracle.Violation(
+                f"{self.name}: {self.token!r} is the active token, but the append returned {refused}"
+            )
 
 
 class Trim(Writer):

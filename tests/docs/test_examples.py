@@ -1,4 +1,7 @@
-"""Runs the `sh` blocks of the README and the tutorials against a new server. `console` blocks are only illustrations."""
+"""Runs the `sh` blocks of the README and the tutorials against a new server.
+
+`console` blocks are only illustrations.
+"""
 
 import re
 

@@ -8,7 +8,16 @@ import re
 
 from millrace_process import ROOT
 
-IGNORED_FOLDERS = {".git", ".venv", "target", "node_modules", "corpus", "artifacts", "millrace-data", "millrace-cluster"}
+IGNORED_FOLDERS = {
+    ".git",
+    ".venv",
+    "target",
+    "node_modules",
+    "corpus",
+    "artifacts",
+    "millrace-data",
+    "millrace-cluster",
+}
 SOURCE_SUFFIXES = {".rs", ".py", ".go", ".mjs", ".proto", ".toml", ".yml", ".cfg", ".service", ".txt", ".md"}
 
 

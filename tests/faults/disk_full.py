@@ -26,7 +26,9 @@ def file_system(directory, driver):
     with server(directory, driver, plan) as node:
         log = NumberedStream(node)
         log.append_until_full()
-        expect(log.count * BODY_BYTES > 24 << 20, f"full after only {log.count} appends, although two segments were ready")
+        expect(
+            log.count * BODY_BYTES > 24 << 20, f"full after only {log.count} appends, although two segments were ready"
+        )
         warnings = warnings_with(node, "No space left on device")
         expect(warnings and ".seg" in warnings[0] and RETRY_WARNING in warnings[0], node.log_end())
         log.check_reads()
@@ -84,7 +86,9 @@ def resource_exhaustion(directory, driver, errno, errno_message):
                 expect(log.append(), "the log is full")
             log.trim()
         expect(node.metric("millrace_shard_segments{") <= 8, "more segments than the limit allows")
-        until(30, lambda: segments_count(node) == node.metric("millrace_shard_segments{"), "the server has lost a segment")
+        until(
+            30, lambda: segments_count(node) == node.metric("millrace_shard_segments{"), "the server has lost a segment"
+        )
         expect(node.terminate() == 0, "the server did not stop cleanly")
     log.verify_after_restart(server(directory, driver, ""))
     return f"{log.count} appends; {segment_warnings[0].split('WARN')[-1].strip()[-110:]}"
@@ -116,7 +120,10 @@ def checkpoint(directory, driver, plan):
         warnings = warnings_with(node, "checkpoint")
         expect(warnings and RETRY_WARNING in warnings[0], node.log_end())
         log.check_reads()
-        expect(len(warnings_with(node, "checkpoint")) < 40, f"the log is flooded with {len(warnings_with(node, 'checkpoint'))} lines")
+        expect(
+            len(warnings_with(node, "checkpoint")) < 40,
+            f"the log is flooded with {len(warnings_with(node, 'checkpoint'))} lines",
+        )
         broken.unlink()
         # The next write triggers the retry. A full log rejects appends, but always accepts a trim.
         log.trim()
@@ -152,7 +159,11 @@ def segments_count(node):
 def warnings_with(node, text):
     """Returns the server's warnings that contain `text`, except those of fault injection itself."""
     lines = node.log_path.read_text(errors="replace").splitlines()
-    return [line for line in lines if "WARN" in line and text in line and not any(marker in line for marker in FAULT_LOG_MARKERS)]
+    return [
+        line
+        for line in lines
+        if "WARN" in line and text in line and not any(marker in line for marker in FAULT_LOG_MARKERS)
+    ]
 
 
 def is_full(response):

@@ -31,7 +31,11 @@ FATAL_FAULTS = [
     ("write:short", "error=.*write .* only [0-9]+ of [0-9]+ bytes"),
     ("write:enospc", "error=.*write .* No space left on device"),
 ]
-EXHAUSTION_ERRORS = [("emfile", "Too many open files"), ("enfile", "Too many open files"), ("enomem", "Cannot allocate memory")]
+EXHAUSTION_ERRORS = [
+    ("emfile", "Too many open files"),
+    ("enfile", "Too many open files"),
+    ("enomem", "Cannot allocate memory"),
+]
 # The error for an unknown plan, which only a build with the feature contains. The variable's name is in every build.
 UNKNOWN_PLAN_ERROR = b"invalid MILLRACE_FAULTS rule"
 
@@ -53,7 +57,9 @@ def test_an_unknown_plan_is_rejected(tmp_path, driver):
 def test_a_failed_log_write_ends_the_process_and_loses_nothing(tmp_path_factory, driver, seed, rounds, plan, message):
     rng = random.Random(f"{seed} {plan}")
     for _ in range(rounds()):
-        check_fatal_fault(tmp_path_factory.mktemp("write"), driver, f"{plan}:at={rng.randint(20, 300)}", message, rng.getrandbits(32))
+        check_fatal_fault(
+            tmp_path_factory.mktemp("write"), driver, f"{plan}:at={rng.randint(20, 300)}", message, rng.getrandbits(32)
+        )
 
 
 def test_a_read_error_fails_only_the_affected_reads(tmp_path, driver):
@@ -120,7 +126,10 @@ def check_fatal_fault(directory, driver, plan, logged, seed):
             raise worker.problem
     expect(node.process.returncode == EXIT_DEVICE, f"exit status {node.process.returncode}")
     error_output = [line for line in node.log_end().splitlines() if "cannot write the log" in line]
-    expect(len(error_output) == 1 and re.search(logged, error_output[0]) and ".seg" in error_output[0], f"unexpected error lines: {error_output}")
+    expect(
+        len(error_output) == 1 and re.search(logged, error_output[0]) and ".seg" in error_output[0],
+        f"unexpected error lines: {error_output}",
+    )
     expect("panicked" not in node.log_end(), node.log_end())
     node.environment["MILLRACE_FAULTS"] = ""
     node.start()
@@ -149,7 +158,10 @@ def check_read_errors(directory, driver):
         expect(stream.append("new").status == 200, "an append failed during the read fault")
         expect(stream.read(tail_offset=1).json()["records"][0]["body"] == "new", "a read from the cache failed")
         logged = [line for line in node.log_end().splitlines() if "read " in line and "Input/output error" in line]
-        expect(logged and any(name in logged[0] for name in (".seg", ".tbl")), f"the read error was not logged: {node.log_end()}")
+        expect(
+            logged and any(name in logged[0] for name in (".seg", ".tbl")),
+            f"the read error was not logged: {node.log_end()}",
+        )
         bad.unlink()
         received = []
         while len(received) < len(bodies):
@@ -234,6 +246,8 @@ def slow(directory, driver, plan):
         expect(time.monotonic() - started < 15, "shutdown took too long")
     with server(directory, driver, "") as restarted:
         basin.target = restarted.target
-        tails = [raw_http.Basin(restarted.target, basin.name).stream(f"s{number}").tail()["seq_num"] for number in range(4)]
+        tails = [
+            raw_http.Basin(restarted.target, basin.name).stream(f"s{number}").tail()["seq_num"] for number in range(4)
+        ]
         expect(sum(tails) == sum(counts), f"{sum(counts)} acknowledged, {sum(tails)} stored")
     return f"{sum(counts)} appends, the slowest {max(slowest):.1f} s"

@@ -40,7 +40,10 @@ def check_torn_writes(directory, driver, seed):
                     zero(data / extent.path, sector)
         extra_max = max(extra_max, check(directory / f"torn-{trial}", driver, acked_batches, sent))
     errors = [check_corruption_is_detected(directory, driver, rng, extents, durable, trial) for trial in range(TRIALS)]
-    return f"{len(acked_batches)} batches acked, {len(unacked_extents)} extents in flight, up to {extra_max} batches kept; then {errors[0]}"
+    return (
+        f"{len(acked_batches)} batches acked, {len(unacked_extents)} extents in flight, "
+        f"up to {extra_max} batches kept; then {errors[0]}"
+    )
 
 
 def in_flight(directory, extents, durable, acked):
@@ -62,7 +65,10 @@ def write(directory, driver, rng):
     """Pipelines appends and kills the server with extents in flight. Returns the acked and the sent batches."""
     with server(directory, driver, f"sync:slow={SYNC_MS}") as node:
         stream = raw_http.Account(node.target).create_basin(name="torn-basin").create_stream(name="s")
-        sent = [[f"{batch}.{n} ".encode() + b"t" * rng.choice([10, 3000, 40_000]) for n in range(4)] for batch in range(BATCHES)]
+        sent = [
+            [f"{batch}.{n} ".encode() + b"t" * rng.choice([10, 3000, 40_000]) for n in range(4)]
+            for batch in range(BATCHES)
+        ]
         acked = 0
         with raw_http.Session.append(stream, timeout=60) as session:
             session.read_head()
@@ -93,7 +99,9 @@ def check(directory, driver, acked_batches, sent):
         stream = raw_http.Basin(node.target, "torn-basin").stream("s")
         tail = stream.tail()["seq_num"]
         expect(tail % 4 == 0, f"a batch is incomplete: {tail} records")
-        expect(tail // 4 >= len(acked_batches), f"{len(acked_batches)} batches were acked, but only {tail // 4} are stored")
+        expect(
+            tail // 4 >= len(acked_batches), f"{len(acked_batches)} batches were acked, but only {tail // 4} are stored"
+        )
         bodies = []
         with raw_http.Session.read(stream, seq_num=0, count=tail) as session:
             expect(session.read_head() == 200, f"the stream is unreadable: {session.status}")

@@ -43,12 +43,18 @@ def fill(account):
     deleted = account.create_basin(name="format-one-gone")
     deleted.create_stream(name="lost").append("x")
     expect_success(account.send("DELETE", "/basins/format-one-gone"))
-    encrypted = account.create_basin({"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="format-one-sealed")
+    encrypted = account.create_basin(
+        {"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="format-one-sealed"
+    )
     for n in range(12):
         arrival = {"storage_class": "standard", "timestamping": {"mode": "arrival"}}
         stream = basin.create_stream(arrival if n % 3 == 0 else {}, name=f"stream-{n}")
         for m in range(n + 1):
-            expect_success(stream.append_records([{"headers": [["h", f"{n}"]], "body": f"record {n}.{m}"}, {"body": "y" * (m * 50)}]))
+            expect_success(
+                stream.append_records(
+                    [{"headers": [["h", f"{n}"]], "body": f"record {n}.{m}"}, {"body": "y" * (m * 50)}]
+                )
+            )
     expect_success(basin.stream("stream-3").fence("a-token"))
     expect_success(basin.stream("stream-4").trim(3))
     expect_success(basin.stream("stream-5").send("DELETE"))

@@ -36,7 +36,9 @@ def check(server, expected):
             assert basin.stream(name).tail() == stream["tail"]
         else:
             assert make.read(basin.stream(name), stream["records"][0]["seq_num"]) == stream, name
-    left = basin.stream("bulk").read(seq_num=expected["bulk"]["tail"]["seq_num"] - BULK_LEFT, count=10).json()["records"]
+    left = (
+        basin.stream("bulk").read(seq_num=expected["bulk"]["tail"]["seq_num"] - BULK_LEFT, count=10).json()["records"]
+    )
     assert left[0]["body"] == "z" * 60000, "the untrimmed records should be readable"
     assert basin.stream("stream-4").read(seq_num=0, count=1).json()["records"][0]["seq_num"] == 3, "it was trimmed"
     names = {stream["name"] for stream in list_streams(basin)}
@@ -67,7 +69,9 @@ def test_old_format_is_readable_and_writable(directory):
         # A clean shutdown writes a checkpoint in the current format.
         server.terminate()
         assert f"format = {FORMAT}\n" in (data / "millrace.toml").read_text()
-        inspected = subprocess.run([millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60)
+        inspected = subprocess.run(
+            [millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60
+        )
         assert inspected.returncode == 0 and ", format 1, checksums valid" in inspected.stdout, inspected
         server.start()
         check(server, expected)

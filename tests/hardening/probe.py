@@ -52,7 +52,9 @@ class Probe(threading.Thread):
             if self.connection is None:
                 self.connection = http.client.HTTPConnection(*raw_http.host_and_port(self.stream.target), timeout=20)
             body = None if value is None else json.dumps(value)
-            status = raw_http.request_on(self.connection, method, "/v1" + self.stream.path + subpath, self.headers, body).status
+            status = raw_http.request_on(
+                self.connection, method, "/v1" + self.stream.path + subpath, self.headers, body
+            ).status
         except (OSError, http.client.HTTPException) as error:
             self.connection = None
             status = type(error).__name__

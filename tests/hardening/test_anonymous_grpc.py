@@ -58,7 +58,10 @@ def test_health_watches_do_not_use_session_slots(authorised):
                 fill(clients[-1], CONNECTION_MAX)
             session = Client(server.target)
             opened = session.open(
-                "POST", f"/v1{stream.path}/records", {"s2-basin": basin, "content-type": "s2s/proto", **token}, ends=False
+                "POST",
+                f"/v1{stream.path}/records",
+                {"s2-basin": basin, "content-type": "s2s/proto", **token},
+                ends=False,
             )
             assert session.wait(lambda: opened in session.heads, 5) and session.heads[opened][":status"] == "200"
             page = raw_http.request(server.target, "GET", "/metrics", token).body.decode()

@@ -48,8 +48,12 @@ class PartialRequest:
     def __init__(self, server, token, method, path, value, basin):
         body = json.dumps(value).encode()
         self.conversation = raw_http.Conversation(server.target)
-        headers = {"authorization": f"Bearer {token}", "s2-basin": basin, "content-length": len(body),
-                   "content-type": "application/json"}
+        headers = {
+            "authorization": f"Bearer {token}",
+            "s2-basin": basin,
+            "content-length": len(body),
+            "content-type": "application/json",
+        }
         self.conversation.send_head(method, "/v1" + path, headers)
         self.conversation.socket.sendall(body[:-2])
         self.rest = body[-2:]
@@ -67,8 +71,16 @@ class PartialCall:
         self.connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self.socket = socket.create_connection(raw_http.host_and_port(server.target), timeout=10)
         self.connection.initiate_connection()
-        head = {":method": "POST", ":scheme": "http", ":path": "/s2.v1alpha." + path, ":authority": "localhost",
-                "te": "trailers", "content-type": "application/grpc", "authorization": f"Bearer {token}", "s2-basin": basin}
+        head = {
+            ":method": "POST",
+            ":scheme": "http",
+            ":path": "/s2.v1alpha." + path,
+            ":authority": "localhost",
+            "te": "trailers",
+            "content-type": "application/grpc",
+            "authorization": f"Bearer {token}",
+            "s2-basin": basin,
+        }
         self.connection.send_headers(1, list(head.items()))
         message = raw_grpc.framed(message)
         keep = min(keep, len(message))
@@ -104,8 +116,10 @@ def server(serve):
 
 def revoked(server):
     """Returns a token and a function that revokes it."""
+
     def end():
         assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
+
     return issue(server, ROOT, "victim"), end
 
 
@@ -140,8 +154,12 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
         name: PartialCall(server, token, path, message, "the-basin", keep)
         for name, path, message, keep in [
             ("append", "StreamService/Append", block(1, block(1, b"call") + block(2, block(3, b"late"))), 2),
-            ("session", "StreamService/AppendSession",
-             block(1, block(1, b"session") + block(2, block(3, b"late"))), 1000),
+            (
+                "session",
+                "StreamService/AppendSession",
+                block(1, block(1, b"session") + block(2, block(3, b"late"))),
+                1000,
+            ),
             ("create basin", "AccountService/CreateBasin", block(1, b"called-too-late"), 2),
             ("delete basin", "AccountService/DeleteBasin", block(1, b"the-basin"), 2),
             ("delete stream", "BasinService/DeleteStream", block(1, b"rest"), 2),
@@ -174,8 +192,16 @@ def test_lease_is_not_granted_to_a_waiter_whose_token_was_revoked(server):
     assert held.status == 200, held
     body = json.dumps({"holder": "second", "duration_ms": 60000, "wait_ms": 20000})
     with raw_http.Conversation(server.target) as waiting:
-        waiting.send_head("POST", "/v1/streams/leased/lease", {"authorization": f"Bearer {token}", "s2-basin": "the-basin",
-                          "content-type": "application/json", "content-length": len(body)})
+        waiting.send_head(
+            "POST",
+            "/v1/streams/leased/lease",
+            {
+                "authorization": f"Bearer {token}",
+                "s2-basin": "the-basin",
+                "content-type": "application/json",
+                "content-length": len(body),
+            },
+        )
         waiting.socket.sendall(body.encode())
         time.sleep(0.2)
         assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204

@@ -22,7 +22,7 @@ APPEND = "/s2.v1alpha.StreamService/Append"
 # These compress to a few kB, and expand to 8 MiB of JSON or 2 MiB of protobuf at most.
 EMPTY_RECORDS = b'{"records":[' + b"{}," * 2_600_000 + b"{}]}"
 EMPTY_HEADERS = b'{"records":[{"headers":[' + b'["",""],' * 1_000_000 + b'["",""]]}]}'
-NAMED_HEADERS = b'{"records":[{"headers":[' + b'{"name":""},' * 650_000 + b'{}]}]}'
+NAMED_HEADERS = b'{"records":[{"headers":[' + b'{"name":""},' * 650_000 + b"{}]}]}"
 EMPTY_MESSAGES = bytes([0x0A, 0]) * 1_000_000
 SCATTERED = bytes([0x0A, 8, 0x12, 2, 0x0A, 0, 0x1A, 0, 0x12, 0]) * 200_000
 GRPC_RECORDS = block(1, block(1, b"s") + bytes([0x12, 0]) * 1_000_000)
@@ -83,9 +83,17 @@ ATTACKS = {
     "gRPC records": call(APPEND, GRPC_RECORDS, 3),
     "gRPC, scattered": call(APPEND, GRPC_SCATTERED, 3),
     "gRPC headers": call(APPEND, GRPC_HEADERS, 3),
-    "gRPC operations": call("/s2.v1alpha.AccountService/IssueAccessToken",
-                            block(1, block(1, b"t") + block(4, repeated(b"", bytes([0x28, 1]))), ), 3),
-    "operations of a scope": rest("/v1/access-tokens", repeated(b'{"id":"t","scope":{"ops":["read"', b',"read"', b"]}}"), JSON, "gzip", 400),
+    "gRPC operations": call(
+        "/s2.v1alpha.AccountService/IssueAccessToken",
+        block(
+            1,
+            block(1, b"t") + block(4, repeated(b"", bytes([0x28, 1]))),
+        ),
+        3,
+    ),
+    "operations of a scope": rest(
+        "/v1/access-tokens", repeated(b'{"id":"t","scope":{"ops":["read"', b',"read"', b"]}}"), JSON, "gzip", 400
+    ),
     "nested members": rest("/v1/basins", repeated(b'{"basin":"some-basin","x":', b"["), JSON, "gzip", 400),
 }
 

@@ -38,10 +38,22 @@ def test_the_soft_limit_is_raised_to_the_hard_one(serve):
 def test_idle_connections_leave_descriptors_for_the_log(serve, descriptors):
     """Appends continue, although segments must be opened and recycled meanwhile."""
     server = serve(
-        "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB", "--workers", "1", "--shards", "1", descriptors=descriptors
+        "--segment-bytes",
+        "16MiB",
+        "--log-bytes-max",
+        "128MiB",
+        "--workers",
+        "1",
+        "--shards",
+        "1",
+        descriptors=descriptors,
     )
     deadline = time.monotonic() + 10
-    while not (capacity_match := re.search(rf"accepts up to (\d+) connections: file descriptor limit {descriptors[1]}", server.log_end())):
+    while not (
+        capacity_match := re.search(
+            rf"accepts up to (\d+) connections: file descriptor limit {descriptors[1]}", server.log_end()
+        )
+    ):
         assert time.monotonic() < deadline, server.log_end()
         time.sleep(0.02)
     capacity = int(capacity_match.group(1))

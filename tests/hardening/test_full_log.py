@@ -20,7 +20,9 @@ def test_full_log_is_reported_everywhere(serve):
     stream = raw_http.Account(server.target).create_basin().create_stream()
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
     # Two segments are reserved for the cleaner.
-    assert server.metric("millrace_shard_log_bytes_max") == 32 * MIB and server.metric("millrace_shard_segments_max") == 4
+    assert (
+        server.metric("millrace_shard_log_bytes_max") == 32 * MIB and server.metric("millrace_shard_segments_max") == 4
+    )
     body = raw_http.append_input([b"x" * (MIB - 100)])
     proto = {"content-type": "application/protobuf"}
     for _ in range(100):

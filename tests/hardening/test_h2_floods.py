@@ -91,7 +91,9 @@ def test_flood_of_cancelled_requests_closes_its_connection(serve):
             while time.monotonic() < deadline:
                 pairs = []
                 for _ in range(200):
-                    pairs.append(frame(HEADERS, 5, stream_id, block) + frame(RST_STREAM, 0, stream_id, (8).to_bytes(4, "big")))
+                    pairs.append(
+                        frame(HEADERS, 5, stream_id, block) + frame(RST_STREAM, 0, stream_id, (8).to_bytes(4, "big"))
+                    )
                     stream_id += 2
                 connection.send(b"".join(pairs))
     assert stream_id < 2 * 60_000, "the connection was closed too late"

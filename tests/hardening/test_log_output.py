@@ -55,7 +55,14 @@ def serve_into(tmp_path):
     def start(stdout, stderr, *arguments, data="data"):
         server = millrace_process.Millrace(tmp_path / data, os.environ.get("MILLRACE_DRIVER", "auto"), arguments)
         server.port = millrace_process.free_port()
-        command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
+        command = [
+            millrace_process.binary(),
+            "serve",
+            "--listen",
+            f"127.0.0.1:{server.port}",
+            "--data",
+            str(server.data),
+        ]
         command += ["--driver", server.driver, *arguments]
         outputs = {end: BlockedOutput(end) for end in {stdout, stderr} & set(KINDS)}
         blocked.extend(outputs.values())
@@ -125,7 +132,13 @@ def test_lifecycle_events_are_logged_without_colour_codes(serve):
     text = server.log_path.read_text()
     assert "\x1b" not in text
     info_lines = [line for line in text.splitlines() if " INFO " in line]
-    for expected in ["millrace starting", "recovered", "listening", 'stop immediately signal="SIGTERM"', "stopped; all accepted writes are durable"]:
+    for expected in [
+        "millrace starting",
+        "recovered",
+        "listening",
+        'stop immediately signal="SIGTERM"',
+        "stopped; all accepted writes are durable",
+    ]:
         assert any(expected in line for line in info_lines), (expected, info_lines)
     start = next(line for line in info_lines if "millrace starting" in line)
     assert f"pid={server.pid}" in start and "version=" in start and "commit=" in start
@@ -156,7 +169,10 @@ def test_json_log_has_one_object_per_line(tmp_path):
         assert refused.returncode == 73
     finally:
         server.kill()
-    events = [json.loads(line) for line in (tmp_path / "stderr").read_text().splitlines() + refused.stderr.decode().splitlines()]
+    events = [
+        json.loads(line)
+        for line in (tmp_path / "stderr").read_text().splitlines() + refused.stderr.decode().splitlines()
+    ]
     assert all({"timestamp", "level", "message", "target", "threadName"} <= set(event) for event in events)
     start = next(event for event in events if event["message"] == "millrace starting")
     assert start["pid"] == server.pid and start["level"] == "INFO"
@@ -170,7 +186,13 @@ def test_terminal_shows_the_root_token_and_respects_no_color(tmp_path, no_colour
     server.port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", f"127.0.0.1:{server.port}", "--data", str(server.data)]
     environment = {**os.environ, "NO_COLOR": "1" if no_colour else ""}
-    server.process = subprocess.Popen([*command, "--auth", "required"], stdin=child_terminal, stdout=child_terminal, stderr=child_terminal, env=environment)
+    server.process = subprocess.Popen(
+        [*command, "--auth", "required"],
+        stdin=child_terminal,
+        stdout=child_terminal,
+        stderr=child_terminal,
+        env=environment,
+    )
     os.close(child_terminal)
     try:
         seen, deadline = b"", time.monotonic() + 20

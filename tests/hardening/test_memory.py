@@ -93,7 +93,9 @@ def send_partial_messages(victim, open_session, partial_message):
 def incomplete_frames(victim):
     headers = {**victim.basin, "content-type": "s2s/proto"}
     partial_message = raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
-    send_partial_messages(victim, lambda client: client.open("POST", victim.records, headers, ends=False), partial_message)
+    send_partial_messages(
+        victim, lambda client: client.open("POST", victim.records, headers, ends=False), partial_message
+    )
 
 
 def incomplete_grpc_messages(victim):
@@ -139,7 +141,11 @@ def unread_pages(victim):
         connection = victim.raw_connection()
         for index in range(500):
             with contextlib.suppress(OSError):
-                connection.open("GET", ("/openapi.json", "/metrics")[index % 2], {"accept-encoding": ("gzip", "identity")[index % 2]})
+                connection.open(
+                    "GET",
+                    ("/openapi.json", "/metrics")[index % 2],
+                    {"accept-encoding": ("gzip", "identity")[index % 2]},
+                )
 
 
 def lease_waiters(victim):

@@ -24,7 +24,11 @@ ATTACKS = [
     test_memory.open_requests,
     test_memory.unread_acks,
 ]
-RECEIVE_BUFFER_ATTACKS = [test_receive_buffers.headers_without_bodies, test_receive_buffers.incomplete_http1_headers, test_receive_buffers.one_byte_frames]
+RECEIVE_BUFFER_ATTACKS = [
+    test_receive_buffers.headers_without_bodies,
+    test_receive_buffers.incomplete_http1_headers,
+    test_receive_buffers.one_byte_frames,
+]
 WORKER_MIB = 32
 
 
@@ -39,7 +43,10 @@ def test_all_attacks_at_once_stay_within_the_memory_limit(serve):
     with contextlib.ExitStack() as stack:
         victim = AttackTarget(server, stack)
         threads = [threading.Thread(target=run, args=(attack, victim), daemon=True) for attack in ATTACKS]
-        threads += [threading.Thread(target=run, args=(attack, victim.stream, connections), daemon=True) for attack in RECEIVE_BUFFER_ATTACKS]
+        threads += [
+            threading.Thread(target=run, args=(attack, victim.stream, connections), daemon=True)
+            for attack in RECEIVE_BUFFER_ATTACKS
+        ]
         for thread in threads:
             thread.start()
         deadline = time.monotonic() + 12
@@ -71,11 +78,17 @@ def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serv
     basin = {token: raw_http.unique("basin") for token in (greedy, modest)}
     for token, name in basin.items():
         value = b'{"basin":"%s","config":{"create_stream_on_append":true}}' % name.encode()
-        created = raw_http.request(server.target, "POST", "/v1/basins", headers_of(token, None, "application/json"), value)
+        created = raw_http.request(
+            server.target, "POST", "/v1/basins", headers_of(token, None, "application/json"), value
+        )
         assert created.status == 201, created
     path = "/v1/streams/some-stream/records"
     category, content_type = {"bodies": ("bodies", "application/json"), "frames": ("inputs", "s2s/proto")}[kind]
-    partial_body = b" " * 2 * MIB if kind == "bodies" else raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
+    partial_body = (
+        b" " * 2 * MIB
+        if kind == "bodies"
+        else raw_http.frame(raw_http.append_input([b"z" * 1_000_000] * 2))[:1_900_000]
+    )
     with contextlib.ExitStack() as stack:
         for _ in range(30):
             client = stack.enter_context(Client(server.target))

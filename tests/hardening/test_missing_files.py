@@ -70,7 +70,13 @@ def server_with_data(serve):
         (remove_superblock_and_log, "millrace.toml is missing"),
     ],
     ids=[
-        "log", "a shard's folder", "all in a folder", "all segments", "the end of a segment", "a byte of millrace.toml", "millrace.toml",
+        "log",
+        "a shard's folder",
+        "all in a folder",
+        "all segments",
+        "the end of a segment",
+        "a byte of millrace.toml",
+        "millrace.toml",
         "millrace.toml and log",
     ],
 )
@@ -83,9 +89,13 @@ def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
     before = sorted(path.relative_to(server.data) for path in server.data.rglob("*"))
     status, output = run_until_exit(server)
     assert status == EXIT_CORRUPT and message in output and "panicked" not in output, output
-    inspected = subprocess.run([millrace_process.binary(), "inspect", server.data], capture_output=True, text=True, timeout=60)
+    inspected = subprocess.run(
+        [millrace_process.binary(), "inspect", server.data], capture_output=True, text=True, timeout=60
+    )
     assert inspected.returncode == EXIT_CORRUPT and message in inspected.stderr, inspected
-    assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, "the directory was modified"
+    assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, (
+        "the directory was modified"
+    )
     shutil.rmtree(server.data)
     copy.rename(server.data)
     server.start()
@@ -126,7 +136,10 @@ def test_a_drain_signals_servers_only(serve):
     unrelated_process = subprocess.Popen(["sleep", "60"])
     try:
         refused = subprocess.run(
-            [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)], capture_output=True, text=True, timeout=60
+            [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)],
+            capture_output=True,
+            text=True,
+            timeout=60,
         )
         assert refused.returncode != 0 and "is not a Millrace server" in refused.stderr, refused
         assert unrelated_process.poll() is None

@@ -18,7 +18,9 @@ def headers_of(server, host=None, origin=None, **extra):
 def statuses_of_all_apis(server, stream, **page):
     """Returns the status from each HTTP API. The legacy append accepts plain text, which needs no preflight."""
     headers = headers_of(server, **page, **{"s2-basin": stream.basin.name})
-    send = lambda method, path, body=None, **extra: raw_http.request(server.target, method, path, {**headers, **extra}, body)
+    send = lambda method, path, body=None, **extra: raw_http.request(
+        server.target, method, path, {**headers, **extra}, body
+    )
     records = f"/v1{stream.path}/records"
     legacy_body = '{"records":[{"body":"eA=="}]}'
     return [
@@ -54,9 +56,17 @@ def test_foreign_web_page_is_denied(open_server):
         assert set(statuses_of_all_apis(server, stream, **page)) == {403}, page
     assert stream.tail()["seq_num"] == 0
     response = raw_http.request(server.target, "GET", "/v1/basins", {"origin": FOREIGN})
-    assert response.code == "permission_denied" and "--cors-origin" in response.json()["message"] and "--auth required" in response.json()["message"]
+    assert (
+        response.code == "permission_denied"
+        and "--cors-origin" in response.json()["message"]
+        and "--auth required" in response.json()["message"]
+    )
     assert "access-control-allow-origin" not in response.headers
-    preflight_headers = {"origin": FOREIGN, "access-control-request-method": "POST", "access-control-request-headers": "s2-basin"}
+    preflight_headers = {
+        "origin": FOREIGN,
+        "access-control-request-method": "POST",
+        "access-control-request-headers": "s2-basin",
+    }
     preflight = raw_http.request(server.target, "OPTIONS", "/v1/basins", preflight_headers)
     assert preflight.status == 403 and "access-control-allow-origin" not in preflight.headers
 
@@ -82,7 +92,10 @@ def test_origin_policy_applies_to_grpc_and_http2(open_server):
     server, stream = open_server()
 
     def call(path, message=b"", **headers):
-        given = {"s2-basin": stream.basin.name, **{name.replace("authority", ":authority"): value for name, value in headers.items()}}
+        given = {
+            "s2-basin": stream.basin.name,
+            **{name.replace("authority", ":authority"): value for name, value in headers.items()},
+        }
         return raw_grpc.call(server.target, path, raw_grpc.framed(message), given.items()).status
 
     permission_denied = 7

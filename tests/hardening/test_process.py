@@ -38,7 +38,10 @@ def open_session(server):
     """Opens a tailing session, which a drain waits for."""
     stream = raw_http.Account(server.target).create_basin().create_stream()
     session = socket.create_connection(("127.0.0.1", server.port), 10)
-    head = f"GET /v1{stream.path}/records?seq_num=0&clamp=true HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n"
+    head = (
+        f"GET /v1{stream.path}/records?seq_num=0&clamp=true HTTP/1.1\r\n"
+        "host: localhost\r\naccept: text/event-stream\r\n"
+    )
     session.sendall(f"{head}s2-basin: {stream.basin.name}\r\n\r\n".encode())
     assert session.recv(4096).startswith(b"HTTP/1.1 200")
     return session
@@ -298,7 +301,17 @@ def test_generated_root_token_is_printed_on_request(serve):
 def test_root_token_never_overwrites_a_file(tmp_path):
     existing = tmp_path / "kept"
     existing.write_text("mine")
-    refused = run("serve", "--listen", "127.0.0.1:0", "--data", str(tmp_path / "data"), "--auth", "required", "--root-token-out", str(existing))
+    refused = run(
+        "serve",
+        "--listen",
+        "127.0.0.1:0",
+        "--data",
+        str(tmp_path / "data"),
+        "--auth",
+        "required",
+        "--root-token-out",
+        str(existing),
+    )
     assert refused.returncode != 0 and str(existing) in refused.stderr and existing.read_text() == "mine"
 
 

@@ -16,9 +16,15 @@ WORKER_BYTES = 64 * MIB
 
 
 def headers_without_bodies(stream, connections):
-    """Sends 56 KB of headers without a token or a body. The server stops reading a connection that exceeds its share.
+    """Sends 56 KB of headers without a token or a body.
+
+    The server stops reading a connection that exceeds its share.
     """
-    headers = {"s2-basin": stream.basin.name, "content-type": "application/json", **{f"x-{n}": "y" * 7000 for n in range(8)}}
+    headers = {
+        "s2-basin": stream.basin.name,
+        "content-type": "application/json",
+        **{f"x-{n}": "y" * 7000 for n in range(8)},
+    }
     for _ in range(8):
         connection = raw_h2.Connection(stream.target, timeout=0.5)
         connections.append(connection.socket)
@@ -44,7 +50,10 @@ def unread_windows(stream, connections):
             pass  # Wait until the server has announced its window.
         for _ in range(40):
             session = connection.open(
-                "POST", f"/v1{stream.path}/records", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}, ends=False
+                "POST",
+                f"/v1{stream.path}/records",
+                {"s2-basin": stream.basin.name, "content-type": "s2s/proto"},
+                ends=False,
             )
             connection.send(frame(DATA, 0, session, batch) * 4)
 
@@ -56,7 +65,10 @@ def one_byte_frames(stream, connections):
         connections.append(connection.socket)
         for _ in range(20):
             session = connection.open(
-                "POST", f"/v1{stream.path}/records", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}, ends=False
+                "POST",
+                f"/v1{stream.path}/records",
+                {"s2-basin": stream.basin.name, "content-type": "s2s/proto"},
+                ends=False,
             )
             whole = raw_http.frame(raw_http.append_input([b"k" * 100]))
             connection.send(frame(DATA, 0, session, whole) * 3)

@@ -14,7 +14,9 @@ def assert_quota_error(response):
     """Asserts S2's quota error, with a message that gives the limit and the remedy."""
     assert (response.status, response.json()["code"]) == (403, "quota_exhausted"), response
     message = response.json()["message"]
-    assert f"limit of {BASINS_MAX} basins reached" in message and "basins-max" in message and "delete" in message, message
+    assert f"limit of {BASINS_MAX} basins reached" in message and "basins-max" in message and "delete" in message, (
+        message
+    )
 
 
 def legacy_append(server, basin):
@@ -24,15 +26,26 @@ def legacy_append(server, basin):
 
 def create_with_grpc(server, basin):
     request = raw_grpc.framed(raw_http.block(1, basin.encode()))
-    return raw_grpc.call(server.target, "/s2.v1alpha.AccountService/CreateBasin", request, {"authorization": "Bearer any"})
+    return raw_grpc.call(
+        server.target, "/s2.v1alpha.AccountService/CreateBasin", request, {"authorization": "Bearer any"}
+    )
 
 
 def test_stream_limit_is_enforced_and_deletion_frees_quota(serve):
-    basin = raw_http.Account(serve("--shards", "1", "--streams-max", "2").target).create_basin({"create_stream_on_append": True})
+    basin = raw_http.Account(serve("--shards", "1", "--streams-max", "2").target).create_basin(
+        {"create_stream_on_append": True}
+    )
     for name in ("a", "b"):
         assert basin.create_stream(name=name).append("x").status == 200
-    for response in (basin.send("POST", "/streams", {"stream": "c"}), basin.send("PUT", "/streams/c", {}), basin.stream("c").append("x")):
-        assert (response.status, response.json()["code"]) == (403, "quota_exhausted") and "streams-max" in response.json()["message"], response
+    for response in (
+        basin.send("POST", "/streams", {"stream": "c"}),
+        basin.send("PUT", "/streams/c", {}),
+        basin.stream("c").append("x"),
+    ):
+        assert (response.status, response.json()["code"]) == (
+            403,
+            "quota_exhausted",
+        ) and "streams-max" in response.json()["message"], response
     assert basin.stream("a").append("still served").status == 200
     assert basin.stream("b").send("DELETE").status == 202
     deadline = time.monotonic() + 20

@@ -84,7 +84,10 @@ def small_disk(tmp_path):
     """A 96 MiB file system that the test fills and frees."""
     mount_point = tmp_path / "disk"
     mount_point.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", mount_point], capture_output=True).returncode != 0:
+    if (
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", mount_point], capture_output=True).returncode
+        != 0
+    ):
         pytest.skip("cannot mount a tmpfs")
     yield mount_point
     subprocess.run(["umount", "-l", mount_point], check=False)

@@ -55,7 +55,8 @@ def test_too_little_memory_is_rejected_and_oversized_settings_cause_a_warning(tm
 
 @needs_two_cpus
 @pytest.mark.parametrize(
-    ("driver_name", "workers", "pinned"), [("inline", 2, ["worker-0", "worker-1"]), ("glommio", 1, ["worker-0", "shard-0"])]
+    ("driver_name", "workers", "pinned"),
+    [("inline", 2, ["worker-0", "worker-1"]), ("glommio", 1, ["worker-0", "shard-0"])],
 )
 def test_pinning_gives_workers_and_shards_a_cpu_each_and_leaves_helpers_free(tmp_path, driver_name, workers, pinned):
     skip_unless_driver_works(driver_name)

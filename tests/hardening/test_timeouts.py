@@ -57,7 +57,14 @@ def trickled_preface(second):
 
 def incomplete_headers_with_a_session(stream):
     """A session may stay idle forever, but incomplete headers on the same connection must time out."""
-    session = frame(HEADERS, 5, 1, request_head("GET", f"/v1{stream.path}/records?seq_num=0", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}))
+    session = frame(
+        HEADERS,
+        5,
+        1,
+        request_head(
+            "GET", f"/v1{stream.path}/records?seq_num=0", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}
+        ),
+    )
     head = frame(HEADERS, 0, 3, request_head("GET", "/health"))
 
     def script(second):
@@ -67,8 +74,14 @@ def incomplete_headers_with_a_session(stream):
 
 
 STALL_SCRIPTS = [
-    silent, incomplete_settings_frame, endless_pings, endless_settings, trickled_headers, incomplete_request_line,
-    trickled_request_line, trickled_preface,
+    silent,
+    incomplete_settings_frame,
+    endless_pings,
+    endless_settings,
+    trickled_headers,
+    incomplete_request_line,
+    trickled_request_line,
+    trickled_preface,
 ]
 
 
@@ -112,7 +125,9 @@ def test_connection_without_complete_headers_is_closed_after_ten_seconds(serve):
         for connection in stalled:
             connection.join(3 * HEADERS_TIMEOUT_SECONDS)
         seconds = {connection.script.__name__: connection.seconds for connection in stalled}
-        assert all(HEADERS_TIMEOUT_SECONDS - 1 < s < HEADERS_TIMEOUT_SECONDS + GRACE_SECONDS for s in seconds.values()), seconds
+        assert all(
+            HEADERS_TIMEOUT_SECONDS - 1 < s < HEADERS_TIMEOUT_SECONDS + GRACE_SECONDS for s in seconds.values()
+        ), seconds
         assert between_requests.ping(), "a connection that has completed a request may stay idle"
     probe.check(p99_ms_max=500)
 

@@ -34,7 +34,7 @@ AB = ["a", "b"]
         "fn f() { crate::b::make() }",
         "use crate::b;\nfn f() -> b::B { b::make() }",
         "pub use crate::b::B;\nfn f(_: B) {}",
-        "#[cfg(feature = \"x\")]\nuse crate::b::B;",
+        '#[cfg(feature = "x")]\nuse crate::b::B;',
         "/* a */ // use it\nuse crate::c::C; use crate::b::B;",
     ],
 )
@@ -59,7 +59,9 @@ def test_cycle_is_found_in_any_import_syntax(tmp_path, a):
     ],
 )
 def test_comments_tests_and_reexports_are_not_imports(tmp_path, a):
-    subtrees, _ = analyze(tmp_path, {**BASE_FILES, "a.rs": a + "\npub struct A;", "b.rs": "use crate::a::A;\npub struct B;"})
+    subtrees, _ = analyze(
+        tmp_path, {**BASE_FILES, "a.rs": a + "\npub struct A;", "b.rs": "use crate::a::A;\npub struct B;"}
+    )
     assert subtrees == []
 
 

@@ -20,8 +20,7 @@ def attack(function):
 
 
 def send_raw(target, data, response_bytes_max=1 << 20, timeout=5):
-    """Sends `data` on a new connection and returns the bytes received until it closes or is idle for `timeout` seconds.
-    """
+    """Sends `data` on a new connection and returns all output until it closes or is idle for `timeout` seconds."""
     received = b""
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as client:
         try:
@@ -66,7 +65,9 @@ def request_head(stream, method="POST", content_type="application/json", length=
 
 
 def post(stream, content_type, body, extra=""):
-    received = send_raw(stream.target, request_head(stream, "POST", content_type, len(body), "connection: close\r\n" + extra) + body)
+    received = send_raw(
+        stream.target, request_head(stream, "POST", content_type, len(body), "connection: close\r\n" + extra) + body
+    )
     expect_no_500(received)
     return received
 
@@ -110,15 +111,57 @@ def oversized_headers(rng, stream):
 @attack
 def bad_queries(rng, stream):
     """Sends invalid paths and queries."""
-    names = ["seq_num", "timestamp", "tail_offset", "count", "bytes", "until", "wait", "clamp", "limit", "prefix", "start_after"]
-    values = ["", "-1", "1e9", "0x10", "18446744073709551615", "18446744073709551616", "NaN", "%00", "%ff%fe", "true", "💥", "%", "a" * 3000]
+    names = [
+        "seq_num",
+        "timestamp",
+        "tail_offset",
+        "count",
+        "bytes",
+        "until",
+        "wait",
+        "clamp",
+        "limit",
+        "prefix",
+        "start_after",
+    ]
+    values = [
+        "",
+        "-1",
+        "1e9",
+        "0x10",
+        "18446744073709551615",
+        "18446744073709551616",
+        "NaN",
+        "%00",
+        "%ff%fe",
+        "true",
+        "💥",
+        "%",
+        "a" * 3000,
+    ]
     for _ in range(200):
-        query = "&".join(f"{rng.choice(names)}={rng.choice(values)}" for _ in range(rng.randint(1, 4))).replace("💥", "%F0%9F%92%A5")
+        query = "&".join(f"{rng.choice(names)}={rng.choice(values)}" for _ in range(rng.randint(1, 4))).replace(
+            "💥", "%F0%9F%92%A5"
+        )
         subpath = rng.choice(["/records?", "/records/tail?", "?"])
         extra = f"GET /v1{stream.path}{subpath}{query} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\n"
         expect_no_500(send_raw(stream.target, (extra + "connection: close\r\n\r\n").encode(), timeout=2))
-    for path in ["/v1/streams/%", "/v1/streams/%zz/records", "/v1/streams/%00", "/v1/streams/%ff", "//", "/v1//streams", "/v1/streams/" + "%2F" * 600]:
-        expect_no_500(send_raw(stream.target, f"GET {path} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {stream.basin.name}\r\nconnection: close\r\n\r\n".encode()))
+    for path in [
+        "/v1/streams/%",
+        "/v1/streams/%zz/records",
+        "/v1/streams/%00",
+        "/v1/streams/%ff",
+        "//",
+        "/v1//streams",
+        "/v1/streams/" + "%2F" * 600,
+    ]:
+        expect_no_500(
+            send_raw(
+                stream.target,
+                f"GET {path} HTTP/1.1\r\nhost: localhost\r\ns2-basin: "
+                f"{stream.basin.name}\r\nconnection: close\r\n\r\n".encode(),
+            )
+        )
 
 
 # ---------------------------------------------------------------- bodies
@@ -129,11 +172,23 @@ def bad_json(rng, stream):
     """Sends invalid JSON, including mutated documents and nesting 100,000 levels deep."""
     for body in [b"[" * 100_000, b'{"a":' * 100_000, b'{"records":' + b"[" * 100_000 + b"]" * 100_000 + b"}"]:
         post(stream, "application/json", body)
-    for text in ['{"records":[{"body":"\\ud800"}]}', '{"records":[{"timestamp":1e400}]}', '{"records":' + "9" * 100_000 + "}", '{"a":"' + "x" * 1_000_000]:
+    for text in [
+        '{"records":[{"body":"\\ud800"}]}',
+        '{"records":[{"timestamp":1e400}]}',
+        '{"records":' + "9" * 100_000 + "}",
+        '{"a":"' + "x" * 1_000_000,
+    ]:
         post(stream, "application/json", text.encode())
-    valid = json.dumps({"records": [{"body": "x", "headers": [["a", "b"]], "timestamp": 5}], "match_seq_num": 3, "fencing_token": "t"}).encode()
+    valid = json.dumps(
+        {"records": [{"body": "x", "headers": [["a", "b"]], "timestamp": 5}], "match_seq_num": 3, "fencing_token": "t"}
+    ).encode()
     for _ in range(150):
-        post(stream, "application/json", mutate(rng, valid), rng.choice(["", "s2-format: base64\r\n", "s2-stream-config: {{{\r\n"]))
+        post(
+            stream,
+            "application/json",
+            mutate(rng, valid),
+            rng.choice(["", "s2-format: base64\r\n", "s2-stream-config: {{{\r\n"]),
+        )
 
 
 @attack
@@ -142,7 +197,12 @@ def bad_proto(rng, stream):
     valid = append_input([b"a", b"b" * 100], match_seq_num=1 << 40, fencing_token="t")
     for _ in range(150):
         post(stream, "application/protobuf", rng.choice([mutate(rng, valid), rng.randbytes(rng.randint(0, 300))]))
-    for body in [b"\x0a" + b"\xff" * 9 + b"\x01", b"\x0a\x80\x80\x80\x80\x10", b"\x0a\x00" * 100_000, b"\x0b" * 100_000]:
+    for body in [
+        b"\x0a" + b"\xff" * 9 + b"\x01",
+        b"\x0a\x80\x80\x80\x80\x10",
+        b"\x0a\x00" * 100_000,
+        b"\x0b" * 100_000,
+    ]:
         post(stream, "application/protobuf", body)
 
 
@@ -163,10 +223,25 @@ def decompression_bombs(rng, stream):
 def bad_frames(rng, stream):
     """Sends s2s frames that are random, truncated, oversized, mutated or decompression bombs."""
     valid = frame(append_input([b"x" * 50]))
-    bodies = [b"\xff" * 4, b"\x00\x00\x00", b"\x1f\xff\xff\x00" + b"x" * 1000, b"\x20\x00\x00\x00", frame(gzip.compress(b"\0" * (64 << 20)), GZIP)]
-    bodies += [frame(b"", 0x80), frame(b"x", 0x60), frame(rng.randbytes(500), ZSTD), b"\x00\x00\x01\x00" * 50_000, valid[:-1], valid[:2]]
+    bodies = [
+        b"\xff" * 4,
+        b"\x00\x00\x00",
+        b"\x1f\xff\xff\x00" + b"x" * 1000,
+        b"\x20\x00\x00\x00",
+        frame(gzip.compress(b"\0" * (64 << 20)), GZIP),
+    ]
+    bodies += [
+        frame(b"", 0x80),
+        frame(b"x", 0x60),
+        frame(rng.randbytes(500), ZSTD),
+        b"\x00\x00\x01\x00" * 50_000,
+        valid[:-1],
+        valid[:2],
+    ]
     for _ in range(100):
-        bodies.append(mutate(rng, valid * rng.randint(1, 4)) if rng.random() < 0.7 else rng.randbytes(rng.randint(1, 2000)))
+        bodies.append(
+            mutate(rng, valid * rng.randint(1, 4)) if rng.random() < 0.7 else rng.randbytes(rng.randint(1, 2000))
+        )
     for body in bodies:
         try:
             with Session.append(stream, timeout=5) as session:
@@ -235,7 +310,8 @@ def h2_floods(rng, stream):
     preface = raw_h2.PREFACE + raw_h2.frame(raw_h2.SETTINGS, 0, 0)
     request = b"\x82\x86" + raw_h2.literal(b":path", b"/health") + raw_h2.literal(b":authority", b"localhost")
     resets = b"".join(
-        raw_h2.frame(raw_h2.HEADERS, 5, i, request) + raw_h2.frame(raw_h2.RST_STREAM, 0, i, b"\0\0\0\x08") for i in range(1, 40_001, 2)
+        raw_h2.frame(raw_h2.HEADERS, 5, i, request) + raw_h2.frame(raw_h2.RST_STREAM, 0, i, b"\0\0\0\x08")
+        for i in range(1, 40_001, 2)
     )
     floods = [
         resets,

@@ -117,7 +117,10 @@ class OriginalData:
             # A clean shutdown may write a checkpoint. Kill the server instead, so that the tests exercise log recovery.
             server.kill()
         self.records = records
-        return f"{sum(path.stat().st_blocks * 512 for path in self.segments()) >> 20} MiB on disk in {len(self.segments())} segments"
+        return (
+            f"{sum(path.stat().st_blocks * 512 for path in self.segments()) >> 20} "
+            f"MiB on disk in {len(self.segments())} segments"
+        )
 
     def segments(self):
         return log_segments(self.data)
@@ -243,9 +246,16 @@ class CorruptedCopy:
                     raise Failure(f"stream {name}: wrong records before the corruption") from unreadable
                 return f"started, {name} is {unreadable}"
             if actual != expected[: len(actual)]:
-                raise Failure(f"stream {name}: record {next(i for i, (a, b) in enumerate(zip(actual, expected)) if a != b)} is wrong")
+                raise Failure(
+                    f"stream {name}: "
+                    f"record {next(i for i, (a, b) in enumerate(zip(actual, expected)) if a != b)} is wrong"
+                )
             missing += len(expected) - len(actual)
-            response = raw_http.Basin(server.target, self.original.basin_name).stream(name).append("after", match_seq_num=len(actual))
+            response = (
+                raw_http.Basin(server.target, self.original.basin_name)
+                .stream(name)
+                .append("after", match_seq_num=len(actual))
+            )
             if response.status != 200:
                 raise Failure(f"stream {name} rejected an append: {response}")
         if missing > missing_max:
@@ -278,7 +288,9 @@ def expect_startup_error(server, named):
     except subprocess.TimeoutExpired:
         healthy = server.healthy()
         server.kill()
-        raise Failure(f"the server {'is serving' if healthy else 'hangs'} instead of refusing to start: {server.log_end()}") from None
+        raise Failure(
+            f"the server {'is serving' if healthy else 'hangs'} instead of refusing to start: {server.log_end()}"
+        ) from None
     output = re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
     if status <= 0:
         raise Failure(f"exit status {status} instead of an error: {output}")

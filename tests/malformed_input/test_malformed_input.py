@@ -27,7 +27,9 @@ class Failure(Exception):
 
 @pytest.fixture(scope="module")
 def plain_server(tmp_path_factory, driver):
-    """Shares one server among all attacks, so that leaks add up. Yields a basin and a function that checks the server.
+    """Shares one server among all attacks, so that leaks add up.
+
+    Yields a basin and a function that checks the server.
     """
     with Millrace(tmp_path_factory.mktemp("port") / "data", driver, ARGUMENTS) as server:
         basin = raw_http.Account(server.target).create_basin()

@@ -81,7 +81,9 @@ def plaintext(rng, server):
     """Sends plaintext HTTP and mutations of it."""
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     valid_request = b"GET /v1/basins HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\n\r\n"
-    assert send_raw(server, valid_request, timeout=5).startswith(b"HTTP/1.1 400"), "a plaintext request must get a 400 response"
+    assert send_raw(server, valid_request, timeout=5).startswith(b"HTTP/1.1 400"), (
+        "a plaintext request must get a 400 response"
+    )
     for data in [preface, valid_request, b"GET /" + b"a" * 1_000_000]:
         for _ in range(30):
             attacks.expect_no_500(send_raw(server, attacks.mutate(rng, data)))

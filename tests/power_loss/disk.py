@@ -87,9 +87,23 @@ class Disk:
     def _handle_request(self, opcode, body):
         """Handles a FUSE request. Returns the reply bytes, an error number, or None if no reply is expected."""
         if opcode == INIT:
-            return struct.pack("<IIIIHHIIHH", 7, 31, 1 << 17, BIG_WRITES | MAX_PAGES, 64, 48, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX >> 12, 0).ljust(64, b"\0")
+            return struct.pack(
+                "<IIIIHHIIHH",
+                7,
+                31,
+                1 << 17,
+                BIG_WRITES | MAX_PAGES,
+                64,
+                48,
+                WRITE_BYTES_MAX,
+                1,
+                WRITE_BYTES_MAX >> 12,
+                0,
+            ).ljust(64, b"\0")
         if opcode in (GETATTR, SETATTR):
-            attributes = struct.pack("<QQQQQQIIIIIIIIII", 1, self.size, self.size >> 9, 0, 0, 0, 0, 0, 0, 0o100600, 1, 0, 0, 0, 4096, 0)
+            attributes = struct.pack(
+                "<QQQQQQIIIIIIIIII", 1, self.size, self.size >> 9, 0, 0, 0, 0, 0, 0, 0o100600, 1, 0, 0, 0, 4096, 0
+            )
             return struct.pack("<QII", 3600, 0, 0) + attributes
         if opcode == OPEN:
             return struct.pack("<QII", 1, DIRECT_IO, 0)
@@ -128,7 +142,9 @@ class PowerCut:
         return next((at + 1 for at in range(position - 1, -1, -1) if self.log[at] is None), 0)
 
     def write_image(self, path, position, rng):
-        """Writes the image for `position`, which must increase between calls. Returns the number of unflushed writes.
+        """Writes the image for `position`, which must increase between calls.
+
+        Returns the number of unflushed writes.
         """
         flushed = self.flushed_before(position)
         for entry in self.log[self.done : flushed]:

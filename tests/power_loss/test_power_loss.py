@@ -143,14 +143,18 @@ def load(server, history, seconds, rng):
     stop = threading.Event()
     seeds = [rng.getrandbits(64) for _ in range(6)]
     clients = [
-        threading.Thread(target=client, args=(basin, STREAMS[n % 3], n, history, random.Random(seeds[n]), stop), daemon=True)
+        threading.Thread(
+            target=client, args=(basin, STREAMS[n % 3], n, history, random.Random(seeds[n]), stop), daemon=True
+        )
         for n in range(6)
     ]
     for worker in clients:
         worker.start()
     time.sleep(seconds)
     metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
-    checkpoints = next(line.split()[-1] for line in metrics.splitlines() if line.startswith("millrace_shard_checkpoints_total{"))
+    checkpoints = next(
+        line.split()[-1] for line in metrics.splitlines() if line.startswith("millrace_shard_checkpoints_total{")
+    )
     server.kill()
     stop.set()
     for worker in clients:
@@ -158,7 +162,10 @@ def load(server, history, seconds, rng):
     if history.problems:
         raise Failure(history.problems[0])
     flushes = live.log.count(None)
-    return f"{len(history.acked)} batches acked, {len(live.log) - flushes} writes, {flushes} flushes, {checkpoints} checkpoints"
+    return (
+        f"{len(history.acked)} batches acked, {len(live.log) - flushes} writes, "
+        f"{flushes} flushes, {checkpoints} checkpoints"
+    )
 
 
 def client(basin, name, number, history, rng, stop):

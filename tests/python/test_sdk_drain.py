@@ -28,7 +28,11 @@ def server(tmp_path):
 def had_no_effect(error):
     """Returns whether the error is `server_draining`, a refused connection, or a GOAWAY that preceded the request."""
     while error is not None:
-        if getattr(error, "code", None) == "server_draining" or requires_reconnect(error) or isinstance(error, ConnectError):
+        if (
+            getattr(error, "code", None) == "server_draining"
+            or requires_reconnect(error)
+            or isinstance(error, ConnectError)
+        ):
             return True
         error = error.__cause__ or error.__context__
     return False
@@ -56,7 +60,9 @@ class Load:
         while not self.stopped:
             attempts += 1
             try:
-                ack = await stream.append(AppendInput(records=[Record(body=b"%d" % attempts)], match_seq_num=len(acked)))
+                ack = await stream.append(
+                    AppendInput(records=[Record(body=b"%d" % attempts)], match_seq_num=len(acked))
+                )
             except Exception as error:
                 await self.record_rejection(error)
             else:
@@ -72,7 +78,9 @@ class Load:
                     while not self.stopped or in_flight:
                         while not self.stopped and len(in_flight) < 8:
                             attempts += 1
-                            in_flight.append((attempts, await session.submit(AppendInput(records=[Record(body=b"%d" % attempts)]))))
+                            in_flight.append(
+                                (attempts, await session.submit(AppendInput(records=[Record(body=b"%d" % attempts)])))
+                            )
                         number, ticket = in_flight.pop(0)
                         assert (await ticket).start.seq_num == len(acked)
                         acked.append(b"%d" % number)
@@ -118,7 +126,9 @@ class Load:
 
 
 async def follow(load, name, received):
-    async for batch in load.client.basin(load.basin.name).stream(name).read_session(start=SeqNum(0), clamp_to_tail=True):
+    async for batch in (
+        load.client.basin(load.basin.name).stream(name).read_session(start=SeqNum(0), clamp_to_tail=True)
+    ):
         for record in batch.records:
             assert record.seq_num == len(received)
             received.append(record.body)
@@ -138,9 +148,13 @@ async def test_without_retries_every_failure_indicates_no_effect(server):
 
 
 async def test_with_retries_nothing_fails(server):
-    """Allows enough attempts to outlast a restart. The default of three assumes that a server is available immediately.
+    """Allows enough attempts to outlast a restart.
+
+    The default of three assumes that a server is available immediately.
     """
-    retry = Retry(max_attempts=1000, min_base_delay=timedelta(milliseconds=10), max_base_delay=timedelta(milliseconds=100))
+    retry = Retry(
+        max_attempts=1000, min_base_delay=timedelta(milliseconds=10), max_base_delay=timedelta(milliseconds=100)
+    )
     load = Load(server, raw_http.Account(server.target).create_basin(), retry)
     try:
         load.start(load.unary, 3)

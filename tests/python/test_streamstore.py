@@ -27,7 +27,15 @@ BASE = "b.localhost"
 
 class TlsServer(millrace_process.Millrace):
     def healthy(self):
-        command = ["curl", "-fsS", "-m", "5", "--cacert", str(self.data.parent / "server.crt"), f"https://localhost:{self.port}/health"]
+        command = [
+            "curl",
+            "-fsS",
+            "-m",
+            "5",
+            "--cacert",
+            str(self.data.parent / "server.crt"),
+            f"https://localhost:{self.port}/health",
+        ]
         return subprocess.run(command, capture_output=True).returncode == 0
 
 
@@ -35,7 +43,18 @@ class TlsServer(millrace_process.Millrace):
 def server(tmp_path_factory):
     folder = tmp_path_factory.mktemp("streamstore")
     certificate, key = folder / "server.crt", folder / "server.key"
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
+    command = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "2",
+    ]
     command += ["-subj", "/CN=localhost", "-keyout", key, "-out", certificate]
     command += ["-addext", f"subjectAltName=DNS:localhost,DNS:{BASE},DNS:*.{BASE}"]
     subprocess.run(command, check=True, capture_output=True)
@@ -66,7 +85,9 @@ async def test_basins_and_streams(connect):
         created = await basin.create_stream("a/b", StreamConfig(timestamping=schemas.Timestamping(uncapped=True)))
         assert created.name == "a/b" and created.deleted_at is None
         assert abs(created.created_at.timestamp() - time.time()) < 60
-        changed = await basin.reconfigure_stream("a/b", StreamConfig(timestamping=schemas.Timestamping(uncapped=False), delete_on_empty_min_age=7))
+        changed = await basin.reconfigure_stream(
+            "a/b", StreamConfig(timestamping=schemas.Timestamping(uncapped=False), delete_on_empty_min_age=7)
+        )
         assert changed.timestamping.uncapped is False and changed.delete_on_empty_min_age == 7
         assert (await basin.get_stream_config("a/b")).retention_policy == "infinite"
         assert [s.name for s in (await basin.list_streams()).items] == ["a/b"]

@@ -62,15 +62,32 @@ class S3(Emulator):
     def __init__(self, port, _=None):
         self.port = port
         self.environment = {
-            "AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "us-east-1", "AWS_ALLOW_HTTP": "true",
+            "AWS_ACCESS_KEY_ID": "key",
+            "AWS_SECRET_ACCESS_KEY": "secret",
+            "AWS_REGION": "us-east-1",
+            "AWS_ALLOW_HTTP": "true",
             "AWS_ENDPOINT": f"http://127.0.0.1:{port}",
         }
 
     def start(self, *arguments):
-        self.run([sys.executable, pathlib.Path(__file__).with_name("serialized_moto.py"), "-H", "127.0.0.1", "-p", str(self.port), *arguments])
+        self.run(
+            [
+                sys.executable,
+                pathlib.Path(__file__).with_name("serialized_moto.py"),
+                "-H",
+                "127.0.0.1",
+                "-p",
+                str(self.port),
+                *arguments,
+            ]
+        )
 
     def request_bucket(self):
-        us_east = {"authorization": "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"}
+        us_east = {
+            "authorization": (
+                "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"
+            )
+        }
         return raw_http.request(f"http://127.0.0.1:{self.port}", "PUT", f"/{BUCKET}", us_east)
 
 
@@ -82,7 +99,12 @@ class PrivateS3(S3):
         self.directory, endpoint = directory, f"https://127.0.0.1:{port}"
         self.environment |= {"AWS_ENDPOINT": endpoint, "AWS_ALLOW_HTTP": "false"}
         self.client = boto3.client(
-            "s3", "us-east-1", endpoint_url=endpoint, verify=str(directory / "ca.pem"), aws_access_key_id="key", aws_secret_access_key="secret"
+            "s3",
+            "us-east-1",
+            endpoint_url=endpoint,
+            verify=str(directory / "ca.pem"),
+            aws_access_key_id="key",
+            aws_secret_access_key="secret",
         )
 
     def start(self):
@@ -111,7 +133,9 @@ class FaultyProxy:
 
     def fault(self, method, path, size):
         """Chooses a fault or None. Each kind occurs early, and then one in eight matching requests gets a fault."""
-        faults = {"PUT": ["500", "503", "409", "no response"], "GET": ["500", "503", "slow", "truncated"]}.get(method, ["503"])
+        faults = {"PUT": ["500", "503", "409", "no response"], "GET": ["500", "503", "slow", "truncated"]}.get(
+            method, ["503"]
+        )
         # Corrupt only one page per chunk, because the server treats a second corrupt response as real corruption.
         if method == "GET" and size > 300_000 and path not in self.garbled:
             faults.append("garbled")
@@ -146,7 +170,13 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 class FaultyProxyHandler(Handler):
-    CODES = {"403": "ExpiredToken", "404": "NoSuchBucket", "409": "ConditionalRequestConflict", "500": "InternalError", "503": "SlowDown"}
+    CODES = {
+        "403": "ExpiredToken",
+        "404": "NoSuchBucket",
+        "409": "ConditionalRequestConflict",
+        "500": "InternalError",
+        "503": "SlowDown",
+    }
 
     def forward(self):
         proxy, body = self.server.proxy, self.rfile.read(int(self.headers["content-length"] or 0))
@@ -164,7 +194,11 @@ class FaultyProxyHandler(Handler):
         if fault == "garbled":
             body = body[:1000] + bytes(1000) + body[2000:]
         if fault != "no response":
-            forwarded_headers = {name: headers[name] for name in ("content-length", "content-range", "etag", "last-modified") if name in headers}
+            forwarded_headers = {
+                name: headers[name]
+                for name in ("content-length", "content-range", "etag", "last-modified")
+                if name in headers
+            }
             self.respond(response.status, body[: len(body) // 2] if fault == "truncated" else body, forwarded_headers)
 
     do_GET = do_PUT = do_POST = do_DELETE = forward
@@ -177,15 +211,27 @@ class Azure(Emulator):
     def __init__(self, port, directory):
         self.port, self.directory = port, directory
         self.environment = {
-            "AZURE_STORAGE_ACCOUNT_NAME": "test", "AZURE_STORAGE_ACCOUNT_KEY": self.KEY, "AZURE_ALLOW_HTTP": "true",
+            "AZURE_STORAGE_ACCOUNT_NAME": "test",
+            "AZURE_STORAGE_ACCOUNT_KEY": self.KEY,
+            "AZURE_ALLOW_HTTP": "true",
             "AZURE_STORAGE_ENDPOINT": f"http://127.0.0.1:{port}/test",
         }
 
     def start(self):
         program = pathlib.Path(__file__).with_name("node_modules") / ".bin" / "azurite-blob"
         assert program.exists(), "run `npm ci` in tests/tier"
-        options = ["--blobHost", "127.0.0.1", "--blobPort", str(self.port), "--location", str(self.directory / "azurite")]
-        self.run([program, *options, "--silent", "--skipApiVersionCheck", "--disableTelemetry"], {"AZURITE_ACCOUNTS": f"test:{self.KEY}"})
+        options = [
+            "--blobHost",
+            "127.0.0.1",
+            "--blobPort",
+            str(self.port),
+            "--location",
+            str(self.directory / "azurite"),
+        ]
+        self.run(
+            [program, *options, "--silent", "--skipApiVersionCheck", "--disableTelemetry"],
+            {"AZURITE_ACCOUNTS": f"test:{self.KEY}"},
+        )
 
     def request_bucket(self):
         headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2021-08-06"}
@@ -203,9 +249,17 @@ class Google:
 
     def __init__(self, port, directory):
         account = directory / "account.json"
-        account.write_text(json.dumps({
-            "gcs_base_url": f"http://127.0.0.1:{port}", "disable_oauth": True, "client_email": "", "private_key": "", "private_key_id": "",
-        }))
+        account.write_text(
+            json.dumps(
+                {
+                    "gcs_base_url": f"http://127.0.0.1:{port}",
+                    "disable_oauth": True,
+                    "client_email": "",
+                    "private_key": "",
+                    "private_key_id": "",
+                }
+            )
+        )
         self.environment = {"GOOGLE_SERVICE_ACCOUNT": str(account), "GOOGLE_ALLOW_HTTP": "true"}
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), GoogleHandler)
         self.server.objects, self.server.lock, self.server.enforces_conditions = {}, threading.Lock(), True
@@ -245,8 +299,12 @@ class GoogleHandler(Handler):
             return self.respond(200, body, headers)
         first, last = self.headers["range"].removeprefix("bytes=").split("-")
         first = int(first) if first else len(body) - int(last)
-        last = min(int(last), len(body) - 1) if last and not self.headers["range"].startswith("bytes=-") else len(body) - 1
-        return self.respond(206, body[first : last + 1], {**headers, "content-range": f"bytes {first}-{last}/{len(body)}"})
+        last = (
+            min(int(last), len(body) - 1) if last and not self.headers["range"].startswith("bytes=-") else len(body) - 1
+        )
+        return self.respond(
+            206, body[first : last + 1], {**headers, "content-range": f"bytes {first}-{last}/{len(body)}"}
+        )
 
     def do_DELETE(self):
         with self.server.lock:
@@ -255,7 +313,9 @@ class GoogleHandler(Handler):
 
     def list(self):
         """Lists ten entries per page, so that clients must paginate."""
-        parameters = {name: values[0] for name, values in urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query).items()}
+        parameters = {
+            name: values[0] for name, values in urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query).items()
+        }
         prefix, delimiter = parameters.get("prefix", ""), parameters.get("delimiter")
         start_after = parameters.get("continuation-token", parameters.get("start-after", ""))
         with self.server.lock:
@@ -268,12 +328,20 @@ class GoogleHandler(Handler):
                 continue
             if end < 0:
                 at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(written))
-                parts.append((entry, f"<Contents><Key>{escape(name)}</Key><Size>{len(body)}</Size><LastModified>{at}</LastModified></Contents>"))
+                parts.append(
+                    (
+                        entry,
+                        f"<Contents><Key>{escape(name)}</Key><Size>{len(body)}</Size>"
+                        f"<LastModified>{at}</LastModified></Contents>",
+                    )
+                )
             else:
                 parts.append((entry, f"<CommonPrefixes><Prefix>{escape(entry)}</Prefix></CommonPrefixes>"))
         more = f"<NextContinuationToken>{escape(parts[9][0])}</NextContinuationToken>" if len(parts) > 10 else ""
         page = "".join(part for _, part in parts[:10])
-        self.respond(200, f"<ListBucketResult>{more}{page}</ListBucketResult>".encode(), {"content-type": "application/xml"})
+        self.respond(
+            200, f"<ListBucketResult>{more}{page}</ListBucketResult>".encode(), {"content-type": "application/xml"}
+        )
 
 
 def version_headers(body):

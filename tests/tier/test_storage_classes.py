@@ -33,7 +33,9 @@ def server(tmp_path):
 
 
 def basin_of(server, storage_class, **config):
-    return raw_http.Account(server.target).create_basin({"default_stream_config": {"storage_class": storage_class}, **config})
+    return raw_http.Account(server.target).create_basin(
+        {"default_stream_config": {"storage_class": storage_class}, **config}
+    )
 
 
 def names(basin, query=""):
@@ -108,22 +110,37 @@ def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     stream, count = basin_of(server, storage_class).create_stream(), 300
     for start in (0, count // 2):
         append(stream, range(start, start + count // 2))
-        assert metric(server, "extent_bytes_total", 0) < 1 << 20 and metric(server, "extent_bytes_total", storage_class) > 100 << 20
+        assert (
+            metric(server, "extent_bytes_total", 0) < 1 << 20
+            and metric(server, "extent_bytes_total", storage_class) > 100 << 20
+        )
         assert server.resident_bytes() < millrace_process.memory_bound(server)
         server.kill()
         shutil.rmtree(tmp_path / "data" / f"{storage_class}.tmp")
         stream = reopen(stream, server.start())
     check(stream, 0, count)
-    assert metric(server, "tier_reads_total", storage_class) > 0, "the records exceed the log, so some must come from the tier"
+    assert metric(server, "tier_reads_total", storage_class) > 0, (
+        "the records exceed the log, so some must come from the tier"
+    )
     end = int(time.time()) + 30
     for resource in (stream.basin.name, f"{stream.basin.name}/{stream.name}"):
         stored = stream.basin.send("GET", f"/metrics/{resource}?set=storage&start={end - 3600}&end={end}")
-        assert stored.status == 200 and max(value for _, value in stored.json()["values"][0]["gauge"]["values"]) > 250_000_000, stored
+        assert (
+            stored.status == 200
+            and max(value for _, value in stored.json()["values"][0]["gauge"]["values"]) > 250_000_000
+        ), stored
     # The journal holds no more than the log does.
-    journal_bytes = lambda: sum(path.stat().st_size for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*"))
+    journal_bytes = lambda: sum(
+        path.stat().st_size
+        for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*")
+    )
     assert journal_bytes() < 16 * (16 << 20)
     assert stream.basin.send("DELETE", f"/basins/{stream.basin.name}").status == 202
-    wait_for("the streams are deleted with their basin", 30, lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0)
+    wait_for(
+        "the streams are deleted with their basin",
+        30,
+        lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0,
+    )
     wait_for("the basin is deleted", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
 
 
@@ -138,14 +155,19 @@ def test_concurrent_creates_with_different_classes_yield_one_stream(server):
             responses = list(pool.map(create, wanted))
             assert sorted(response.status for response in responses) == [201] + [409] * (len(wanted) - 1), responses
             stream = basin.stream("s")
-            assert stream.send("GET").json()["storage_class"] == wanted[[response.status for response in responses].index(201)]
+            assert (
+                stream.send("GET").json()["storage_class"]
+                == wanted[[response.status for response in responses].index(201)]
+            )
             assert stream.append("first").json()["start"]["seq_num"] == 0 and names(basin) == (["s"], False)
             other = next(each for each in CLASSES if each != stream.send("GET").json()["storage_class"])
             changed = stream.send("PATCH", value={"storage_class": other})
             assert changed.status == 422 and "copy the records" in changed.json()["message"], changed
             assert stream.send("DELETE").status == 202
             assert stream.append("late").status in (404, 409)
-            wait_for("the stream is deleted", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False))
+            wait_for(
+                "the stream is deleted", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False)
+            )
 
 
 def test_concurrent_appends_to_a_new_name_create_one_stream(server):
@@ -158,9 +180,15 @@ def test_concurrent_appends_to_a_new_name_create_one_stream(server):
 def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
     basin = basin_of(server, "express")
     for n in range(12):
-        basin.create_stream({"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None}, f"s{n:02}")
+        basin.create_stream(
+            {"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None},
+            f"s{n:02}",
+        )
     wait_for("the empty streams are deleted", 60, lambda: names(basin) == (["s00", "s04", "s08"], False))
-    assert names(basin, "?limit=2") == (["s00", "s04"], True) and names(basin, "?limit=1&start_after=s00") == (["s04"], True)
+    assert names(basin, "?limit=2") == (["s00", "s04"], True) and names(basin, "?limit=1&start_after=s00") == (
+        ["s04"],
+        True,
+    )
     assert basin.create_stream({"storage_class": "native"}, "s01").append("x").status == 200
     wait_for("the remaining claims are removed without any request", 90, lambda: metric(server, "streams", 0) == 4)
 
@@ -170,11 +198,17 @@ def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     assert stream.append("first").status == 200
     correct = server.arguments
     other = [argument.replace("zone-", "other-") for argument in correct]
-    for arguments, message in ((other, "in the tier, which is unreachable"), ([*SMALL, *buckets(tmp_path)[:2]], "is not configured on this server")):
+    for arguments, message in (
+        (other, "in the tier, which is unreachable"),
+        ([*SMALL, *buckets(tmp_path)[:2]], "is not configured on this server"),
+    ):
         assert server.terminate() == 0
         server.arguments = arguments
         stream = reopen(stream, server.start())
-        for response in (stream.append("second"), stream.basin.send("POST", "/streams", {"stream": stream.name, "config": {"storage_class": "native"}})):
+        for response in (
+            stream.append("second"),
+            stream.basin.send("POST", "/streams", {"stream": stream.name, "config": {"storage_class": "native"}}),
+        ):
             assert response.status == 502 and message in response.json()["message"], response
         assert names(stream.basin) == ([stream.name], False)
     assert server.terminate() == 0
@@ -184,7 +218,9 @@ def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
 
 @pytest.mark.parametrize("storage_class", CLASSES)
 def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, tmp_path, storage_class):
-    tool = lambda *arguments: subprocess.run([millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False)
+    tool = lambda *arguments: subprocess.run(
+        [millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False
+    )
     _, tier, _, zones = buckets(tmp_path)
     stream = basin_of(server, storage_class).create_stream()
     append(stream, range(20))
@@ -274,8 +310,15 @@ def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, st
         # Sessions reach the shard through another node. Pin the shard first, because a move would end them.
         cluster.move_all_leaders_to(cluster.nodes[0])
         node = cluster.nodes[1]
-        wait_for("the shard settles on the first node", 30, lambda: owner() is cluster.nodes[0] and reopen(stream, node).send("GET").status == 200)
-        with raw_http.Session.read(reopen(stream, node), tail_offset=0) as reader, raw_http.Session.append(reopen(stream, node)) as writer:
+        wait_for(
+            "the shard settles on the first node",
+            30,
+            lambda: owner() is cluster.nodes[0] and reopen(stream, node).send("GET").status == 200,
+        )
+        with (
+            raw_http.Session.read(reopen(stream, node), tail_offset=0) as reader,
+            raw_http.Session.append(reopen(stream, node)) as writer,
+        ):
             reader.read_head(), writer.read_head()
             writer.send_frame(raw_http.append_input([raw_http.Encoded(raw_http.append_record(b"last"))]))
             seq_num = writer.read_ack()["start"]["seq_num"]
@@ -293,14 +336,20 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
         old = basin.create_stream(name="old")
         with Writers(old, cluster.nodes) as writers:
             for number, node in enumerate(cluster.nodes):
-                assert not list(tmp_path.glob("bucket/journal/standard-*")), "new shards must wait until all nodes are configured for them"
+                assert not list(tmp_path.glob("bucket/journal/standard-*")), (
+                    "new shards must wait until all nodes are configured for them"
+                )
                 assert node.terminate() == 0
                 node.arguments += extra_flags
                 node.spawn()
                 cluster.wait()
                 writers.wait_for_progress()
                 for n in range(4 if number < 2 else 0):
-                    wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201))
+                    wait_for(
+                        "the stream is created",
+                        30,
+                        lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201),
+                    )
         writers.verify(old)
         all_names = [f"s{n:02}" for n in range(40)]
         for name in all_names:
@@ -318,7 +367,13 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
         for name, node in zip(all_names, itertools.cycle(survivors)):
             assert bodies(reopen(basin.stream(name), node)) == [name]
 
-        lowered = subprocess.run([millrace_process.binary(), "serve", "--data", lost.data, *lost.arguments[:-2]], capture_output=True, text=True, timeout=60, check=False)
+        lowered = subprocess.run(
+            [millrace_process.binary(), "serve", "--data", lost.data, *lost.arguments[:-2]],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         assert lowered.returncode == 2 and "Set --class-shards to at least 3" in lowered.stderr, lowered
         lost.spawn()
         cluster.wait()

@@ -95,14 +95,40 @@ def reopen(stream, server):
 
 def restore(bucket, data, *arguments, environment=None):
     return subprocess.run(
-        [millrace_process.binary(), "restore", "--from", bucket, "--data", str(data), "--segment-bytes", "16MiB", "--shards", "1", *arguments],
-        capture_output=True, text=True, timeout=120, check=False, env={**os.environ, **(environment or {})},
+        [
+            millrace_process.binary(),
+            "restore",
+            "--from",
+            bucket,
+            "--data",
+            str(data),
+            "--segment-bytes",
+            "16MiB",
+            "--shards",
+            "1",
+            *arguments,
+        ],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+        env={**os.environ, **(environment or {})},
     )
 
 
 def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
     bucket = f"file:{tmp_path}/bucket"
-    arguments = [*SMALL, "--tier", bucket, "--tier-flush-secs", "1", "--tier-cache-bytes-max", "16MiB", "--tier-disk-cache-bytes-max", "256MiB"]
+    arguments = [
+        *SMALL,
+        "--tier",
+        bucket,
+        "--tier-flush-secs",
+        "1",
+        "--tier-cache-bytes-max",
+        "16MiB",
+        "--tier-disk-cache-bytes-max",
+        "256MiB",
+    ]
     count = 3 * LOG_MIB
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         stream = new_stream(server)
@@ -135,7 +161,9 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
     assert "--force" in restore(bucket, tmp_path / "data").stderr, "the tier may still be in use"
     restored = restore(bucket, tmp_path / "data", "--force", "--streams")
     assert restored.returncode == 0, restored.stderr
-    assert restore(bucket, tmp_path / "data", "--force").returncode != 0, "an existing directory must not be overwritten"
+    assert restore(bucket, tmp_path / "data", "--force").returncode != 0, (
+        "an existing directory must not be overwritten"
+    )
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         stream = reopen(stream, server)
         tail = stream.tail()["seq_num"]
@@ -148,7 +176,9 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
 def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
     """Follows the procedures in docs/guides/tiered-storage.md."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
-    with_tier = lambda location, log: Millrace(tmp_path / "data", DRIVER, [*log, "--tier", f"file:{location}", "--tier-flush-secs", "1"])
+    with_tier = lambda location, log: Millrace(
+        tmp_path / "data", DRIVER, [*log, "--tier", f"file:{location}", "--tier-flush-secs", "1"]
+    )
     large_log = [*SMALL[:-1], "1GiB"]
     with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
         stream = new_stream(server)
@@ -173,15 +203,25 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
 
 @pytest.mark.full
 def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
-    with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]) as server:
+    with Millrace(
+        tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]
+    ) as server:
         dead, live = new_stream(server), new_stream(server)
         append(dead, range(LOG_MIB))
         append(live, range(20))
-        wait_for("chunks are uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0 and objects(tmp_path / "bucket"))
+        wait_for(
+            "chunks are uploaded",
+            30,
+            lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0 and objects(tmp_path / "bucket"),
+        )
         before = sum(path.stat().st_size for path in objects(tmp_path / "bucket"))
         assert dead.send("DELETE").status in (200, 202)
         held = 60 << 20
-        wait_for("the chunks are deleted", 240, lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held)
+        wait_for(
+            "the chunks are deleted",
+            240,
+            lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held,
+        )
         assert before > held
         check(live, 0, 20)
 
@@ -189,7 +229,9 @@ def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
 @pytest.mark.full
 def test_s3_that_starts_late_receives_all_records(tmp_path):
     s3 = S3(millrace_process.free_port())
-    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush-secs", "1"])
+    server = Millrace(
+        tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush-secs", "1"]
+    )
     server.environment = s3.environment
     try:
         server.start()
@@ -206,7 +248,11 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
         check(stream, 0, 2 * LOG_MIB)
         # A restore works while the server runs. The restored server takes over the tier when it starts.
         bucket, other = f"s3://{BUCKET}/some/prefix", tmp_path / "other"
-        wait_for("the restore succeeds", 60, lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0)
+        wait_for(
+            "the restore succeeds",
+            60,
+            lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0,
+        )
         successor = Millrace(other, DRIVER, server.arguments)
         successor.environment = s3.environment
         with successor:
@@ -217,7 +263,11 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
             check(inherited, 0, held + 20)
             # The old server continues until its next ownership check.
             extra = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
-            wait_for("the old server notices the takeover", 30, lambda: append(stream, [next(extra)]) or "belongs to another server" in server.log_end())
+            wait_for(
+                "the old server notices the takeover",
+                30,
+                lambda: append(stream, [next(extra)]) or "belongs to another server" in server.log_end(),
+            )
         server.kill()
         with pytest.raises(RuntimeError, match="belongs to another server"):
             server.start()
@@ -230,7 +280,17 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
 @pytest.mark.full
 def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
     s3, count = S3(millrace_process.free_port()), 2 * LOG_MIB
-    arguments = [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"]
+    arguments = [
+        *SMALL,
+        "--tier",
+        f"s3://{BUCKET}/p",
+        "--tier-flush-secs",
+        "1",
+        "--tier-chunk-bytes",
+        "8MiB",
+        "--tier-compression",
+        "none",
+    ]
     server = Millrace(tmp_path / "data", DRIVER, arguments)
     health = lambda: raw_http.request(server.target, "GET", "/health").body.decode()
     s3.start()
@@ -253,7 +313,12 @@ def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
                 assert server.metric("millrace_shard_tier_reads_total") > 0
             injected = {fault for _, fault in proxy.seen}
             assert injected >= {"409", "500", "503", "slow", "truncated", "garbled"}, proxy.seen
-        verified = subprocess.run([millrace_process.binary(), "tier", "verify", f"s3://{BUCKET}/p"], env=os.environ | s3.environment, capture_output=True, check=False)
+        verified = subprocess.run(
+            [millrace_process.binary(), "tier", "verify", f"s3://{BUCKET}/p"],
+            env=os.environ | s3.environment,
+            capture_output=True,
+            check=False,
+        )
         assert verified.returncode == 0, verified
     finally:
         s3.stop()
@@ -263,7 +328,10 @@ def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
 def test_only_one_of_several_concurrent_servers_acquires_the_tier(tmp_path, provider):
     """Each start also races four conditional PUTs of one key, and fails if two of them succeed."""
     location = provider(millrace_process.free_port(), tmp_path)
-    servers = [Millrace(tmp_path / f"data-{n}", DRIVER, [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/p"]) for n in range(6)]
+    servers = [
+        Millrace(tmp_path / f"data-{n}", DRIVER, [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/p"])
+        for n in range(6)
+    ]
 
     def start(server):
         server.environment = location.environment
@@ -297,18 +365,43 @@ def test_one_bucket_cannot_serve_as_two_zones(tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "a")
     for zones in (f"file:{tmp_path}/a,file:{tmp_path}/b,file:{tmp_path}/link", "s3://one/a,s3://other/b,s3://one/c"):
         with pytest.raises(RuntimeError, match="lists a bucket twice"):
-            with Millrace(tmp_path / zones[:2], DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/tier", "--tier-express", zones]):
+            with Millrace(
+                tmp_path / zones[:2], DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/tier", "--tier-express", zones]
+            ):
                 pass
 
 
 @pytest.mark.full
 def test_bucket_with_a_private_ca_kms_and_versioning_works(tmp_path):
     def certify(name, *extra):
-        command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
+        command = [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-subj",
+            f"/CN={name}",
+            "-keyout",
+            f"{name}.key",
+            "-out",
+            f"{name}.pem",
+        ]
         subprocess.run([*command, *extra], cwd=tmp_path, check=True, capture_output=True)
 
     certify("ca")
-    certify("s3", "-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
+    certify(
+        "s3",
+        "-CA",
+        "ca.pem",
+        "-CAkey",
+        "ca.key",
+        "-addext",
+        "subjectAltName=IP:127.0.0.1",
+        "-addext",
+        "basicConstraints=CA:FALSE",
+    )
     s3 = PrivateS3(millrace_process.free_port(), tmp_path)
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
     server.environment = s3.environment | {"AWS_SERVER_SIDE_ENCRYPTION": "aws:kms", "AWS_SSE_KMS_KEY_ID": "a-key"}
@@ -324,7 +417,11 @@ def test_bucket_with_a_private_ca_kms_and_versioning_works(tmp_path):
             server.kill()
             check(reopen(stream, server.start()), 0, 20)
             assert server.metric("millrace_shard_tier_reads_total") > 0
-        chunk = next(each["Key"] for each in s3.client.list_objects_v2(Bucket=BUCKET)["Contents"] if each["Key"].endswith(".chunk"))
+        chunk = next(
+            each["Key"]
+            for each in s3.client.list_objects_v2(Bucket=BUCKET)["Contents"]
+            if each["Key"].endswith(".chunk")
+        )
         assert s3.client.head_object(Bucket=BUCKET, Key=chunk)["SSEKMSKeyId"] == "a-key"
     finally:
         s3.stop()
@@ -348,7 +445,9 @@ def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
             stream = reopen(stream, server)
             check(stream, 0, count)
             assert server.metric("millrace_shard_tier_reads_total") > 0
-            wait_for("everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0)
+            wait_for(
+                "everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0
+            )
             time.sleep(2.5)
             server.kill()
         shutil.rmtree(tmp_path / "data")
@@ -456,7 +555,9 @@ def append_until_stopped(stream, stop, counts):
     """Appends small records until the server exits. Stores the acknowledged count in `counts`, by stream name."""
     while not stop.is_set():
         try:
-            response = stream.append(f"{stream.name} {counts.get(stream.name, 0)}", match_seq_num=counts.get(stream.name, 0))
+            response = stream.append(
+                f"{stream.name} {counts.get(stream.name, 0)}", match_seq_num=counts.get(stream.name, 0)
+            )
         except OSError:
             return
         if response.status == 200:
@@ -470,7 +571,9 @@ def test_acknowledged_class_records_survive_the_loss_of_all_disks(tmp_path, stor
     arguments = [*SMALL, "--tier", bucket, *express]
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         for round_index in range(3):
-            assert storage_class in raw_http.Account(server.target).send("GET", "/locations").json()[0]["storage_classes"]
+            assert (
+                storage_class in raw_http.Account(server.target).send("GET", "/locations").json()[0]["storage_classes"]
+            )
             # The basin and its streams are seconds old, so no segment upload includes them yet.
             basin = raw_http.Account(server.target).create_basin()
             streams = [basin.create_stream({"storage_class": storage_class}) for _ in range(6)]
@@ -503,13 +606,22 @@ def test_acknowledged_class_records_survive_the_loss_of_all_disks(tmp_path, stor
 
 def test_tier_commands_list_and_verify_objects(tmp_path):
     tool = lambda *arguments, **options: subprocess.run(
-        [millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False, **options
+        [millrace_process.binary(), "tier", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        **options,
     )
     bucket = f"file:{tmp_path}/bucket"
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
         stream = new_stream(server)
         append(stream, range(40))
-        wait_for("everything is uploaded", 30, lambda: is_uploaded(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1)
+        wait_for(
+            "everything is uploaded",
+            30,
+            lambda: is_uploaded(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1,
+        )
         # The catalog of all chunks follows within seconds.
         time.sleep(3)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
@@ -546,7 +658,15 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
 def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
     """With an unmounted volume or a wrong path, records stay in the log until the tier is back."""
     bucket, count = tmp_path / "bucket", LOG_MIB * 3 // 2
-    arguments = lambda location: [*SMALL, "--tier", f"file:{location}", "--tier-flush-secs", "1", "--cache-bytes-max", "16MiB"]
+    arguments = lambda location: [
+        *SMALL,
+        "--tier",
+        f"file:{location}",
+        "--tier-flush-secs",
+        "1",
+        "--cache-bytes-max",
+        "16MiB",
+    ]
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
         stream = new_stream(server)
         append(stream, range(count))
@@ -583,7 +703,9 @@ def test_standard_append_is_acknowledged_only_once_it_is_in_the_tier(tmp_path):
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         response = stream.append("second")
-        assert response.status == 503 and "timed out uploading the records to the tier" in response.json()["message"], response
+        assert response.status == 503 and "timed out uploading the records to the tier" in response.json()["message"], (
+            response
+        )
         assert not objects(bucket)
         bucket.rmdir()
         (tmp_path / "not-mounted").rename(bucket)

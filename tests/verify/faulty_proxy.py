@@ -16,7 +16,9 @@ FAULTS = ["drop", "duplicate", "stale"]
 
 
 class InconsistentProxy:
-    """Listens on a free loopback port until closed. Injects the fault `times` times, after `after` eligible requests.
+    """Listens on a free loopback port until closed.
+
+    Injects the fault `times` times, after `after` eligible requests.
     """
 
     def __init__(self, target, fault, after=30, times=1):
@@ -43,7 +45,9 @@ class InconsistentProxy:
 
             def do_any(self):
                 body = self.rfile.read(int(self.headers.get("content-length") or 0))
-                status, headers, body = proxy.handle(self.upstream_connection, self.command, self.path, dict(self.headers), body)
+                status, headers, body = proxy.handle(
+                    self.upstream_connection, self.command, self.path, dict(self.headers), body
+                )
                 self.send_response_only(status)
                 self.send_header("content-type", headers.get("content-type", "application/json"))
                 self.send_header("content-length", str(len(body)))

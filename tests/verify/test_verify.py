@@ -35,9 +35,22 @@ class VerifyRun:
     """One run of `millrace verify`."""
 
     def __init__(self, target, seconds, seed, *arguments):
-        command = [millrace_process.binary(), "verify", "--endpoint", target, "--duration", f"{seconds}s", "--seed", str(seed)]
+        command = [
+            millrace_process.binary(),
+            "verify",
+            "--endpoint",
+            target,
+            "--duration",
+            f"{seconds}s",
+            "--seed",
+            str(seed),
+        ]
         self.process = subprocess.Popen(
-            command + [str(a) for a in arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, text=True
+            command + [str(a) for a in arguments],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            stdin=subprocess.DEVNULL,
+            text=True,
         )
 
     def expect_exit(self, status):
@@ -69,7 +82,9 @@ def test_a_healthy_server_is_consistent(server, seed, tmp_path):
     assert count > 100 and find_line(output, "verdict: consistent"), output
     events = [json.loads(text) for text in path.read_text().splitlines()]
     starts = sum("Start" in event["event"] for event in events)
-    assert starts > count / 2 and len(events) == 2 * starts, f"{starts} starts in {len(events)} events of {count} operations"
+    assert starts > count / 2 and len(events) == 2 * starts, (
+        f"{starts} starts in {len(events)} events of {count} operations"
+    )
     basins = raw_http.Account(server.target).send("GET", "/basins?prefix=verify-").json()["basins"]
     remaining = [basin for basin in basins if not basin.get("deleted_at")]
     assert not remaining, f"left behind: {remaining}"
@@ -130,5 +145,5 @@ def test_an_injected_inconsistency_is_detected(server, seed, fault):
         if proxy.times == 0:
             break
     output = run.expect_exit(1)
-    verdict = output[output.index("verdict: NOT CONSISTENT"):].splitlines()
+    verdict = output[output.index("verdict: NOT CONSISTENT") :].splitlines()
     assert any(text.startswith("  op ") for text in verdict), f"no counter-example:\n{output}"
