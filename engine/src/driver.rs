@@ -2,19 +2,19 @@
 //! streams or the log.
 //!
 //! A [`Node`] holds all shards of a process, which share one data directory. Workers reach them through
-//! [`WorkerPort`]s. Three drivers share one event loop and differ in how they wait:
+//! [`WorkerPort`]s. Two drivers share one event loop and differ in how they wait:
 //!
-//! - `inline` runs a shard on a worker's thread.
+//! - `inline` runs a shard on a worker's thread. Log I/O uses io_uring if it is available, and else helper threads.
 //! - `glommio` gives each shard its own executor and io_uring.
-//! - `threads` uses blocking system calls.
 //!
 //! Storage-class shards have a separate driver.
 //!
 //! Two failures exit the process immediately: a failed write or sync ([`EXIT_DEVICE`]), and a panic on a shard's thread
 //! ([`EXIT_PANIC`]).
 //!
-//! The modules are layered, from the bottom: clocks, files and I/O requests; queues and shared directories; the data
-//! directory and background threads; the event loop; the drivers; the [`Node`].
+//! The modules are layered, from the bottom: clocks and disk I/O (`io`); queues (`mailbox`, `peers`) and shared
+//! directories (`basins`, `tokens`); the data directory (`datadir`) and background threads (`housekeeper`);
+//! `event_loop`; the drivers (`inline`, `glommio`, `class`); the [`Node`].
 
 mod abort;
 mod affinity;
@@ -30,6 +30,7 @@ mod event_loop;
 #[cfg(feature = "faults")]
 pub mod faults;
 mod glommio;
+mod helper_threads;
 mod housekeeper;
 mod index_builder;
 mod inline;
@@ -42,7 +43,6 @@ mod snapshot_events;
 mod startup_report;
 #[cfg(test)]
 mod test_machine;
-mod threads;
 mod tier;
 mod tokens;
 

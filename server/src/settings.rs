@@ -157,7 +157,7 @@ settings! {
     metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH",
         formerly "open-metrics", "MILLRACE_OPEN_METRICS";
     /// Number of worker threads, which serve client requests. 0 means one per available core (half as many with the
-    /// `glommio` and `threads` drivers), as far as memory allows
+    /// `glommio` driver), as far as memory allows
     workers: u16 = 0, "workers", "MILLRACE_WORKERS",
         formerly "fronts", "MILLRACE_FRONTS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
@@ -170,8 +170,8 @@ settings! {
     /// means the existing number, or for a new directory one per worker, as far as memory, log space and the cluster's
     /// groups allow
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
-    /// Runtime for the shards: `inline` (on the worker threads), `glommio` (one executor per shard) or `threads` (one
-    /// plain thread per shard). `auto` selects `inline`
+    /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
+    /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
     /// Maximum disk space for the logs of all shards, in bytes or with a unit such as 100GiB. When live data fills it,
     /// appends are rejected and reads continue. 0 means half of the free space
@@ -319,8 +319,6 @@ pub(crate) enum DriverChoice {
     Inline,
     /// Run each shard on a Glommio executor, and fail to start if Glommio is unavailable.
     Glommio,
-    /// One plain thread per shard.
-    Threads,
 }
 
 /// A storage class, which determines when a record is acknowledged.

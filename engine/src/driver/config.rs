@@ -24,8 +24,9 @@ pub enum Driver {
     Inline,
     /// Run each shard on its own glommio executor. Startup fails if glommio is unavailable.
     Glommio,
-    /// Run each shard on its own thread with blocking I/O.
-    Threads,
+    /// Behave as [`Driver::Inline`] does on a system without io_uring.
+    #[cfg(test)]
+    InlineWithoutUring,
 }
 
 /// Resource limits of each shard. See also [`ShardConfig`].

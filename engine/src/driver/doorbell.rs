@@ -90,7 +90,7 @@ pub(super) fn sleep_on(doorbells: &[&Doorbell], timeout_us: Option<u64>, has_inp
 }
 
 /// Blocks until a doorbell is readable or the timeout elapses. Sleep must have been announced on all of them.
-pub(super) fn wait_for(doorbells: &[&Doorbell], timeout_us: Option<u64>) {
+fn wait_for(doorbells: &[&Doorbell], timeout_us: Option<u64>) {
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let timeout =
         timeout_us.map(|us| Timespec { tv_sec: to_i64(us / 1_000_000), tv_nsec: to_i64(us % 1_000_000 * 1000) });

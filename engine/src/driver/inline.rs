@@ -17,12 +17,12 @@ use model::ShardId;
 use super::abort::ExitOnPanic;
 use super::context::{ShardContext, ShardSetup};
 use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::helper_threads::HelperThreads;
 use super::housekeeper::Housekeeper;
 use super::io::request::Device;
 use super::io::segment_files::SegmentFiles;
 use super::io::uring::LogRing;
 use super::startup_report::StartError;
-use super::threads::HelperThreads;
 
 /// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

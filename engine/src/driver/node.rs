@@ -31,9 +31,8 @@ use super::io::uring::LogRing;
 use super::mailbox::{Inbox, Lane, WorkerPort};
 use super::peers::{Leaders, PeerLanes};
 use super::startup_report::{DriverKind, NodeReport, StartError};
-use super::threads::HelperThreads;
 use super::tokens::TokenDirectory;
-use super::{glommio, threads};
+use super::glommio;
 use crate::log::SegmentNo;
 use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats};
 
@@ -67,7 +66,7 @@ impl Node {
         recover: Recover<M>,
     ) -> Result<Self, StartError> {
         config.check()?;
-        let (driver, driver_reason) = choose_driver(config.driver)?;
+        let SelectedDriver { kind: driver, has_ring, reason: driver_reason } = choose_driver(config.driver)?;
         let directory = DataDirectory::open(config)?;
         let probed = probe_device(&directory.dir).map_err(StartError::io("write a test file in", &directory.dir));
         let checked = probed.and_then(|device| Ok((device, directory.segments_max(config.log_bytes_max)?)));
@@ -101,12 +100,12 @@ impl Node {
         }
         let recovery_started = Instant::now();
         let (mut threads, hosted, recovered) = match driver {
-            DriverKind::Glommio | DriverKind::Threads => {
-                let (threads, recovered) = start_threads(setups, driver, recover, || directory.upgrade_format())?;
+            DriverKind::Glommio => {
+                let (threads, recovered) = start_glommio_threads(setups, recover, || directory.upgrade_format())?;
                 (threads, Vec::new(), recovered)
             }
             DriverKind::Inline => {
-                let (hosted, recovered) = recover_all(setups, recover)?;
+                let (hosted, recovered) = recover_all(setups, recover, has_ring)?;
                 directory.upgrade_format()?;
                 (Vec::new(), hosted, recovered)
             }
@@ -280,24 +279,37 @@ impl Drop for Node {
     }
 }
 
-/// Returns the driver to use, and the reason for the startup report.
-fn choose_driver(requested: Driver) -> Result<(DriverKind, String), StartError> {
+/// The result of matching the requested driver against the capabilities of the system.
+struct SelectedDriver {
+    kind: DriverKind,
+    /// True if log I/O uses io_uring, and false if it uses helper threads.
+    has_ring: bool,
+    /// The explanation for the startup report.
+    reason: String,
+}
+
+/// Selects the driver and its I/O backend. Only the glommio driver requires io_uring.
+fn choose_driver(requested: Driver) -> Result<SelectedDriver, StartError> {
+    let inline = |has_ring, reason| Ok(SelectedDriver { kind: DriverKind::Inline, has_ring, reason });
     match requested {
-        Driver::Threads => Ok((DriverKind::Threads, "selected with --driver".to_owned())),
         Driver::Glommio => match glommio::probe() {
-            Ok(()) => Ok((DriverKind::Glommio, "selected with --driver".to_owned())),
+            Ok(()) => {
+                let reason = "selected with --driver".to_owned();
+                Ok(SelectedDriver { kind: DriverKind::Glommio, has_ring: true, reason })
+            }
             Err(reason) => Err(StartError::Driver(format!(
                 "the glommio driver is not available on this system: {reason}. Enable io_uring (container \
-                 seccomp profiles often block it), or use --driver inline or --driver threads"
+                 seccomp profiles often block it), or use --driver inline"
             ))),
         },
-        Driver::Inline | Driver::Auto => {
-            let device = match LogRing::probe() {
-                Ok(()) => "log I/O uses io_uring".to_owned(),
-                Err(reason) => format!("log I/O uses helper threads because io_uring is unavailable: {reason}"),
-            };
-            Ok((DriverKind::Inline, device))
-        }
+        Driver::Inline | Driver::Auto => match LogRing::probe() {
+            Ok(()) => inline(true, "log I/O uses io_uring".to_owned()),
+            Err(reason) => {
+                inline(false, format!("log I/O uses helper threads because io_uring is unavailable: {reason}"))
+            }
+        },
+        #[cfg(test)]
+        Driver::InlineWithoutUring => inline(false, "log I/O uses helper threads".to_owned()),
     }
 }
 
@@ -360,9 +372,8 @@ type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, RecoverySummary),
 
 /// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered and
 /// `after_recovery` has succeeded.
-fn start_threads<M: StateMachine + 'static>(
+fn start_glommio_threads<M: StateMachine + 'static>(
     setups: Vec<ShardSetup>,
-    driver: DriverKind,
     recover: Recover<M>,
     after_recovery: impl FnOnce() -> Result<(), StartError>,
 ) -> Result<(Vec<JoinHandle<()>>, Vec<RecoverySummary>), StartError> {
@@ -376,7 +387,7 @@ fn start_threads<M: StateMachine + 'static>(
         let path = setup.log.path().to_owned();
         let thread = thread::Builder::new().name(name).spawn(move || {
             let _guard = ExitOnPanic;
-            if let Err(error) = run_shard_thread(setup, driver, recover, &handshake) {
+            if let Err(error) = run_shard_thread(setup, recover, &handshake) {
                 let _ = handshake.to_node.send(Err(error));
             }
         });
@@ -401,8 +412,8 @@ fn start_threads<M: StateMachine + 'static>(
 fn recover_all<M: StateMachine + Send + 'static>(
     setups: Vec<ShardSetup>,
     recover: Recover<M>,
+    has_ring: bool,
 ) -> Result<(Vec<HostedShard>, Vec<RecoverySummary>), StartError> {
-    let has_ring = LogRing::probe().is_ok();
     let recovered: Vec<Result<(ShardSetup, M, RecoverySummary), StartError>> = thread::scope(|scope| {
         let threads: Vec<_> =
             setups.into_iter().map(|setup| scope.spawn(move || recover_shard(setup, recover))).collect();
@@ -492,10 +503,9 @@ struct StartupHandshake {
     from_node: Receiver<()>,
 }
 
-/// The main function of a shard's thread.
+/// The main function of a shard's thread with the glommio driver.
 fn run_shard_thread<M: StateMachine>(
     setup: ShardSetup,
-    driver: DriverKind,
     recover: Recover<M>,
     handshake: &StartupHandshake,
 ) -> Result<(), StartError> {
@@ -507,40 +517,24 @@ fn run_shard_thread<M: StateMachine>(
         // Another shard failed to start.
         return Ok(());
     }
-    let started = || {
-        if let Some(affinity) = context.shared.pin_threads.then(Affinity::current).flatten() {
-            affinity.pin(context.shared.workers.len() + usize::from(context.shard.0));
-        }
-        handshake.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
-    };
     let io_failed = || StartError::io("start background I/O for", log.path());
     let inbox = context.inbox();
     let housekeeper = Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox)).map_err(io_failed())?;
-    let durability = context.shared.durability;
-    match driver {
-        DriverKind::Glommio => {
-            let executor = glommio::executor().map_err(|reason| {
-                StartError::Driver(format!(
-                    "cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \
+    let executor = glommio::executor().map_err(|reason| {
+        StartError::Driver(format!(
+            "cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \
              --driver inline"
-                ))
-            })?;
-            let ring = LogRing::new(inbox.doorbell.as_fd(), durability).map_err(io_failed())?;
-            let doorbell = inbox.doorbell.as_fd().try_clone_to_owned().map_err(io_failed())?;
-            let mut event_loop = EventLoop::new(machine, ring, files, housekeeper, context.clone());
-            event_loop.start();
-            started();
-            glommio::run(&executor, &mut event_loop, &context, doorbell);
-        }
-        DriverKind::Threads => {
-            let helpers = HelperThreads::start(Arc::clone(inbox), durability).map_err(io_failed())?;
-            let mut event_loop = EventLoop::new(machine, helpers, files, housekeeper, context.clone());
-            event_loop.start();
-            started();
-            threads::run(&mut event_loop, &context);
-        }
-        DriverKind::Inline => unreachable!("a hosted shard has no thread of its own"),
+        ))
+    })?;
+    let ring = LogRing::new(inbox.doorbell.as_fd(), context.shared.durability).map_err(io_failed())?;
+    let doorbell = inbox.doorbell.as_fd().try_clone_to_owned().map_err(io_failed())?;
+    let mut event_loop = EventLoop::new(machine, ring, files, housekeeper, context.clone());
+    event_loop.start();
+    if let Some(affinity) = context.shared.pin_threads.then(Affinity::current).flatten() {
+        affinity.pin(context.shared.workers.len() + usize::from(context.shard.0));
     }
+    handshake.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
+    glommio::run(&executor, &mut event_loop, &context, doorbell);
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use crate::driver::HostedIdleAction;
 use crate::driver::test_machine::TestMachine;
 use crate::event::{Append, Follow, Op, ReadLimits, Reply, StreamSpec, Target, UsageScope};
 
-const DRIVERS: [Driver; 3] = [Driver::Inline, Driver::Glommio, Driver::Threads];
+const DRIVERS: [Driver; 3] = [Driver::Inline, Driver::Glommio, Driver::InlineWithoutUring];
 
 fn config(dir: &Path, driver: Driver) -> NodeConfig {
     let shards = Some(2);
@@ -240,7 +240,7 @@ fn a_drain_fails_open_follows_but_not_cancelled_ones() {
 #[test]
 fn a_restart_recovers_the_segment_and_one_corrupt_shard_fails_startup() {
     let dir = tempfile::tempdir().unwrap();
-    for (driver, segments) in [(Driver::Auto, 0), (Driver::Threads, 1)] {
+    for (driver, segments) in [(Driver::Auto, 0), (Driver::Glommio, 1)] {
         let node = start(&config(dir.path(), driver));
         let mut port = node.take_worker_port(0);
         assert!(matches!(call(&mut port, 0, 1, write(100)), Reply::Done));
@@ -251,8 +251,10 @@ fn a_restart_recovers_the_segment_and_one_corrupt_shard_fails_startup() {
         assert!(matches!(second, Err(StartError::InUse { process: Some(_), .. })));
     }
     fs::write(dir.path().join("data/log/01/checkpoint"), b"corrupt").unwrap();
-    let error = Node::start_machines(&config(dir.path(), Driver::Threads), TestMachine::recover).unwrap_err();
-    assert_eq!(error.to_string(), "shard 1: the checkpoint is corrupt");
+    for driver in DRIVERS {
+        let error = Node::start_machines(&config(dir.path(), driver), TestMachine::recover).unwrap_err();
+        assert_eq!(error.to_string(), "shard 1: the checkpoint is corrupt");
+    }
 }
 
 #[test]
@@ -264,7 +266,7 @@ fn a_log_written_with_one_driver_is_recovered_by_another() {
         let group = node.routes().group(Slot::of(&basin(), &stream));
         (node.routes().shard(group).unwrap(), Target { group, stream, ..target() })
     };
-    for (round, driver) in [Driver::Inline, Driver::Glommio, Driver::Threads].into_iter().enumerate() {
+    for (round, driver) in DRIVERS.into_iter().enumerate() {
         let node = RunningNode::new(Node::start(config(dir.path(), driver)).unwrap());
         let mut port = node.take_worker_port(0);
         for n in 0..STREAMS {
@@ -307,10 +309,10 @@ fn exit_status(test: &str, scenario: &str) -> Option<i32> {
 const CHILD: &str = "MILLRACE_TEST_CHILD";
 
 #[test]
-fn a_failed_device_and_a_panic_end_the_process_each_with_its_own_status() {
+fn device_failure_and_panic_exit_with_distinct_statuses() {
     let Ok(scenario) = std::env::var(CHILD) else {
-        let test = "driver::node::tests::a_failed_device_and_a_panic_end_the_process_each_with_its_own_status";
-        for driver in ["inline", "glommio", "threads"] {
+        let test = "driver::node::tests::device_failure_and_panic_exit_with_distinct_statuses";
+        for driver in ["inline", "glommio", "inline-without-uring"] {
             assert_eq!(exit_status(test, &format!("{driver} device")), Some(super::super::EXIT_DEVICE), "{driver}");
             assert_eq!(exit_status(test, &format!("{driver} panic")), Some(super::super::EXIT_PANIC), "{driver}");
         }
@@ -320,7 +322,7 @@ fn a_failed_device_and_a_panic_end_the_process_each_with_its_own_status() {
     let driver = match scenario.split(' ').next() {
         Some("inline") => Driver::Inline,
         Some("glommio") => Driver::Glommio,
-        _ => Driver::Threads,
+        _ => Driver::InlineWithoutUring,
     };
     let node = start(&config(dir.path(), driver));
     let mut port = node.take_worker_port(0);
@@ -374,7 +376,7 @@ fn benchmark_drivers() {
     {
         for round in 0..3 {
             for (driver, blocking_write_bytes_max) in
-                [(Driver::Glommio, 0), (Driver::Glommio, 1 << 20), (Driver::Threads, 0), (Driver::Threads, 1 << 20)]
+                [(Driver::Glommio, 0), (Driver::Glommio, 1 << 20), (Driver::InlineWithoutUring, 0), (Driver::InlineWithoutUring, 1 << 20)]
             {
                 let dir = tempfile::Builder::new().tempdir_in(".").unwrap();
                 let one = NodeConfig {
@@ -402,7 +404,8 @@ fn benchmark_drivers() {
                 latencies_us.sort_unstable();
                 let at = |part: usize| latencies_us[(latencies_us.len() * part / 1000).min(latencies_us.len() - 1)];
                 println!(
-                    "{driver:?} here {blocking_write_bytes_max:>7} round {round} open {open:>3} x {bytes:>5} B: {:>7.0}/s p50 {:>5} p99 {:>5} us",
+                    "{driver:?} blocking {blocking_write_bytes_max:>7} round {round} open {open:>3} x {bytes:>5} B: \
+                     {:>7.0}/s p50 {:>5} p99 {:>5} us",
                     latencies_us.len() as f64 / RUN.as_secs_f64(),
                     at(500),
                     at(990),

@@ -18,8 +18,6 @@ pub enum DriverKind {
     Inline,
     /// Each shard has its own glommio executor and io_uring.
     Glommio,
-    /// Each shard has its own thread and uses blocking system calls.
-    Threads,
 }
 
 impl fmt::Display for DriverKind {
@@ -27,7 +25,6 @@ impl fmt::Display for DriverKind {
         f.write_str(match self {
             Self::Inline => "inline (shards run on worker threads)",
             Self::Glommio => "glommio (one thread per shard, io_uring)",
-            Self::Threads => "threads (one thread per shard, blocking I/O)",
         })
     }
 }

@@ -428,7 +428,6 @@ fn node_config(settings: &Settings) -> NodeConfig {
         DriverChoice::Auto => Driver::Auto,
         DriverChoice::Inline => Driver::Inline,
         DriverChoice::Glommio => Driver::Glommio,
-        DriverChoice::Threads => Driver::Threads,
     };
     config.shards = shards;
     config.pin_threads = settings.pin_threads;

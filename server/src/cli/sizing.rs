@@ -95,7 +95,7 @@ impl Plan {
         let cores = match given.driver {
             DriverChoice::Auto | DriverChoice::Inline => machine.cores,
             // Shards have threads of their own, and take the other half.
-            DriverChoice::Glommio | DriverChoice::Threads => machine.cores.div_ceil(2),
+            DriverChoice::Glommio => machine.cores.div_ceil(2),
         };
         let fixed_shards = Some(given.shards).filter(|count| *count > 0).or(machine.recorded_shards);
         let shards_max = shards_max(given, machine).min(cores);
@@ -252,7 +252,7 @@ mod tests {
     fn every_core_runs_one_thread() {
         assert_eq!(counts(&[], LARGE), (16, 16));
         assert_eq!(counts(&[], Machine { cores: 1, ..LARGE }), (1, 1));
-        assert_eq!(counts(&["--driver", "threads"], LARGE), (8, 8));
+        assert_eq!(counts(&["--driver", "glommio"], LARGE), (8, 8));
         assert_eq!(plan(&[], LARGE).settings.worker_bytes_max, ByteSize(512 * MIB));
     }
 

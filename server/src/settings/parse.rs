@@ -78,10 +78,14 @@ macro_rules! whole_numbers {
 }
 whole_numbers!(u8 u16 u64 usize);
 
+/// Implements parsing for enums. Braces after a type hold a removed value and the error message for that value.
 macro_rules! choices {
-    ($($type:ty)+) => { $(impl ParseSetting for $type {
+    ($($type:ty $({ $removed:literal => $advice:literal })?),+) => { $(impl ParseSetting for $type {
         fn read(raw: &OsStr) -> Result<Self, String> {
             let text = as_utf8(raw)?.trim();
+            $(if text.eq_ignore_ascii_case($removed) {
+                return Err($advice.to_owned());
+            })?
             ValueEnum::from_str(text, true).map_err(|_| format!("it must be one of {}", Self::choices().join(", ")))
         }
 
@@ -91,7 +95,10 @@ macro_rules! choices {
         }
     })+ };
 }
-choices!(DriverChoice StorageClass TierCompression AuthChoice LogFormat PeerCompression);
+choices!(StorageClass, TierCompression, AuthChoice, LogFormat, PeerCompression);
+choices!(DriverChoice {
+    "threads" => "the `threads` driver was removed; use `inline`, which also works without io_uring"
+});
 
 macro_rules! parse_with_from_str {
     ($($type:ty)+) => { $(impl ParseSetting for $type {

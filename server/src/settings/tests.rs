@@ -190,17 +190,18 @@ fn token_requirement_follows_the_address_and_auth_mode() {
 #[test]
 fn printed_config_is_a_valid_settings_file() {
     let printed: String =
-        load(&["--driver", "threads"]).expect("valid").resolved.iter().map(|s| format!("{s}\n")).collect();
+        load(&["--driver", "glommio"]).expect("valid").resolved.iter().map(|s| format!("{s}\n")).collect();
     let (_dir, path) = file(&printed);
     let again = load(&["--config", &path]).expect("valid settings");
-    assert_eq!(again.settings.driver, DriverChoice::Threads);
+    assert_eq!(again.settings.driver, DriverChoice::Glommio);
 }
 
 #[test]
 fn parse_error_names_the_setting_its_source_and_the_allowed_values() {
     for (args, expected) in [
         (["--workers", "many"], ["workers is `many` (flag --workers)", "whole number from 0 to 65535"]),
-        (["--driver", "fast"], ["driver is `fast` (flag --driver)", "auto, inline, glommio, threads"]),
+        (["--driver", "fast"], ["driver is `fast` (flag --driver)", "auto, inline, glommio"]),
+        (["--driver", "threads"], ["the `threads` driver was removed", "use `inline`"]),
         (["--cache-bytes-max", "lots"], ["cache-bytes-max is `lots`", "GiB"]),
         (["--listen", "nowhere"], ["listen is `nowhere`", "PORT"]),
     ] {

@@ -1,5 +1,5 @@
-//! The threads driver, for kernels and containers without io_uring. The shard runs on a plain thread that blocks in
-//! `poll`, and a few helper threads perform its asynchronous writes and reads.
+//! The log I/O backend for kernels and containers without io_uring. A few helper threads perform a shard's writes and
+//! reads with blocking system calls, and ring the shard's doorbell when they finish.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,29 +10,10 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crossbeam_queue::ArrayQueue;
 
 use super::abort::ExitOnPanic;
-use super::context::ShardContext;
-use super::doorbell::wait_for;
-use super::event_loop::{EventLoop, IdleAction, StateMachine};
 use super::io::probe::DurabilityOp;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::mailbox::Inbox;
 use crate::log::writer::IN_FLIGHT_MAX;
-
-/// Runs a started shard until it is stopped.
-pub(super) fn run<M: StateMachine>(event_loop: &mut EventLoop<M, HelperThreads>, context: &ShardContext) {
-    let doorbell = &context.inbox().doorbell;
-    loop {
-        while !event_loop.is_stopped() && event_loop.run_burst() > 0 {}
-        match event_loop.prepare_sleep() {
-            IdleAction::Continue => {}
-            IdleAction::Stop => return,
-            IdleAction::SleepUntil(at_us) => {
-                wait_for(&[doorbell], at_us.map(|at_us| at_us.saturating_sub(context.shared.clock.mono_us())));
-                event_loop.on_wake();
-            }
-        }
-    }
-}
 
 /// Two writer threads and two reader threads for one shard. When this is dropped, they finish their work and exit.
 #[derive(Debug)]
