@@ -40,6 +40,7 @@ mod mailbox;
 mod node;
 mod peers;
 mod snapshot_events;
+mod start_error;
 mod startup_report;
 #[cfg(test)]
 mod test_machine;
@@ -57,7 +58,8 @@ pub use mailbox::{DRAIN_MAX, WorkerPort};
 pub use node::Node;
 pub use peers::Leaders;
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
-pub use startup_report::{DriverKind, MemoryBudget, NodeReport, StartError, count};
+pub use start_error::StartError;
+pub use startup_report::{DriverKind, MemoryBudget, NodeReport, count};
 pub use tier::{TierHandle, TierRequest};
 pub use tokens::{Grant, TOKEN_LEASE_DURATION, TokenDirectory};
 

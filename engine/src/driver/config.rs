@@ -8,7 +8,8 @@ use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaConfig, ReplicaId};
 
 use super::journal::JournalHandle;
-use super::startup_report::{MemoryBudget, StartError};
+use super::start_error::StartError;
+use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, SEGMENT_BYTES_MIN, ShardConfig};

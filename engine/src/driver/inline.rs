@@ -22,7 +22,7 @@ use super::housekeeper::Housekeeper;
 use super::io::request::Device;
 use super::io::segment_files::SegmentFiles;
 use super::io::uring::LogRing;
-use super::startup_report::StartError;
+use super::start_error::StartError;
 
 /// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -375,9 +375,12 @@ fn benchmark_drivers() {
     for (open, bytes) in [(1, 100), (4, 100), (16, 100), (64, 100), (256, 100), (1, 65_536), (4, 65_536), (16, 65_536)]
     {
         for round in 0..3 {
-            for (driver, blocking_write_bytes_max) in
-                [(Driver::Glommio, 0), (Driver::Glommio, 1 << 20), (Driver::InlineWithoutUring, 0), (Driver::InlineWithoutUring, 1 << 20)]
-            {
+            for (driver, blocking_write_bytes_max) in [
+                (Driver::Glommio, 0),
+                (Driver::Glommio, 1 << 20),
+                (Driver::InlineWithoutUring, 0),
+                (Driver::InlineWithoutUring, 1 << 20),
+            ] {
                 let dir = tempfile::Builder::new().tempdir_in(".").unwrap();
                 let one = NodeConfig {
                     shards: Some(1),

@@ -22,7 +22,8 @@ use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::lock::{DirectoryLock, LOCK, wait_for_writers};
 use crate::driver::io::probe::file_system_warning;
 use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, create_private_dir, create_private_file};
-use crate::driver::startup_report::{StartError, count};
+use crate::driver::start_error::StartError;
+use crate::driver::startup_report::count;
 use crate::format::FORMAT;
 
 /// An open data directory. No other process can open it until this value is dropped.

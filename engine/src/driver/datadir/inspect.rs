@@ -8,7 +8,7 @@ use replication::{ReplicaConfig, ReplicaId};
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::directory::DataDirectory;
 use crate::driver::io::mmap::DiskImage;
-use crate::driver::startup_report::StartError;
+use crate::driver::start_error::StartError;
 use crate::shard::{ShardConfig, ShardReport, inspect};
 
 /// The contents of a data directory.

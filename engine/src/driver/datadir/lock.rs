@@ -18,7 +18,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::driver::io::segment_files::{FILE_MODE, LogDir, SUPERBLOCK, is_out_of_space};
-use crate::driver::startup_report::StartError;
+use crate::driver::start_error::StartError;
 
 /// The locks of a data directory. No other process can open the directory until this value is dropped.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use crate::driver::config::NodeConfig;
 use crate::driver::datadir::directory::{DataDirectory, check_has_no_log};
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
-use crate::driver::startup_report::StartError;
+use crate::driver::start_error::StartError;
 use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
 
 /// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups. Each stream

@@ -22,7 +22,7 @@ use table::{TableId, TableInfo};
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, FaultPoint};
 use crate::driver::io::segment_files::{LogDir, is_resource_exhausted};
-use crate::driver::startup_report::StartError;
+use crate::driver::start_error::StartError;
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, LogImage};
 
