@@ -13,8 +13,8 @@ use s2_sdk::producer::ProducerConfig;
 use s2_sdk::types::{
     AppendInput, AppendRecord, AppendRecordBatch, BasinConfig, BasinName, BasinReconfiguration, CommandRecord,
     Compression, CreateBasinInput, CreateStreamInput, DeleteBasinInput, DeleteStreamInput, EnsureOutput,
-    EnsureStreamInput, FencingToken, HeaderSeed, ListAllStreamsInput, ListBasinsInput, ListStreamsInput, ReadInput,
-    ReadLimits, ReadSessionConfig, ReadSource, ReadStart, ReadStop, ReconfigureBasinInput, ReconfigureStreamInput,
+    EnsureStreamInput, FencingToken, Header, ListAllStreamsInput, ListBasinsInput, ListStreamsInput, ReadFrom,
+    ReadInput, ReadLimits, ReadSessionConfig, ReadStart, ReadStop, ReconfigureBasinInput, ReconfigureStreamInput,
     RetentionPolicy, S2Config, S2Endpoints, StreamConfig, StreamName, StreamReconfiguration, TimestampingConfig,
     TimestampingMode,
 };
@@ -59,7 +59,7 @@ fn command(record: CommandRecord) -> AppendInput {
 }
 
 fn from_seq_num(seq_num: u64) -> ReadInput {
-    ReadInput::new().with_start(ReadStart::new().with_from(ReadSource::SeqNum(seq_num)))
+    ReadInput::new().with_start(ReadStart::new().with_from(ReadFrom::SeqNum(seq_num)))
 }
 
 async fn bodies(stream: &S2Stream) -> Vec<String> {
@@ -78,7 +78,7 @@ fn code(error: RequestError) -> String {
 async fn appends_are_acked_and_read_back() {
     let stream = new_stream().await;
     assert_eq!(stream.check_tail().await.unwrap().seq_num, 0);
-    let headers = vec![HeaderSeed::new("k", "v"), HeaderSeed::new("k", "")];
+    let headers = vec![Header::new("k", "v"), Header::new("k", "")];
     let record = AppendRecord::new(vec![0u8, 255]).unwrap().with_headers(headers.clone()).unwrap();
     let ack = stream.append(AppendInput::new(AppendRecordBatch::try_from_iter([record]).unwrap())).await.unwrap();
     assert_eq!((ack.start.seq_num, ack.end.seq_num, ack.tail.seq_num), (0, 1, 1));

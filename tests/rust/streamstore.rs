@@ -9,13 +9,13 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use s2::client::{BasinEndpoint, ClientConfig, ClientError, S2Endpoints};
 use s2::types::{
     AppendInput, AppendRecord, AppendRecordBatch, BasinName, CreateBasinRequest, CreateStreamRequest,
-    DeleteBasinRequest, HeaderSeed, ListBasinsRequest, ReadOutput, ReadRequest, ReadSessionRequest, ReadStart,
+    DeleteBasinRequest, Header, ListBasinsRequest, ReadOutput, ReadRequest, ReadSessionRequest, ReadStart,
 };
 
 fn client(compression: bool) -> s2::Client {
     let target = std::env::var("S2_TARGET").expect("S2_TARGET names the server");
-    let authority: http::uri::CaVerifiers = target.trim_start_matches("http://").parse().unwrap();
-    let endpoints = S2Endpoints { account: authority.clone(), basin: BasinEndpoint::UncachedChunk(authority) };
+    let authority: http::uri::Authority = target.trim_start_matches("http://").parse().unwrap();
+    let endpoints = S2Endpoints { account: authority.clone(), basin: BasinEndpoint::Direct(authority) };
     let config = ClientConfig::new("ignored").with_endpoints(endpoints).with_compression(compression);
     s2::Client::new_with_connector(config.with_uri_scheme(http::uri::Scheme::HTTP), HttpConnector::new())
 }
@@ -35,9 +35,9 @@ async fn new_stream(client: &s2::Client) -> s2::StreamClient {
 }
 
 fn batch(bodies: &[String]) -> AppendInput {
-    let records = bodies.iter().map(|body| {
-        AppendRecord::new(body.clone()).unwrap().with_headers(vec![HeaderSeed::new("name", "value")]).unwrap()
-    });
+    let records = bodies
+        .iter()
+        .map(|body| AppendRecord::new(body.clone()).unwrap().with_headers(vec![Header::new("name", "value")]).unwrap());
     AppendInput::new(AppendRecordBatch::try_from_iter(records).unwrap())
 }
 
@@ -72,13 +72,13 @@ async fn errors_are_grpc_statuses() {
     let client = client(true);
     let stream = new_stream(&client).await;
     let error = stream.append(batch(&["x".into()]).with_match_seq_num(9u64)).await.unwrap_err();
-    let ClientError::ServiceDescriptor(status) = error else { panic!("{error:?}") };
+    let ClientError::Service(status) = error else { panic!("{error:?}") };
     assert_eq!(
         (status.code() as i32, status.message()),
         (9, "sequence number mismatch: the next sequence number is 0")
     );
     let missing = client.get_basin_config("no-such-basin".parse().unwrap()).await.unwrap_err();
-    let ClientError::ServiceDescriptor(status) = missing else { panic!("{missing:?}") };
+    let ClientError::Service(status) = missing else { panic!("{missing:?}") };
     assert_eq!(status.code() as i32, 5);
 }
 
