@@ -16,12 +16,12 @@ pub(crate) struct Machine {
     cpu_model: String,
     memory_bytes: u64,
     /// The device that holds the baseline directory. Absent if baselines are disabled.
-    disk: Option<Disk>,
+    disk: Option<DiskInfo>,
 }
 
 /// A block device as described by sysfs. Attributes that the kernel does not report are absent.
 #[derive(Debug, Serialize)]
-struct Disk {
+struct DiskInfo {
     device: String,
     size_bytes: Option<u64>,
     write_cache: Option<String>,
@@ -43,7 +43,7 @@ impl Machine {
             cpus: std::thread::available_parallelism().map_or(0, usize::from),
             cpu_model: value_of(&cpuinfo, "model name").unwrap_or_default().to_owned(),
             memory_bytes: memory_kib.unwrap_or(0) << 10,
-            disk: baseline_dir.and_then(Disk::of_directory),
+            disk: baseline_dir.and_then(DiskInfo::of_directory),
         }
     }
 
@@ -58,7 +58,7 @@ impl Machine {
     }
 }
 
-impl Disk {
+impl DiskInfo {
     /// Describes the device that holds `dir`. Returns `None` if the file system has no block device.
     fn of_directory(dir: &Path) -> Option<Self> {
         let dev = fs::metadata(dir).ok()?.dev();

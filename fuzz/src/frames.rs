@@ -21,9 +21,9 @@ pub fn s2s_frames(input: &[u8]) {
 }
 
 /// The decoded frames of a body, and whether it ended without an error.
-type DecodeOutcome = (Vec<Frame>, bool);
+type DecodedFrames = (Vec<Frame>, bool);
 
-fn check_body(body: &[u8], chunk_sizes: &[usize]) -> DecodeOutcome {
+fn check_body(body: &[u8], chunk_sizes: &[usize]) -> DecodedFrames {
     let whole = decode_all([Bytes::copy_from_slice(body)]);
     assert_eq!(decode_all(chunks(body, chunk_sizes)), whole, "chunk boundaries do not affect decoding");
     let mut encoded = Vec::new();
@@ -41,7 +41,7 @@ fn check_body(body: &[u8], chunk_sizes: &[usize]) -> DecodeOutcome {
     whole
 }
 
-fn decode_all(chunks: impl IntoIterator<Item = Bytes>) -> DecodeOutcome {
+fn decode_all(chunks: impl IntoIterator<Item = Bytes>) -> DecodedFrames {
     let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
     for chunk in chunks {

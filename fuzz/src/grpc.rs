@@ -30,7 +30,7 @@ pub fn grpc(input: &[u8]) {
 }
 
 /// The decoded messages of a body, and whether it ended without an error.
-type DecodeOutcome = (Vec<Bytes>, bool);
+type DecodedMessages = (Vec<Bytes>, bool);
 
 fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
     let whole = decode_all([Bytes::copy_from_slice(body)], encoding);
@@ -51,7 +51,7 @@ fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
     assert_eq!(decode_all([encoded.into()], encoding), (whole.0, true), "messages round-trip");
 }
 
-fn decode_all(chunks: impl IntoIterator<Item = Bytes>, encoding: Compression) -> DecodeOutcome {
+fn decode_all(chunks: impl IntoIterator<Item = Bytes>, encoding: Compression) -> DecodedMessages {
     let mut decoder = MessageDecoder::new(encoding);
     let mut messages = Vec::new();
     for chunk in chunks {

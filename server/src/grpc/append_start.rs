@@ -20,7 +20,7 @@ use model::{Failure, ShardId, Unavailable};
 
 use crate::auth::Access;
 use crate::http::Worker;
-use crate::http::append::{AppendRequestOptions as Conditions, resolve_session_stream};
+use crate::http::append::{AppendRequestOptions, resolve_session_stream};
 use crate::http::append_session::AppendSession;
 use crate::http::append_wire::AppendWire;
 use crate::http::conn::timeouts::ClientConnection;
@@ -71,7 +71,7 @@ impl AppendStart {
         Self {
             worker: Rc::clone(worker),
             connection: Rc::clone(connection),
-            headers: Conditions::copy_relevant_headers(headers),
+            headers: AppendRequestOptions::copy_relevant_headers(headers),
             access: access.clone(),
             basin,
             parts: Some(SessionParts { slot, body, decoder: MessageDecoder::new(encoding), buffer_charge }),
@@ -140,7 +140,7 @@ impl AppendStart {
         let stream = (Arc::clone(&self.basin), name);
         Ok(Box::pin(async move {
             let resolved =
-                resolve_session_stream(&worker, stream, &Conditions::from_headers(&headers, &access)?).await?;
+                resolve_session_stream(&worker, stream, &AppendRequestOptions::from_headers(&headers, &access)?).await?;
             Ok((permit, resolved))
         }))
     }

@@ -15,7 +15,7 @@ use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::http::append::{AppendRequestOptions as Conditions, append_batch};
+use crate::http::append::{AppendRequestOptions, append_batch};
 use crate::http::append_wire::ack;
 use crate::http::memory::MemoryCategory;
 use crate::http::read::{self, UnaryRead, read_unary_batch};
@@ -41,7 +41,7 @@ impl GrpcCall<'_> {
         let AppendInput { stream, batch, conditions } = append_request(message)?;
         let name = self.full_stream_name(&stream)?;
         let basin = self.authorize_basin(&APPEND_OPERATIONS, Some(&name))?;
-        let options = Conditions::from_headers(self.headers(), &self.access)?;
+        let options = AppendRequestOptions::from_headers(self.headers(), &self.access)?;
         let stream = (basin, name);
         let appended = append_batch(self.worker, self.connection, &stream, &options, (batch, conditions)).await?;
         Ok(CallOutput::Message(append_response(&ack(&appended)), None))
@@ -51,7 +51,7 @@ impl GrpcCall<'_> {
     pub(super) fn append_session(&self, body: RequestBody, encoding: Compression) -> Result<GrpcBodyState, CallError> {
         // The stream is not known yet. Its permission is checked when the first message arrives.
         let basin = self.authorize_basin(&APPEND_OPERATIONS, None)?;
-        Conditions::from_headers(self.headers(), &self.access)?;
+        AppendRequestOptions::from_headers(self.headers(), &self.access)?;
         check_not_deleting(&basin)?;
         let slot = self.worker.sessions.register(&self.worker.connections, self.connection)?.with_access(&self.access);
         let slot = slot.with_permit(

@@ -57,7 +57,7 @@ enum LastingFault {
 
 /// A stream under load.
 #[derive(Debug)]
-struct Writer {
+struct StreamWriter {
     stream: usize,
     body_bytes: usize,
     /// The append in flight.
@@ -71,7 +71,7 @@ struct Writer {
 struct LastingScenario {
     cluster: Cluster,
     fault: LastingFault,
-    writers: Vec<Writer>,
+    writers: Vec<StreamWriter>,
     /// The node through which all clients connect, which attracts their groups. `None` spreads the clients.
     entry_node: Option<usize>,
     /// The nodes that must not lead during the fault.
@@ -185,7 +185,7 @@ impl LastingScenario {
                 let count = self.cluster.streams.len().max(stream + 1);
                 self.cluster.streams.resize_with(count, StreamOutcomes::default);
                 let acked_us = self.cluster.now_us;
-                self.writers.push(Writer { stream, body_bytes, attempt: None, acked_end: 0, acked_us });
+                self.writers.push(StreamWriter { stream, body_bytes, attempt: None, acked_end: 0, acked_us });
             }
         }
     }

@@ -227,7 +227,7 @@ impl DataDirectory {
     /// created before the superblock, and a log that has had a segment always has at least one.
     fn check_presence(&self, log: &LogDir) -> Result<(), StartError> {
         let name = log.path().strip_prefix(&self.dir).unwrap_or(log.path()).display().to_string();
-        let reject = |reason: String| Err(StartError::Corrupt { dir: self.dir.clone(), reason: reason });
+        let reject = |reason: String| Err(StartError::Corrupt { dir: self.dir.clone(), reason });
         if !self.dir.join("log").is_dir() {
             return reject(format!("the log directory is missing. {RESTORE_HINT}"));
         }

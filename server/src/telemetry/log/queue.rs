@@ -73,7 +73,7 @@ impl Queue {
 
     /// Writes queued lines to `out` until the process exits. Calls `report_dropped` to log the number of dropped lines.
     pub(crate) fn write_all(&self, out: impl Write, report_dropped: impl Fn(u64)) -> ! {
-        let mut writer = Writer { out, is_torn: false };
+        let mut writer = LineWriter { out, is_torn: false };
         let mut reported = 0;
         let mut batch = Vec::new();
         loop {
@@ -112,13 +112,13 @@ impl Queue {
 }
 
 /// Writes lines to an output that may fail.
-struct Writer<W> {
+struct LineWriter<W> {
     out: W,
     /// True if a write failed in the middle of a line, so that the next write must begin with a newline.
     is_torn: bool,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> LineWriter<W> {
     /// Writes lines, and returns the number of lines that could not be written.
     fn write(&mut self, lines: &[u8]) -> u64 {
         if self.is_torn && self.out.write(b"\n").is_ok_and(|written| written == 1) {
