@@ -776,8 +776,9 @@ const ELECTION_TICKS: usize = 13;
 /// Heartbeat interval in ticks. Heartbeats are an idle node's only work. One can be 200 ms late without causing an
 /// election.
 const HEARTBEAT_TICKS: usize = 5;
-/// Default of [`ReplicaConfig::retained_entries_max`]. Each entry takes 80 bytes. Together with in-flight entries, the
-/// count stays below the power of two at which the ring buffer would double.
+/// Default of [`ReplicaConfig::retained_entries_max`]. Each entry takes 32 bytes here, and about 80 with the shard's
+/// record of its location. Together with in-flight entries, the count stays below the power of two at which the ring
+/// buffer would double.
 const RETAINED_ENTRIES_MAX: usize = 16_000;
 /// Maximum amount by which a message's term may exceed the current term. It is more elections than a cluster ever
 /// holds, and far from overflow.

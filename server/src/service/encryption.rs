@@ -2,7 +2,8 @@
 //! them on read.
 //!
 //! A key lives only as long as its request, and is never stored, logged or printed. [`RecordCipher`] does not expose
-//! the key, and wipes it on drop. Shards and disks see only encrypted records.
+//! the key. It wipes an AEGIS-256 key on drop, but not the AES-256-GCM key schedule, which `ring` owns. Shards and
+//! disks see only encrypted records.
 //!
 //! The envelope of a record is `nonce | ciphertext | tag`, with a nonce from the system random number generator.
 //! [`RecordCipher::associated_data`] defines the associated data.
