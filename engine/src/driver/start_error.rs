@@ -35,7 +35,7 @@ pub enum StartError {
     },
     /// A file that was durable is missing or corrupt.
     Corrupt {
-        /// The data directory, or the affected subdirectory.
+        /// The data directory.
         dir: PathBuf,
         /// The problem and its remedy.
         reason: String,

@@ -60,7 +60,7 @@ impl DiskImage {
                     entry.path().display(),
                     image.map.len(),
                 );
-                return Err(StartError::Corrupt { dir: log.path().to_owned(), reason });
+                return Err(StartError::Corrupt { dir: log.data_dir().to_owned(), reason });
             }
             segments.insert(segment, image);
         }
@@ -255,6 +255,7 @@ mod tests {
         fs::write(log.segment(SegmentNo(1)), [0; 100]).unwrap();
         let error = DiskImage::open(&log, 8192).unwrap_err().to_string();
         assert!(error.contains("0000000000000001.seg has 100 bytes"), "{error}");
+        assert!(error.starts_with(&format!("data directory {}: ", dir.path().display())), "{error}");
     }
 
     #[test]

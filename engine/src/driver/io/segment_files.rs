@@ -42,6 +42,11 @@ impl LogDir {
         &self.path
     }
 
+    /// Returns the data directory that contains the log, or the log directory itself if it is not part of one.
+    pub(crate) fn data_dir(&self) -> &Path {
+        self.marker.parent().expect("the marker is a file in a directory")
+    }
+
     /// Returns whether the log has ever had a segment.
     pub(crate) fn has_marker(&self) -> bool {
         self.marker.exists()
