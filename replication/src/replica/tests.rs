@@ -1,5 +1,6 @@
 //! Tests of a single replica: persistence order and restart.
 
+use super::config::SINGLE_NODE_ID;
 use super::*;
 
 fn descriptor(frames_crc: u32) -> Descriptor {
