@@ -8,7 +8,7 @@ use bytes::Bytes;
 use model::stored::StoredRecords;
 
 use crate::input::Input;
-use crate::meaning::check_input;
+use crate::round_trip::check_input;
 
 /// Runs the target. The input gives the compression and the chunk sizes, followed by the body.
 pub fn grpc(input: &[u8]) {

@@ -1,6 +1,6 @@
 //! Fuzzes the server's HTTP/2 frame meter.
 
-use crate::frame_meter::{Came, FrameMeter};
+use crate::h2_flood_guard::{ReceivedFrames, FrameMeter};
 use crate::input::Input;
 
 /// Feeds the input to the meter in both directions, whole and in chunks, and compares the counts with a reference
@@ -12,24 +12,24 @@ pub fn h2_frames(input: &[u8]) {
     let bytes = input.rest();
 
     let (mut whole, mut split) = (FrameMeter::new(7), FrameMeter::new(7));
-    let expected = whole.received(bytes, 7, open);
-    let mut sum = Ok(Came::default());
+    let expected = whole.on_received(bytes, 7, open);
+    let mut sum = Ok(ReceivedFrames::default());
     for chunk in chunks(bytes, chunk_sizes) {
-        sum = sum.and_then(|sum| Ok(add_counts(sum, split.received(chunk, 7, open)?)));
+        sum = sum.and_then(|sum| Ok(add_counts(sum, split.on_received(chunk, 7, open)?)));
     }
     assert_eq!(sum, expected);
     if let Ok(received) = expected {
         assert_eq!(received, reference_counts(bytes));
         assert_eq!(whole.in_header_block(), split.in_header_block());
         // Measure the remaining credit by counting accepted PINGs. This works only at a frame boundary.
-        let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.received(PING, 7, open).is_err());
+        let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.on_received(PING, 7, open).is_err());
         if ends_between_frames(bytes) {
             let count = pings(&mut whole);
             assert!(count.is_some() && count == pings(&mut split));
         }
     }
-    whole.went(bytes);
-    chunks(bytes, chunk_sizes).for_each_concurrently(|chunk| split.went(chunk));
+    whole.on_sent(bytes);
+    chunks(bytes, chunk_sizes).for_each(|chunk| split.on_sent(chunk));
 }
 
 fn chunks(mut bytes: &[u8], chunk_sizes: [usize; 4]) -> impl Iterator<Item = &[u8]> {
@@ -41,8 +41,8 @@ fn chunks(mut bytes: &[u8], chunk_sizes: [usize; 4]) -> impl Iterator<Item = &[u
     })
 }
 
-fn add_counts(a: Came, b: Came) -> Came {
-    Came {
+fn add_counts(a: ReceivedFrames, b: ReceivedFrames) -> ReceivedFrames {
+    ReceivedFrames {
         frames: a.frames + b.frames,
         data_frames: a.data_frames + b.data_frames,
         data_bytes: a.data_bytes + b.data_bytes,
@@ -61,9 +61,9 @@ fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (u8, usize, &[u8])> {
     })
 }
 
-fn reference_counts(bytes: &[u8]) -> Came {
+fn reference_counts(bytes: &[u8]) -> ReceivedFrames {
     let count = |n: usize| u32::try_from(n).expect("a small input");
-    frames(bytes).fold(Came::default(), |received, (kind, len, payload)| Came {
+    frames(bytes).fold(ReceivedFrames::default(), |received, (kind, len, payload)| ReceivedFrames {
         frames: received.frames + 1,
         data_frames: received.data_frames + u32::from(kind == 0 && len > 0),
         data_bytes: received.data_bytes + if kind == 0 { count(payload.len()) } else { 0 },

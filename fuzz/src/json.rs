@@ -9,7 +9,7 @@ use api::json::{
 use api::{ApiError, Compression, Format};
 use model::{BasinConfig, StreamConfig};
 
-use crate::meaning::check_input;
+use crate::round_trip::check_input;
 
 /// Decodes the input as every kind of body, and checks that decoded values survive a round trip.
 ///
@@ -66,7 +66,7 @@ pub fn json(input: &[u8]) {
     if let Ok(resources) = parse_resources(input) {
         for basin in &resources.basins {
             check_basin_config(&basin.config);
-            basin.streams.iter().for_each_concurrently(|stream| check_stream_config(&stream.config));
+            basin.streams.iter().for_each(|stream| check_stream_config(&stream.config));
         }
     }
 }

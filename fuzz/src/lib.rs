@@ -3,14 +3,14 @@
 
 /// Included by path, because the server is a binary crate and cannot be a dependency.
 #[path = "../../server/src/http/conn/h2_flood_guard.rs"]
-mod frame_meter;
+mod h2_flood_guard;
 mod frames;
 mod grpc;
 mod h2_frames;
 mod input;
 mod json;
 mod log;
-mod meaning;
+mod round_trip;
 mod peers;
 mod protobuf;
 mod query;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use engine::format::FORMAT;
 use engine::format::batch::BatchPayload;
-use engine::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, InvalidExtent, prove_frames};
+use engine::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, InvalidExtent, verify_frames};
 use engine::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
 use engine::format::segment::SegmentHeader;
 use engine::log::recovery::{LogImage, ScanEnd, scan};
@@ -278,7 +278,7 @@ fn checkpoint(input: &mut Input<'_>) {
     run.extend_from_slice(&0u32.to_le_bytes());
     run.extend_from_slice(&0u64.to_le_bytes());
     run.extend_from_slice(&u32::try_from(rows.len()).expect("a few").to_le_bytes());
-    rows.iter().for_each_concurrently(|row| run.extend_from_slice(row));
+    rows.iter().for_each(|row| run.extend_from_slice(row));
     assert_eq!(load_checkpoint(&[(9, run), (5, vec![0; 8])]), Ok(rows), "rows read back");
 }
 
@@ -305,7 +305,7 @@ fn batch(input: &mut Input<'_>) {
     let (mut header, _) = frame(input);
     let payload = Bytes::copy_from_slice(input.rest());
     header.payload_bytes = u32::try_from(payload.len()).expect("small");
-    let parsed = BatchPayload::with_segments(&header, &payload);
+    let parsed = BatchPayload::parse(&header, &payload);
     assert!(parsed.is_err() || parsed.is_ok_and(|batch| batch.records_offset <= payload.len()));
     // Replay rejects other payload kinds and flags immediately.
     header.payload_kind = 1;

@@ -1,22 +1,22 @@
 //! Fuzzes peer messages. A message is either rejected or survives a round trip unchanged.
 
 use bytes::Bytes;
-use engine::peer_codec::{EncodedFrame, Line, Terse};
+use engine::peer_codec::{EncodedFrame, PeerFrame, DeltaCodec};
 
 /// Runs the target. The input is one message without its framing.
 pub fn peers(input: &[u8]) {
-    let _ = Terse::default().restore(input);
-    let Ok(frame) = Line::unpack(&Bytes::copy_from_slice(input)) else { return };
+    let _ = DeltaCodec::default().decode(input);
+    let Ok(frame) = PeerFrame::decode(&Bytes::copy_from_slice(input)) else { return };
     let packed = bytes_of(&frame);
-    let decoded = Line::unpack(&packed).expect("a re-encoded message decodes");
+    let decoded = PeerFrame::decode(&packed).expect("a re-encoded message decodes");
     assert_eq!(bytes_of(&decoded), packed);
-    let EncodedFrame { head, payload } = frame.pack();
-    if let Some(short) = Terse::default().encode(&head, &payload) {
-        assert_eq!(Terse::default().restore(&short).as_deref(), Ok(&packed[..]));
+    let EncodedFrame { head, payload } = frame.encode();
+    if let Some(short) = DeltaCodec::default().encode(&head, &payload) {
+        assert_eq!(DeltaCodec::default().decode(&short).as_deref(), Ok(&packed[..]));
     }
 }
 
-fn bytes_of(frame: &Line) -> Bytes {
-    let EncodedFrame { head, payload } = frame.pack();
+fn bytes_of(frame: &PeerFrame) -> Bytes {
+    let EncodedFrame { head, payload } = frame.encode();
     [head, payload.concat()].concat().into()
 }

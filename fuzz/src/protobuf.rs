@@ -4,7 +4,7 @@ use api::{Format, json, proto};
 use bytes::Bytes;
 use model::stored::StoredRecords;
 
-use crate::meaning::check_input;
+use crate::round_trip::check_input;
 
 /// Decodes the input as every kind of message, and checks that decoded values survive a round trip.
 pub fn protobuf(input: &[u8]) {
@@ -16,7 +16,7 @@ pub fn protobuf(input: &[u8]) {
     }
     if let Ok(response) = proto::decode_read_batch(input) {
         for record in response.records.map_while(Result::ok) {
-            record.headers().for_each_concurrently(drop);
+            record.headers().for_each(drop);
             let _ = record.command();
         }
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use model::{GroupId, StreamId};
-use table::{BLOCK_BYTES, Block, FileId, Key, Manifest, Place, Row, Table, TableBuilder, TableId};
+use table::{BLOCK_BYTES, Block, FileId, FileOffset, Key, Manifest, Row, Table, TableBuilder, TableId};
 
 use crate::input::Input;
 
@@ -91,7 +91,7 @@ fn check_built_table(input: &mut Input<'_>) {
     let (mut image, blocks_count) = build(&rows);
     let read = read(&image, blocks_count).expect("intact");
     assert!(read.iter().flat_map(Block::rows).eq(rows.values().copied()), "an intact table reads back");
-    read.iter().for_each_concurrently(check);
+    read.iter().for_each(check);
     if bits != 0 {
         let at = change_at % image.len();
         image[at] ^= bits;
@@ -101,7 +101,7 @@ fn check_built_table(input: &mut Input<'_>) {
 
 fn build(rows: &BTreeMap<Key, Row>) -> (Vec<u8>, u32) {
     let mut builder = TableBuilder::new(ID, 0);
-    rows.values().for_each_concurrently(|row| builder.push(row).expect("the rows are sorted and valid"));
+    rows.values().for_each(|row| builder.push(row).expect("the rows are sorted and valid"));
     let built = builder.finish().expect("there are rows");
     (built.bytes, built.info.blocks_count)
 }
@@ -149,7 +149,7 @@ fn row(input: &mut Input<'_>) -> Row {
         end_seq_num: first_seq_num + numbers,
         first_timestamp: one.min(other),
         last_timestamp: one.max(other),
-        place: Place { file: FileId(number(input, shape & 128 != 0)), offset },
+        location: FileOffset { file: FileId(number(input, shape & 128 != 0)), offset },
         span_bytes,
         frames_bytes: u32::from(input.u8()).min(span_bytes - 1) + 1,
         frames_count: u32::from(input.u8()) + 1,
