@@ -14,17 +14,34 @@ mod server;
 use std::sync::OnceLock;
 
 use api::compression::Compressor;
-use api::{Compression, components};
+use api::{Compression, components, negotiate};
 use bytes::Bytes;
-use http::Method;
+use http::{Method, StatusCode};
 use parts::OperationSpec;
 use serde_json::{Map, Value, json};
 
+use super::conn::timeouts::ClientConnection;
+use super::memory::MemoryCategory;
+use super::memory::chunk::CHUNK_OVERHEAD_BYTES;
+use super::response::{self, HttpResponse};
 use crate::auth::operation;
 use crate::route::Route;
 
+/// Responds with the document. All responses share its bytes, so an unread response costs almost no memory.
+#[must_use]
+pub(crate) fn respond(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
+    let uncompressed = document(Compression::None);
+    let compression = negotiate::unary_compression(accept_encoding, uncompressed.len());
+    let mut response = response::json(StatusCode::OK, document(compression));
+    response
+        .body_mut()
+        .set_charge(connection.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES));
+    response::set_content_encoding(&mut response, compression);
+    response
+}
+
 /// Returns the serialized document. Each encoding is built on first use and shared by all responses.
-pub(crate) fn document(compression: Compression) -> Bytes {
+fn document(compression: Compression) -> Bytes {
     static ENCODINGS: [OnceLock<Bytes>; 3] = [const { OnceLock::new() }; 3];
     let cached = match compression {
         Compression::None => return ENCODINGS[0].get_or_init(|| build().to_string().into()).clone(),

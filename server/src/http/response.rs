@@ -11,11 +11,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body as _;
 
-use super::conn::timeouts::ClientConnection;
-use super::memory::MemoryCategory;
-use super::memory::chunk::CHUNK_OVERHEAD_BYTES;
 use super::response_body::{ResponseBody, ResponseContent};
-use crate::http::openapi;
 
 /// An HTTP response.
 pub(crate) type HttpResponse = Response<ResponseBody>;
@@ -40,19 +36,6 @@ pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl In
 #[must_use]
 pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
     full(status, "application/json", body)
-}
-
-/// Returns the OpenAPI document. All responses share its bytes, so an unread response costs almost no memory.
-#[must_use]
-pub(crate) fn openapi(connection: &ClientConnection, accept_encoding: Option<&str>) -> HttpResponse {
-    let uncompressed = openapi::document(Compression::None);
-    let compression = negotiate::unary_compression(accept_encoding, uncompressed.len());
-    let mut response = json(StatusCode::OK, openapi::document(compression));
-    response
-        .body_mut()
-        .set_charge(connection.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES));
-    set_content_encoding(&mut response, compression);
-    response
 }
 
 /// Returns a response without a body. It has `content-length: 0` if the status allows that header.
@@ -154,7 +137,7 @@ pub(crate) fn compress(mut response: HttpResponse, accept_encoding: Option<&str>
 }
 
 /// Sets the headers that describe the body's compression, if any.
-fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
+pub(super) fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
     if let Some(coding) = compression.as_str() {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
         response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));

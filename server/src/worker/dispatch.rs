@@ -24,7 +24,7 @@ use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MA
 use crate::http::memory::{Charge, MemoryCategory, memory_busy_error};
 use crate::http::request_body::RequestBody;
 use crate::http::response::{self, HttpResponse, header};
-use crate::http::{Worker, append, lease, read, root};
+use crate::http::{Worker, append, lease, openapi, read, root};
 use crate::route::{Route, UNKNOWN_ROW};
 use crate::service::Caller;
 use crate::shard_client::router::Router;
@@ -365,7 +365,7 @@ async fn serve_system_route(
             }
             response::full(StatusCode::OK, "text/plain; version=0.0.4", (worker.render_metrics)())
         }
-        Route::OpenApi => response::openapi(connection, header(&parts.headers, ACCEPT_ENCODING)),
+        Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
         Route::Basins
         | Route::Basin(_)
         | Route::Streams
