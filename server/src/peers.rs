@@ -92,7 +92,7 @@ impl Peers {
         None
     }
 
-    /// See [`Incarnations::grow_older`]. After a failure, the next call records the state.
+    /// See [`Incarnations::advance`]. After a failure, the next call records the state.
     async fn advance_incarnation(&self) {
         let incarnations = Arc::clone(&self.incarnations);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || incarnations.advance()).await {

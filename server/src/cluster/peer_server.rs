@@ -86,7 +86,7 @@ impl PeerServer {
         self.health.shards().iter().map(|shard| shard.groups.leading_count).sum()
     }
 
-    /// See [`About::lag_entries`].
+    /// See [`NodeStatus::lag_entries`].
     fn lag_entries(&self) -> Option<u64> {
         let lag = |groups: GroupsStatus| (groups.unreachable_count == 0).then_some(groups.lag_entries_max);
         self.health.shards().iter().try_fold(0, |max, shard| Some(lag(shard.groups)?.max(max)))

@@ -329,7 +329,7 @@ impl ClientCertVerifier for AnyCertificateVerifier {
 /// The first byte of a TLS connection, and the first byte of a plain-text connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 const PLAINTEXT_MARKER: u8 = b'm';
-/// The ALPN protocol that enables attestation. See [`Shown::authenticate`].
+/// The ALPN protocol that enables attestation. See [`TlsPeer::authenticate`].
 const ATTESTATION_ALPN: &[u8] = b"millrace-vouching";
 /// The exporter labels for the [`ChannelBinding`] of each end of a connection.
 const CLIENT_LABEL: &[u8] = b"EXPORTER-millrace-caller";

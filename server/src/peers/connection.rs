@@ -33,7 +33,7 @@ pub(crate) struct PeerConnectionPool {
 }
 
 impl PeerConnectionPool {
-    /// Creates the connections in the disconnected state. [`Links::keep`] opens them.
+    /// Creates the connections in the disconnected state. [`Self::maintain`] opens them.
     ///
     /// # Errors
     ///

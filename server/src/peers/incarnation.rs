@@ -27,7 +27,7 @@ pub(crate) struct Incarnation {
     number: u64,
     /// A random ID, because a copy of the directory would reuse the same numbers.
     name: u64,
-    /// The number of calls to [`Incarnations::grow_older`].
+    /// The number of calls to [`Incarnations::advance`].
     age: u64,
 }
 

@@ -1,6 +1,6 @@
 //! The time limit for retrying a request while its group has no reachable leader.
 //!
-//! A follow gets no reply while its stream is idle, so a reader cannot tell from a reply that a leader has accepted it.
+//! A follow gets no reply while its stream is idle, so no reply shows that a leader has accepted it.
 //! Instead, a follow that stayed open for a while counts as accepted, and the next leader change gets the full limit.
 
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //!    it only after this node has compared its identity with the other nodes' ([`TierHealth::confirm_bucket`]).
 //! 3. An Express bucket must carry the identity of this tier, so that two deployments never share a journal.
 //!
-//! The bucket's [`Gate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
+//! The [`BucketGate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
 //! rejected until the next restart, because a repeated probe could pass a racy bucket by chance. See ADR 0038.
 
 use std::sync::Arc;

@@ -96,7 +96,7 @@ impl LatencyMonitor {
 pub(crate) const THROTTLED_PART_BYTES: usize = 256 << 10;
 /// Size of one background transfer otherwise. A network file system sends the pieces of it in parallel.
 const PART_BYTES: usize = 4 << 20;
-/// How long one slow append throttles the node.
+/// The time for which one slow append throttles the node.
 const THROTTLE_US: u64 = 20_000;
 /// An append is slow if it takes longer than twice the baseline plus this.
 const TOLERANCE_US: u64 = 2_000;

@@ -24,7 +24,7 @@ pub(super) fn print_recovery_point(streams: &[RestoredStream], catalog_ages: &[O
     );
 }
 
-/// Prints how many records are missing and why. With `names_streams`, also prints a line for each affected stream.
+/// Prints how many records are missing and why. With `list_streams`, also prints a line for each affected stream.
 pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
     let truncated: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.catalog_tail).collect();
     let lost: u64 = truncated.iter().map(|stream| stream.catalog_tail - stream.tail.seq_num).sum();

@@ -10,7 +10,7 @@ use crate::peers::membership::{Member, Membership, NodeId};
 pub(crate) struct SurveyedNode<'a> {
     pub(crate) member: &'a Member,
     pub(crate) status: Option<NodeStatus>,
-    /// The certificate error that prevented the request. See [`Unheard::Refused`].
+    /// The certificate error that prevented the request. See [`StatusError::CertificateRejected`].
     pub(crate) error: Option<String>,
 }
 
