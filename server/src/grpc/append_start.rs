@@ -140,7 +140,8 @@ impl AppendStart {
         let stream = (Arc::clone(&self.basin), name);
         Ok(Box::pin(async move {
             let resolved =
-                resolve_session_stream(&worker, stream, &AppendRequestOptions::from_headers(&headers, &access)?).await?;
+                resolve_session_stream(&worker, stream, &AppendRequestOptions::from_headers(&headers, &access)?)
+                    .await?;
             Ok((permit, resolved))
         }))
     }
