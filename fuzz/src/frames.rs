@@ -5,12 +5,12 @@ use api::s2s::{Flags, Frame, FrameDecoder, append_input, frame_header};
 use bytes::Bytes;
 use model::limits::FRAME_PAYLOAD_BYTES_MAX;
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Runs the target. The input gives the chunk sizes, followed by either a raw body or a payload that the target
 /// compresses and then corrupts.
 pub fn s2s_frames(input: &[u8]) {
-    let mut input = Input::new(input);
+    let mut input = FuzzInput::new(input);
     let mode = input.u8();
     let chunk_sizes: Vec<usize> = (0..mode & 7).map(|_| usize::from(input.u8())).collect();
     if mode & 0x80 != 0 {
@@ -62,13 +62,13 @@ fn decode_all(chunks: impl IntoIterator<Item = Bytes>) -> DecodedFrames {
 
 /// Splits `body` into chunks of these sizes, plus the remainder.
 fn chunks(body: &[u8], chunk_sizes: &[usize]) -> Vec<Bytes> {
-    let mut rest = Input::new(body);
+    let mut rest = FuzzInput::new(body);
     let mut chunks: Vec<Bytes> = chunk_sizes.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
     chunks
 }
 
-fn check_compressed(input: &mut Input<'_>, chunk_sizes: &[usize]) {
+fn check_compressed(input: &mut FuzzInput<'_>, chunk_sizes: &[usize]) {
     let compression = if input.u8() & 1 == 0 { Compression::Zstd } else { Compression::Gzip };
     let corruption = (usize::from(input.u16()), input.u8());
     let seed = input.rest();

@@ -2,17 +2,17 @@
 
 use api::compression::{Compression, Compressor};
 use api::grpc::append::append_request;
-use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, only_message};
+use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, decode_single_message};
 use api::grpc::{CONTROL_BYTES_MAX, config, decode, metadata, read, token, v1alpha};
 use bytes::Bytes;
 use model::stored::StoredRecords;
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 use crate::round_trip::check_input;
 
 /// Runs the target. The input gives the compression and the chunk sizes, followed by the body.
 pub fn grpc(input: &[u8]) {
-    let mut input = Input::new(input);
+    let mut input = FuzzInput::new(input);
     let mode = input.u8();
     let encoding = match mode & 3 {
         1 => Compression::Zstd,
@@ -25,7 +25,8 @@ pub fn grpc(input: &[u8]) {
     check_message(Bytes::copy_from_slice(body));
     check_stored(body);
     if let Ok(text) = std::str::from_utf8(body) {
-        let _ = (metadata::timeout(Some(text)), metadata::encoding(Some(text)), metadata::accepted(Some(text)));
+        let _ =
+            (metadata::timeout(Some(text)), metadata::encoding(Some(text)), metadata::response_encoding(Some(text)));
     }
 }
 
@@ -34,7 +35,7 @@ type DecodedMessages = (Vec<Bytes>, bool);
 
 fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
     let whole = decode_all([Bytes::copy_from_slice(body)], encoding);
-    let mut rest = Input::new(body);
+    let mut rest = FuzzInput::new(body);
     let mut chunks: Vec<Bytes> = chunk_sizes.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
     assert_eq!(decode_all(chunks, encoding), whole, "chunk boundaries do not affect decoding");
@@ -44,7 +45,7 @@ fn check_body(body: &[u8], encoding: Compression, chunk_sizes: &[usize]) {
     for message in &whole.0 {
         assert!(message.len() <= MESSAGE_BYTES_MAX, "decoded messages are bounded");
         let mut outgoing = OutgoingMessage::with_capacity(message.len());
-        outgoing.message().extend_from_slice(message);
+        outgoing.buffer_mut().extend_from_slice(message);
         encoded.extend(outgoing.into_frame(&mut Compressor::new(encoding)));
         check_message(message.clone());
     }

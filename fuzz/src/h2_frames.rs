@@ -1,12 +1,12 @@
 //! Fuzzes the server's HTTP/2 frame meter.
 
-use crate::h2_flood_guard::{ReceivedFrames, FrameMeter};
-use crate::input::Input;
+use crate::h2_flood_guard::{FrameMeter, ReceivedFrames};
+use crate::input::FuzzInput;
 
 /// Feeds the input to the meter in both directions, whole and in chunks, and compares the counts with a reference
 /// parser.
 pub fn h2_frames(input: &[u8]) {
-    let mut input = Input::new(input);
+    let mut input = FuzzInput::new(input);
     let open = u32::from(input.u16());
     let chunk_sizes = [(); 4].map(|()| usize::from(input.u8()) + 1);
     let bytes = input.rest();

@@ -2,7 +2,7 @@
 
 use api::compression::Compressor;
 use api::json::{
-    append_input, basin_config, decompress_input, first_form_input, parse_basin_reconfiguration, parse_create_basin,
+    append_input, basin_config, decompress_input, legacy_append_input, parse_basin_reconfiguration, parse_create_basin,
     parse_create_stream, parse_ensure_basin, parse_ensure_stream, parse_issue_access_token, parse_resources,
     parse_stream_reconfiguration, stream_config, stream_config_header,
 };

@@ -1,19 +1,19 @@
 //! The logic of the fuzz targets. Each is a plain function that panics if a property is violated, so that a test can
 //! also run it on stable Rust.
 
+mod frames;
+mod grpc;
 /// Included by path, because the server is a binary crate and cannot be a dependency.
 #[path = "../../server/src/http/conn/h2_flood_guard.rs"]
 mod h2_flood_guard;
-mod frames;
-mod grpc;
 mod h2_frames;
 mod input;
 mod json;
 mod log;
-mod round_trip;
 mod peers;
 mod protobuf;
 mod query;
+mod round_trip;
 mod tables;
 
 pub use frames::s2s_frames;

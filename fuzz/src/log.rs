@@ -13,17 +13,17 @@ use engine::log::recovery::{LogImage, ScanEnd, scan};
 use engine::log::writer::LogEnd;
 use engine::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use engine::shard::fuzzing;
-use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, ReplicaConfig, ShardConfig};
 use engine::shard::inspect;
+use engine::shard::{CheckpointCopy, EXTENT_BYTES_MIN, ReplicaConfig, ShardConfig};
 use engine::stream::op::ControlOp;
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId, StreamId};
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Runs the target. The first byte selects the parser, and the rest is its input.
 pub fn log_extents(input: &[u8]) {
-    let mut input = Input::new(input);
+    let mut input = FuzzInput::new(input);
     match input.u8() % 5 {
         0 => arbitrary_segment(&mut input),
         1 => written_log(&mut input),
@@ -104,7 +104,7 @@ fn scan_log(disk: &FakeDisk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
 }
 
 /// Scans a segment file with an arbitrary number and arbitrary contents.
-fn arbitrary_segment(input: &mut Input<'_>) {
+fn arbitrary_segment(input: &mut FuzzInput<'_>) {
     let mut disk = FakeDisk::with_segments([1]);
     let other = input.u64();
     if other != 1 {
@@ -151,7 +151,7 @@ type Frame = (FrameHeader, Vec<u8>);
 
 /// Writes the log that the input describes and checks that it reads back. After corruption, only a prefix may read
 /// back.
-fn written_log(input: &mut Input<'_>) {
+fn written_log(input: &mut FuzzInput<'_>) {
     let mut disk = FakeDisk::with_segments(1..=SEGMENTS_MAX);
     let mut at = LOG_START;
     let mut written = Vec::new();
@@ -224,12 +224,12 @@ fn check_frame_verification(header: &ExtentHeader, extent: &[u8], frames: &[Fram
     if let Some((_, payload, offset)) = verified.first().filter(|(_, payload, _)| !payload.is_empty()) {
         let mut corrupted = extent.to_vec();
         corrupted[offset + engine::format::frame::FRAME_HEADER_BYTES + payload.len() / 2] ^= 1;
-        assert_eq!(verify_frames(header, &corrupted).err(), Some(InvalidExtent::Frames));
+        assert_eq!(verify_frames(header, &corrupted).err(), Some(InvalidExtent::CorruptFrames));
     }
     assert_eq!(verified.first().map_or(EXTENT_HEADER_BYTES, |(_, _, offset)| *offset), EXTENT_HEADER_BYTES);
 }
 
-fn frame(input: &mut Input<'_>) -> Frame {
+fn frame(input: &mut FuzzInput<'_>) -> Frame {
     let kinds = [
         FrameKind::Batch,
         FrameKind::Control,
@@ -258,7 +258,7 @@ fn frame(input: &mut Input<'_>) -> Frame {
 }
 
 /// Builds a checkpoint from the input's piece kinds and payloads, and checks that its rows survive a round trip.
-fn checkpoint(input: &mut Input<'_>) {
+fn checkpoint(input: &mut FuzzInput<'_>) {
     let mut pieces = Vec::new();
     while !input.is_empty() {
         let kind = input.u8() & 15;
@@ -301,7 +301,7 @@ fn operation(bytes: &[u8]) {
 }
 
 /// Checks how replay decodes a batch frame.
-fn batch(input: &mut Input<'_>) {
+fn batch(input: &mut FuzzInput<'_>) {
     let (mut header, _) = frame(input);
     let payload = Bytes::copy_from_slice(input.rest());
     header.payload_bytes = u32::try_from(payload.len()).expect("small");

@@ -1,7 +1,7 @@
 //! Fuzzes peer messages. A message is either rejected or survives a round trip unchanged.
 
 use bytes::Bytes;
-use engine::peer_codec::{EncodedFrame, PeerFrame, DeltaCodec};
+use engine::peer_codec::{DeltaCodec, EncodedFrame, PeerFrame};
 
 /// Runs the target. The input is one message without its framing.
 pub fn peers(input: &[u8]) {

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use model::{GroupId, StreamId};
 use table::{BLOCK_BYTES, Block, FileId, FileOffset, Key, Manifest, Row, Table, TableBuilder, TableId};
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Runs the target. The first byte selects the parser, and the rest is its input.
 pub fn tables(input: &[u8]) {
-    let mut input = Input::new(input);
+    let mut input = FuzzInput::new(input);
     match input.u8() % 4 {
         0 => check_footer(&mut input),
         1 => block(&mut input),
@@ -24,7 +24,7 @@ const FOOTER_BYTES: usize = 128;
 const ID: TableId = TableId(5);
 
 /// Opens a table with an arbitrary footer, fences and tallies.
-fn check_footer(input: &mut Input<'_>) {
+fn check_footer(input: &mut FuzzInput<'_>) {
     let mut footer = [0; FOOTER_BYTES];
     let given = input.take(FOOTER_BYTES);
     footer[..given.len()].copy_from_slice(given);
@@ -52,7 +52,7 @@ fn check_footer(input: &mut Input<'_>) {
 }
 
 /// Parses a block with arbitrary rows, which may or may not match its fence key.
-fn block(input: &mut Input<'_>) {
+fn block(input: &mut FuzzInput<'_>) {
     let (mut image, _) = build(&BTreeMap::from([(row(input).key, Row { key: Key::MIN, ..row(input) })]));
     let table = Table::open(&image).expect("just built");
     let bytes = input.rest();
@@ -65,7 +65,7 @@ fn block(input: &mut Input<'_>) {
 }
 
 /// Checks that a decoded manifest encodes to the same bytes.
-fn manifest(input: &mut Input<'_>) {
+fn manifest(input: &mut FuzzInput<'_>) {
     let mut bytes = b"MRTABS01\0\0\0\0\x01\0\0\0".to_vec();
     bytes.extend_from_slice(input.rest());
     let crc = crc32c::crc32c(&bytes[12..]);
@@ -78,7 +78,7 @@ fn manifest(input: &mut Input<'_>) {
 }
 
 /// Builds the table that the input describes and checks that it reads back. After a byte is changed, reading must fail.
-fn check_built_table(input: &mut Input<'_>) {
+fn check_built_table(input: &mut FuzzInput<'_>) {
     let (change_at, bits) = (input.u32() as usize, input.u8());
     let mut rows = BTreeMap::new();
     while !input.is_empty() {
@@ -130,9 +130,9 @@ fn write_checksum(block: &mut [u8], number: u32) {
 }
 
 /// Generates a valid row. The bits of `shape` select large or small values, so that both occur often.
-fn row(input: &mut Input<'_>) -> Row {
+fn row(input: &mut FuzzInput<'_>) -> Row {
     let shape = input.u8();
-    let number = |input: &mut Input<'_>, is_large: bool| if is_large { input.u64() } else { input.u8().into() };
+    let number = |input: &mut FuzzInput<'_>, is_large: bool| if is_large { input.u64() } else { input.u8().into() };
     let records_count = u32::from(input.u16());
     let missing = if shape & 1 == 0 { 0 } else { u64::from(input.u16()) };
     let numbers = (u64::from(records_count) + missing).max(1);
