@@ -59,6 +59,8 @@ impl fmt::Display for ResourceSpecError {
     }
 }
 
+impl std::error::Error for ResourceSpecError {}
+
 /// Decodes a resource spec.
 ///
 /// # Errors
@@ -232,13 +234,23 @@ fn min_age_secs<'de, D: Deserializer<'de>>(json: D) -> Result<Option<u64>, D::Er
     text.as_deref().map(whole_secs).transpose().map_err(D::Error::custom)
 }
 
+/// The reason why a text is not a duration in whole seconds.
+#[derive(Debug, thiserror::Error)]
+enum InvalidDuration {
+    #[error("`{0}` has a fraction of a second: {EXPECTED_DURATION}")]
+    Fraction(String),
+    #[error("`{0}` is not a valid duration ({1}): {EXPECTED_DURATION}")]
+    Syntax(String, humantime::DurationError),
+}
+
+const EXPECTED_DURATION: &str = "expected a duration in whole seconds such as `7days` or `2h 30m`";
+
 /// Parses a duration. Rejects fractions, because configurations store whole seconds and would silently drop them.
-fn whole_secs(text: &str) -> Result<u64, String> {
-    let expected = "expected a duration in whole seconds such as `7days` or `2h 30m`";
+fn whole_secs(text: &str) -> Result<u64, InvalidDuration> {
     match humantime::parse_duration(text) {
         Ok(duration) if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
-        Ok(_) => Err(format!("`{text}` has a fraction of a second: {expected}")),
-        Err(error) => Err(format!("`{text}` is not a valid duration ({error}): {expected}")),
+        Ok(_) => Err(InvalidDuration::Fraction(text.to_owned())),
+        Err(error) => Err(InvalidDuration::Syntax(text.to_owned(), error)),
     }
 }
 

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use api::json::{self, BasinResource, ResourceSpec, StreamResource};
 use engine::event::{BasinInfo, Provision};
 use model::{Failure, Rejected, Unavailable};
@@ -71,8 +71,8 @@ impl InitFile {
         if bytes.len() as u64 > FILE_BYTES_MAX {
             bail!("the init file {} is larger than {FILE_BYTES_MAX} bytes", path.display());
         }
-        let resources = json::parse_resources(&bytes)
-            .map_err(|error| anyhow!("the init file {} is not valid: {error}", path.display()))?;
+        let resources =
+            json::parse_resources(&bytes).with_context(|| format!("the init file {} is not valid", path.display()))?;
         Ok(Some(Self { path: path.to_owned(), resources }))
     }
 
