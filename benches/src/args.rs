@@ -159,51 +159,80 @@ impl Scenario {
     }
 }
 
+/// The reason why an argument is not a valid duration, size, count or rate.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidQuantity {
+    /// The unit of a duration is unknown.
+    #[error("unknown unit `{0}`: use ms, s or m")]
+    TimeUnit(String),
+    /// The unit of a size is unknown.
+    #[error("unknown unit `{0}`: use KiB, MiB or GiB")]
+    SizeUnit(String),
+    /// A duration does not begin with a number.
+    #[error("not a number")]
+    NotANumber,
+    /// A size does not begin with a whole number.
+    #[error("not a whole number")]
+    NotAWholeNumber,
+    /// A duration is out of range.
+    #[error("must be between 100ms and a day")]
+    DurationRange,
+    /// A size is out of range.
+    #[error("size is too large")]
+    SizeRange,
+    /// A count is malformed or out of range.
+    #[error("must be a number from 1 to {COUNT_MAX}")]
+    CountRange,
+    /// A rate is malformed or out of range.
+    #[error("must be a number from {RATE_MIN} to {RATE_MAX}")]
+    RateRange,
+}
+
 /// Parses a duration such as `10`, `2.5s`, `500ms` or `2m`.
 ///
 /// # Errors
 ///
 /// Fails if the text is malformed, or the duration is below 100 ms or above one day.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidQuantity> {
     let (number, unit) = split_unit(text);
     let seconds = match unit {
         "" | "s" => 1.0,
         "ms" => 1e-3,
         "m" => 60.0,
-        other => return Err(format!("unknown unit `{other}`: use ms, s or m")),
+        other => return Err(InvalidQuantity::TimeUnit(other.to_owned())),
     };
-    let number: f64 = number.parse().map_err(|_| "not a number".to_owned())?;
+    let number: f64 = number.parse().map_err(|_| InvalidQuantity::NotANumber)?;
     match Duration::try_from_secs_f64(number * seconds) {
         Ok(duration) if duration >= DURATION_MIN && duration <= DURATION_MAX => Ok(duration),
-        Ok(_) | Err(_) => Err("must be between 100ms and a day".to_owned()),
+        Ok(_) | Err(_) => Err(InvalidQuantity::DurationRange),
     }
 }
 
 /// Parses a size such as `100`, `64k`, `64KiB` or `2GiB`. Units are powers of 1024.
-fn parse_bytes(text: &str) -> Result<u64, String> {
+fn parse_bytes(text: &str) -> Result<u64, InvalidQuantity> {
     let (number, unit) = split_unit(text);
     let shift = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 0,
         "k" | "kib" => 10,
         "m" | "mib" => 20,
         "g" | "gib" => 30,
-        other => return Err(format!("unknown unit `{other}`: use KiB, MiB or GiB")),
+        other => return Err(InvalidQuantity::SizeUnit(other.to_owned())),
     };
-    let number: u64 = number.parse().map_err(|_| "not a whole number".to_owned())?;
-    number.checked_mul(1 << shift).filter(|bytes| *bytes <= BYTES_MAX).ok_or_else(|| "size is too large".to_owned())
+    let number: u64 = number.parse().map_err(|_| InvalidQuantity::NotAWholeNumber)?;
+    number.checked_mul(1 << shift).filter(|bytes| *bytes <= BYTES_MAX).ok_or(InvalidQuantity::SizeRange)
 }
 
-fn parse_count(text: &str) -> Result<usize, String> {
+fn parse_count(text: &str) -> Result<usize, InvalidQuantity> {
     match text.parse::<usize>() {
         Ok(count) if (1..=COUNT_MAX).contains(&count) => Ok(count),
-        Ok(_) | Err(_) => Err(format!("must be a number from 1 to {COUNT_MAX}")),
+        Ok(_) | Err(_) => Err(InvalidQuantity::CountRange),
     }
 }
 
-fn parse_rate(text: &str) -> Result<f64, String> {
+fn parse_rate(text: &str) -> Result<f64, InvalidQuantity> {
     match text.parse::<f64>() {
         Ok(rate) if (RATE_MIN..=RATE_MAX).contains(&rate) => Ok(rate),
-        Ok(_) | Err(_) => Err(format!("must be a number from {RATE_MIN} to {RATE_MAX}")),
+        Ok(_) | Err(_) => Err(InvalidQuantity::RateRange),
     }
 }
 

@@ -30,9 +30,9 @@ mod tls;
 mod unit;
 mod workers;
 
-pub use args::{BenchArgs, Scenario, parse_duration};
+pub use args::{BenchArgs, InvalidQuantity, Scenario, parse_duration};
 pub use client::Connection;
 pub use error::ClientError;
 pub use report::Program;
 pub use run::run;
-pub use settings::Endpoint;
+pub use settings::{Endpoint, EndpointError};

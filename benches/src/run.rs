@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
+use anyhow::{Context as _, anyhow};
+
 use crate::args::{BenchArgs, Scenario};
 use crate::baseline::{self, Baseline, BaselineKind, BaselineMeter};
 use crate::client::{self, admin};
@@ -25,7 +27,7 @@ pub fn run(program: Program, args: BenchArgs) -> ExitCode {
     match BenchRun::prepare(program, args) {
         Ok(mut run) => run.execute(),
         Err(reason) => {
-            eprintln!("millrace bench: {reason}");
+            eprintln!("millrace bench: {reason:#}");
             ExitCode::from(EXIT_USAGE)
         }
     }
@@ -45,7 +47,7 @@ struct BenchRun {
 }
 
 impl BenchRun {
-    fn prepare(program: Program, args: BenchArgs) -> Result<Self, String> {
+    fn prepare(program: Program, args: BenchArgs) -> anyhow::Result<Self> {
         let settings = Settings::resolve(args)?;
         let machine = Machine::describe(settings.baseline_dir.as_deref());
         let needs_baselines = settings.scenarios.iter().any(|s| s.baseline_kind(&settings) != BaselineKind::None);
@@ -53,7 +55,7 @@ impl BenchRun {
             Some(dir) if needs_baselines => {
                 let baselines = BaselineMeter::prepare(dir, settings.quick);
                 Some(baselines.map_err(|e| {
-                    format!(
+                    anyhow!(
                         "cannot create the scratch file in {}: {e}; choose another --baseline-dir or pass \
                          --no-baselines",
                         dir.display()
@@ -93,7 +95,7 @@ impl BenchRun {
             }
             // Write after each scenario, so that the results survive a later failure.
             if let Err(reason) = self.write_json() {
-                eprintln!("millrace bench: {reason}");
+                eprintln!("millrace bench: {reason:#}");
                 return ExitCode::FAILURE;
             }
         }
@@ -217,11 +219,11 @@ impl BenchRun {
         done
     }
 
-    fn write_json(&self) -> Result<(), String> {
+    fn write_json(&self) -> anyhow::Result<()> {
         let Some(path) = &self.settings.json else { return Ok(()) };
         let json = self.report.json(self.program, &self.settings, &self.machine, self.stop.reason());
-        let text = serde_json::to_string_pretty(&json).map_err(|e| e.to_string())?;
-        fs::write(path, text + "\n").map_err(|e| format!("cannot write {}: {e}", path.display()))
+        let text = serde_json::to_string_pretty(&json)?;
+        fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
     }
 }
 

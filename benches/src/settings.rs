@@ -4,8 +4,10 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::bail;
 use http::HeaderValue;
 use model::limits::RECORD_METERED_BYTES_MAX;
+use tokio_rustls::rustls::pki_types::InvalidDnsNameError;
 
 use crate::args::{BenchArgs, Scenario};
 use crate::tls::Tls;
@@ -33,15 +35,47 @@ impl std::fmt::Debug for BearerToken {
     }
 }
 
+/// The reason why an [`Endpoint`] cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum EndpointError {
+    /// The URL has another scheme where only plain HTTP is supported.
+    #[error("endpoint `{0}` must begin with http://")]
+    NotHttp(String),
+    /// The URL has an unsupported scheme.
+    #[error("endpoint `{0}` must begin with http:// or https://")]
+    UnknownScheme(String),
+    /// Name resolution failed.
+    #[error("cannot resolve endpoint `{0}`")]
+    Resolve(String, #[source] std::io::Error),
+    /// Name resolution returned no address.
+    #[error("endpoint `{0}` resolves to no address")]
+    NoAddress(String),
+    /// The host cannot be used as a TLS server name.
+    #[error("endpoint host `{0}`")]
+    InvalidHost(String, #[source] InvalidDnsNameError),
+    /// An HTTPS endpoint has no CA file.
+    #[error("an https:// endpoint requires --ca with the server's certificate or its CA certificate")]
+    MissingCa,
+    /// The CA file cannot be read, or has an unusable certificate.
+    #[error("{}", .0.display())]
+    InvalidCa(PathBuf, #[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The CA file has no certificate.
+    #[error("{} contains no PEM certificate", .0.display())]
+    EmptyCa(PathBuf),
+    /// The access token cannot be sent.
+    #[error("the access token contains characters that are not valid in an HTTP header")]
+    InvalidToken,
+}
+
 impl Endpoint {
     /// Resolves `http://host[:port]`.
     ///
     /// # Errors
     ///
     /// Returns a message for the user if the URL is invalid or cannot be resolved.
-    pub fn parse(url: &str) -> Result<Self, String> {
+    pub fn parse(url: &str) -> Result<Self, EndpointError> {
         let Some(rest) = url.strip_prefix("http://") else {
-            return Err(format!("endpoint `{url}` must begin with http://"));
+            return Err(EndpointError::NotHttp(url.to_owned()));
         };
         Self::resolve(url, rest, 80)
     }
@@ -51,14 +85,14 @@ impl Endpoint {
     /// # Errors
     ///
     /// Returns a message for the user if the URL or the file is invalid.
-    pub fn parse_with_ca(url: &str, ca: Option<&Path>) -> Result<Self, String> {
+    pub fn parse_with_ca(url: &str, ca: Option<&Path>) -> Result<Self, EndpointError> {
         let Some(rest) = url.strip_prefix("https://") else {
             if url.starts_with("http://") {
                 return Self::parse(url);
             }
-            return Err(format!("endpoint `{url}` must begin with http:// or https://"));
+            return Err(EndpointError::UnknownScheme(url.to_owned()));
         };
-        let ca = ca.ok_or("an https:// endpoint requires --ca with the server's certificate or its CA certificate")?;
+        let ca = ca.ok_or(EndpointError::MissingCa)?;
         let mut endpoint = Self::resolve(url, rest, 443)?;
         let authority = &endpoint.authority;
         let host = authority.rsplit_once(':').map_or(authority.as_str(), |(host, _)| host);
@@ -66,21 +100,22 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    fn resolve(url: &str, rest: &str, default_port: u16) -> Result<Self, String> {
+    fn resolve(url: &str, rest: &str, default_port: u16) -> Result<Self, EndpointError> {
         let authority = rest.trim_end_matches('/');
         let with_port =
             if authority.contains(':') { authority.to_owned() } else { format!("{authority}:{default_port}") };
-        let mut addresses = with_port.to_socket_addrs().map_err(|e| format!("cannot resolve endpoint `{url}`: {e}"))?;
+        let mut addresses =
+            with_port.to_socket_addrs().map_err(|error| EndpointError::Resolve(url.to_owned(), error))?;
         match addresses.next() {
             Some(address) => Ok(Self { authority: authority.to_owned(), address, tls: None, token: None }),
-            None => Err(format!("endpoint `{url}` resolves to no address")),
+            None => Err(EndpointError::NoAddress(url.to_owned())),
         }
     }
 
-    fn with_token(mut self, token: Option<&str>) -> Result<Self, String> {
+    fn with_token(mut self, token: Option<&str>) -> Result<Self, EndpointError> {
         if let Some(token) = token {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| "the access token contains characters that are not valid in an HTTP header")?;
+            let mut value =
+                HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| EndpointError::InvalidToken)?;
             value.set_sensitive(true);
             self.token = Some(BearerToken(value));
         }
@@ -152,7 +187,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn resolve(args: BenchArgs) -> Result<Self, String> {
+    pub(crate) fn resolve(args: BenchArgs) -> anyhow::Result<Self> {
         let quick = args.quick;
         let scenarios = match (args.all, args.scenario.is_empty()) {
             (true, _) => Scenario::ALL.to_vec(),
@@ -161,7 +196,7 @@ impl Settings {
         };
         let record_bytes = match args.record_bytes {
             Some(bytes) if bytes + RECORD_OVERHEAD_BYTES > RECORD_METERED_BYTES_MAX => {
-                return Err("a record's metered size must not exceed 1 MiB: use a smaller --record-bytes".to_owned());
+                bail!("a record's metered size must not exceed 1 MiB: use a smaller --record-bytes");
             }
             bytes => bytes.map(|b| usize::try_from(b).expect("at most 1 MiB")),
         };

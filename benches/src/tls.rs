@@ -6,6 +6,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
+use crate::settings::EndpointError;
+
 /// The TLS configuration for one server.
 #[derive(Debug, Clone)]
 pub(crate) struct Tls {
@@ -20,16 +22,17 @@ impl Tls {
     /// # Errors
     ///
     /// Returns a message for the user if the host name or the file is invalid.
-    pub(crate) fn new(host: &str, roots: &std::path::Path) -> Result<Self, String> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| format!("endpoint host `{host}`: {e}"))?;
-        let path = roots.display();
+    pub(crate) fn new(host: &str, roots: &std::path::Path) -> Result<Self, EndpointError> {
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|error| EndpointError::InvalidHost(host.to_owned(), error))?;
+        let invalid_ca = |error| EndpointError::InvalidCa(roots.to_owned(), error);
         let mut store = RootCertStore::empty();
-        for certificate in CertificateDer::pem_file_iter(roots).map_err(|e| format!("{path}: {e}"))? {
-            let certificate = certificate.map_err(|e| format!("{path}: {e}"))?;
-            store.add(certificate).map_err(|e| format!("{path}: {e}"))?;
+        for certificate in CertificateDer::pem_file_iter(roots).map_err(|error| invalid_ca(error.into()))? {
+            let certificate = certificate.map_err(|error| invalid_ca(error.into()))?;
+            store.add(certificate).map_err(|error| invalid_ca(error.into()))?;
         }
         if store.is_empty() {
-            return Err(format!("{path} contains no PEM certificate"));
+            return Err(EndpointError::EmptyCa(roots.to_owned()));
         }
         let config = |protocol: &str| {
             let mut config = ClientConfig::builder().with_root_certificates(store.clone()).with_no_client_auth();

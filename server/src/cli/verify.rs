@@ -94,7 +94,7 @@ impl VerifySettings {
         let seed = args.seed.unwrap_or_else(|| since_epoch.as_secs() ^ u64::from(since_epoch.subsec_nanos()) << 20);
         Ok(Self {
             target: Rc::new(VerifyTarget {
-                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref()).map_err(anyhow::Error::msg)?,
+                endpoint: Endpoint::parse_with_ca(&args.endpoint, args.ca.as_deref())?,
                 basin,
                 token,
             }),
