@@ -53,7 +53,7 @@ pub use basins::BasinDirectory;
 pub use clock::Clock;
 pub use config::{Driver, NodeConfig, ShardLimits, Superblock};
 pub use inline::{HostedIdleAction, HostedShard, RunningShard};
-pub use journal::{CommitCallback, CreateJournal, FileChange, Journal, JournalHandle};
+pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange, Journal, JournalHandle};
 pub use mailbox::{DRAIN_MAX, WorkerPort};
 pub use node::Node;
 pub use peers::Leaders;
@@ -66,7 +66,7 @@ pub use tokens::{Grant, TOKEN_LEASE_DURATION, TokenDirectory};
 pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, regroup_directory};
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
 pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, is_owner};
-pub use crate::driver::datadir::restore::{restore_class, restore_directory};
+pub use crate::driver::datadir::restore::{RestoreClassError, restore_class, restore_directory};
 pub use crate::driver::io::probe::{DeviceProbe, DurabilityOp, probe_device};
 pub use crate::driver::io::throttle::Throttle;
 

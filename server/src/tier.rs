@@ -104,7 +104,7 @@ impl Tier {
         // This fails if the provider is already installed, which is harmless because the program has only one.
         let _ = default_provider().install_default();
         let setting = || format!("tier is `{}`", settings.tier);
-        let bucket = Bucket::open(&settings.tier).map_err(anyhow::Error::msg).with_context(setting)?;
+        let bucket = Bucket::open(&settings.tier).with_context(setting)?;
         let express = open_express(&settings.tier_express)?;
         if express.iter().enumerate().any(|(at, zone)| express[..at].iter().any(|other| zone.is_same_as(other))) {
             bail!(
@@ -290,7 +290,7 @@ impl TierContext {
     async fn merge(self: Arc<Self>, merge: ChunkMergeJob, request: TierRequest) {
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
         let merged = self.claim.guard_upload(self.read_cache.bucket(), self.merge_chunks(merge, &request)).await;
-        request.complete(TierDone::Merged(merged.map_err(|failure| failure.to_string())));
+        request.complete(TierDone::Merged(merged));
     }
 
     async fn merge_chunks(&self, merge: ChunkMergeJob, request: &TierRequest) -> Result<Chunk, TierError> {
@@ -301,9 +301,8 @@ impl TierContext {
         }
         let compression = self.packing.compression;
         let merged = run_at_low_priority(move || merge.perform(compression, objects)).await;
-        let (chunk, object) = merged
-            .ok_or_else(|| TierError::Unavailable("the chunk merge thread failed".to_owned()))?
-            .map_err(TierError::Lost)?;
+        let (chunk, object) =
+            merged.ok_or_else(|| TierError::Unavailable("the chunk merge thread failed".to_owned()))??;
         self.upload_limiter
             .run(self.uploader.create(chunk_name(group, id), object.into(), request.throttle.clone()))
             .await?;
@@ -340,7 +339,7 @@ impl TierContext {
     ) {
         let listing = self.read_cache.list_streams((group, &chunk), after, LISTED_STREAMS_MAX).await;
         let listing = listing.map(|(streams, has_more)| ChunkStreams { streams, has_more });
-        request.complete(TierDone::StreamsListed(listing.map_err(|failure| failure.to_string())));
+        request.complete(TierDone::StreamsListed(listing));
     }
 
     async fn list(self: Arc<Self>, group: GroupId, request: TierRequest) {
@@ -355,14 +354,14 @@ impl TierContext {
         }
         let confirmed_term = self.read_cache.bucket().confirmed_term(group).await;
         let listed = listed.and_then(|chunks| Ok(Listing { chunks, confirmed_term: confirmed_term? }));
-        request.complete(TierDone::GcCandidatesListed(listed.map_err(|failure| failure.to_string())));
+        request.complete(TierDone::GcCandidatesListed(listed));
     }
 
     async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
         let CatalogPart { group, index, term, is_last, .. } = part;
         let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
         let is_complete = is_last && written.is_ok();
-        request.complete(TierDone::CatalogWritten(written.map_err(|failure| failure.to_string())));
+        request.complete(TierDone::CatalogWritten(written));
         if is_complete {
             // If this fails, the clean-up after the next catalog deletes the objects.
             let _ =
@@ -430,7 +429,7 @@ impl TierContext {
         if written.is_ok() {
             self.claim.mark_used();
         }
-        let written = written.map_err(|failure| failure.to_string());
+
         if let Err(reason) = &written {
             tracing::info!(error = %reason, "write-through to the tier failed; retrying");
         }
@@ -442,7 +441,7 @@ impl TierContext {
             MeteredClass::Native | MeteredClass::Standard => &self.standard,
             MeteredClass::Express => &self.express,
         };
-        zones.create(&job.perform(self.packing.compression).map_err(TierError::Lost)?).await
+        zones.create(&job.perform(self.packing.compression)?).await
     }
 
     /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
@@ -495,11 +494,7 @@ pub(crate) fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
         bail!("tier-express lists {} buckets, but must list either one, or three in different zones", urls.len());
     }
     urls.into_iter()
-        .map(|url| {
-            Bucket::open(url)
-                .map_err(anyhow::Error::msg)
-                .with_context(|| format!("invalid bucket `{url}` in tier-express"))
-        })
+        .map(|url| Bucket::open(url).with_context(|| format!("invalid bucket `{url}` in tier-express")))
         .collect()
 }
 

@@ -52,8 +52,10 @@ struct Zone {
 /// Chunks are small enough that streams count as large and a segment yields several chunks.
 pub(crate) const PACKING: ChunkOptions = ChunkOptions { chunk_bytes: 2 << 20, compression: Compression::Zstd };
 
-/// The error that an overloaded bucket returns.
-pub(crate) const SLOW_DOWN: &str = "503 slow down (simulated)";
+/// Returns the error of a request that the simulated bucket rejects.
+pub(crate) fn slow_down() -> TierError {
+    TierError::Unavailable("503 slow down (simulated)".to_owned())
+}
 
 impl Bucket {
     /// Appends one part to a catalog, and publishes the catalog after its last part.
@@ -73,7 +75,7 @@ impl Bucket {
     }
 
     /// Stores the objects of a write-through job.
-    pub(crate) fn write_through(&mut self, job: &WriteThrough, faults: FaultSeverity) -> Result<(), String> {
+    pub(crate) fn write_through(&mut self, job: &WriteThrough, faults: FaultSeverity) -> Result<(), TierError> {
         let objects = job.perform(PACKING.compression)?;
         let mut buckets: Vec<_> = match job.class {
             MeteredClass::Native | MeteredClass::Standard => vec![(&mut self.chunks, &mut self.notes)],
@@ -89,7 +91,7 @@ impl Bucket {
                 .for_each(|chunk| chunks.put(job.group, job.id, chunk));
             notes.extend(stored.into_iter().map(|(name, note)| ((job.group, name), note)));
         }
-        if written.is_acked { Ok(()) } else { Err(SLOW_DOWN.into()) }
+        if written.is_acked { Ok(()) } else { Err(slow_down()) }
     }
 
     /// Lists a group's chunks in all buckets, including chunks that no replica references.

@@ -285,7 +285,7 @@ impl Disk {
     }
 
     /// Builds the chunks of an upload job and stores them.
-    pub(crate) fn store(&mut self, upload: &UploadJob) -> Result<Vec<UploadedChunk>, String> {
+    pub(crate) fn store(&mut self, upload: &UploadJob) -> Result<Vec<UploadedChunk>, TierError> {
         upload.run_sequentially(|upload| {
             let (stored, object) = self.build_chunk(upload)?;
             if stored.chunk.is_some() {
@@ -296,7 +296,7 @@ impl Disk {
     }
 
     /// Builds one chunk.
-    pub(crate) fn build_chunk(&self, build_chunk: &UploadJob) -> Result<(UploadedChunk, Vec<u8>), String> {
+    pub(crate) fn build_chunk(&self, build_chunk: &UploadJob) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         self.build_chunk_with(build_chunk, PACKING)
     }
 
@@ -305,7 +305,7 @@ impl Disk {
         &self,
         first: &UploadJob,
         packing: ChunkOptions,
-    ) -> Result<Vec<(UploadedChunk, Vec<u8>)>, String> {
+    ) -> Result<Vec<(UploadedChunk, Vec<u8>)>, TierError> {
         let mut objects = Vec::new();
         let all = first.run_sequentially(|upload| {
             let (stored, object) = self.build_chunk_with(upload, packing)?;
@@ -330,15 +330,23 @@ impl Disk {
         self.discard_volatile_state();
     }
 
-    fn build_chunk_with(&self, upload: &UploadJob, packing: ChunkOptions) -> Result<(UploadedChunk, Vec<u8>), String> {
+    fn build_chunk_with(
+        &self,
+        upload: &UploadJob,
+        packing: ChunkOptions,
+    ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let block = |table: &Table, at: BlockId| {
             let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
-            table.block(at.block, self.table_bytes(at.table, start, BLOCK_BYTES)).map_err(|error| error.to_string())
+            table
+                .block(at.block, self.table_bytes(at.table, start, BLOCK_BYTES))
+                .map_err(|error| TierError::Lost(error.to_string()))
         };
         let log = |SegmentRange { offset, len, .. }| {
             let start = usize::try_from(offset).expect("segments fit memory");
             let bytes = self.bytes(upload.segment).get(start..start + len);
-            bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
+            bytes
+                .map(|bytes| Some(Bytes::copy_from_slice(bytes)))
+                .ok_or_else(|| TierError::Lost("the segment is gone".to_owned()))
         };
         let (stored, object) = upload.perform(packing, block, log)?;
         if let Some(following) = upload.next_job(packing, block)?.filter(|_| stored.corrupt_row.is_none()) {
@@ -563,15 +571,14 @@ pub(crate) fn list_chunk_streams(
     tier: &MemoryChunkStore,
     chunk: (GroupId, &Chunk),
     after: Option<StreamId>,
-) -> Result<ChunkStreams, String> {
+) -> Result<ChunkStreams, TierError> {
     let listing = tier.list_streams(chunk, after, STREAM_LISTING_MAX);
-    listing.map(|(streams, has_more)| ChunkStreams { streams, has_more }).map_err(|failure| failure.to_string())
+    listing.map(|(streams, has_more)| ChunkStreams { streams, has_more })
 }
 
 /// Merges several chunks and stores the result, keeping the originals.
-pub(crate) fn merge_chunks(tier: &mut MemoryChunkStore, merge: &ChunkMergeJob) -> Result<Chunk, String> {
-    let whole =
-        |chunk: &Chunk| tier.get_range(merge.group, chunk.id, 0..chunk.bytes).map_err(|failure| failure.to_string());
+pub(crate) fn merge_chunks(tier: &mut MemoryChunkStore, merge: &ChunkMergeJob) -> Result<Chunk, TierError> {
+    let whole = |chunk: &Chunk| tier.get_range(merge.group, chunk.id, 0..chunk.bytes);
     let objects = merge.chunks.iter().map(whole).collect::<Result<Vec<_>, _>>()?;
     let (chunk, object) = merge.perform(PACKING.compression, objects)?;
     tier.put(merge.group, merge.id, object);

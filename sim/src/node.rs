@@ -7,6 +7,7 @@ use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, Up
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig};
 use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
+use tiering::TierError;
 
 use crate::coverage::{Fault, Phase};
 use crate::disk::{Disk, DiskJobId};
@@ -270,7 +271,7 @@ impl SimShard {
     }
 
     /// Builds and stores chunks. Bit rot is reverted first if the upload would otherwise skip corrupt records.
-    pub(crate) fn store(&mut self, job: &UploadJob) -> Result<Vec<UploadedChunk>, String> {
+    pub(crate) fn store(&mut self, job: &UploadJob) -> Result<Vec<UploadedChunk>, TierError> {
         if job.repair.is_some() {
             self.revert_bit_rot();
         }

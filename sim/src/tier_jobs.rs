@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use engine::event::{Effect, Event, LogReadId, ReadFailure, TierDone, TierJob, VerifiedFrames};
+use tiering::TierError;
 
-use crate::bucket::{Bucket, SLOW_DOWN};
+use crate::bucket::{Bucket, slow_down};
 use crate::disk::{Disk, DiskJob, list_chunk_streams, merge_chunks};
 use crate::zones::FaultSeverity;
 
@@ -95,7 +96,7 @@ impl Disk {
             }
             TierJob::Read(id, wanted) => {
                 tier.counts.reads += 1;
-                let refused = || Err(tiering::TierError::Unavailable(SLOW_DOWN.into()));
+                let refused = || Err(slow_down());
                 TierDone::Read(
                     id,
                     if fails { refused() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, wanted) },
@@ -125,6 +126,6 @@ impl Disk {
 }
 
 /// Replaces a result with a bucket error if `fails` is set. The operation may still have taken effect.
-fn fail_if<T>(fails: bool, result: Result<T, String>) -> Result<T, String> {
-    if fails { Err(SLOW_DOWN.into()) } else { result }
+fn fail_if<T>(fails: bool, result: Result<T, TierError>) -> Result<T, TierError> {
+    if fails { Err(slow_down()) } else { result }
 }

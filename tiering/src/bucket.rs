@@ -70,6 +70,26 @@ pub struct Bucket {
     gate: Option<BucketGate>,
 }
 
+/// The reason why a bucket cannot be opened. Each message includes its cause.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenBucketError {
+    /// The URL cannot be parsed.
+    #[error("invalid bucket URL `{0}`: {1}")]
+    InvalidUrl(String, url::ParseError),
+    /// A path was given without the `file:` scheme.
+    #[error("invalid bucket URL `{0}`: use `file:{0}` for a directory")]
+    BarePath(String),
+    /// The URL does not name a supported provider.
+    #[error("unsupported bucket URL `{0}`: use s3://, gs://, az:// or file:")]
+    UnsupportedScheme(String),
+    /// The object storage client rejected the URL or its configuration.
+    #[error("{0}")]
+    Client(String),
+    /// The directory of a `file:` bucket cannot be created or opened.
+    #[error("cannot use directory {dir}: {1}", dir = .0.display())]
+    Directory(PathBuf, String),
+}
+
 /// The reason why a bucket failed its checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BucketCheckError {
@@ -87,7 +107,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Fails if the URL or the configuration is invalid, or if the directory cannot be used.
-    pub fn open(text: &str) -> Result<Self, String> {
+    pub fn open(text: &str) -> Result<Self, OpenBucketError> {
         Ok(Self { monitor: Arc::new(Monitor::new(text)), ..Self::connect(text)? })
     }
 
@@ -96,7 +116,7 @@ impl Bucket {
     /// # Errors
     ///
     /// The same as [`Bucket::open`].
-    pub fn reconnect(&self) -> Result<Self, String> {
+    pub fn reconnect(&self) -> Result<Self, OpenBucketError> {
         Ok(Self { monitor: Arc::clone(&self.monitor), gate: self.gate.clone(), ..Self::connect(self.monitor.url())? })
     }
 
@@ -120,15 +140,16 @@ impl Bucket {
         gate.pass().await.inspect_err(|failure| self.monitor.failed(operation, failure))
     }
 
-    fn connect(text: &str) -> Result<Self, String> {
+    fn connect(text: &str) -> Result<Self, OpenBucketError> {
         if let Some(dir) = Self::directory(text) {
             return Self::in_directory(dir);
         }
         let url = Url::parse(text).map_err(|error| match text.starts_with(['/', '.']) {
-            true => format!("invalid bucket URL `{text}`: use `file:{text}` for a directory"),
-            false => format!("invalid bucket URL `{text}`: {error}"),
+            true => OpenBucketError::BarePath(text.to_owned()),
+            false => OpenBucketError::InvalidUrl(text.to_owned(), error),
         })?;
-        let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|error| error.to_string())?;
+        let (scheme, prefix) =
+            ObjectStoreScheme::parse(&url).map_err(|error| OpenBucketError::Client(error.to_string()))?;
         let retry = retry_config();
         let built = match scheme {
             ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()
@@ -150,10 +171,10 @@ impl Bucket {
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::Local | ObjectStoreScheme::Memory | ObjectStoreScheme::Http | _ => {
-                return Err(format!("unsupported bucket URL `{text}`: use s3://, gs://, az:// or file:"));
+                return Err(OpenBucketError::UnsupportedScheme(text.to_owned()));
             }
         };
-        Ok(Self { prefix, ..Self::from_store(built.map_err(|error| error_chain(&error))?) })
+        Ok(Self { prefix, ..Self::from_store(built.map_err(|error| OpenBucketError::Client(error_chain(&error)))?) })
     }
 
     /// Returns the path of a `file:` URL, or `None` for any other URL.
@@ -162,8 +183,8 @@ impl Bucket {
         text.strip_prefix("file:").map(|dir| FilePath::new(dir.strip_prefix("//").unwrap_or(dir)))
     }
 
-    fn in_directory(dir: &FilePath) -> Result<Self, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("cannot use directory {}: {error}", dir.display());
+    fn in_directory(dir: &FilePath) -> Result<Self, OpenBucketError> {
+        let failed = |error: &dyn std::fmt::Display| OpenBucketError::Directory(dir.to_owned(), error.to_string());
         // Do not create parent directories: a missing parent may mean that the volume is not mounted.
         if let Err(error) = std::fs::create_dir(dir)
             && error.kind() != ErrorKind::AlreadyExists

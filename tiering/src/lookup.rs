@@ -3,15 +3,13 @@
 //! All I/O goes through a [`Source`]. With an in-memory source, the futures complete without suspending.
 
 use std::collections::BTreeMap;
-use std::error::Error;
-use std::fmt;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use model::{GroupId, StreamId};
-use table::{Block, BlockId, CursorStep, Key, Lookup, MergingCursor, Row, Seek, SeekGoal};
+use table::{AddRowError, Block, BlockId, CursorStep, Key, Lookup, MergingCursor, Row, Seek, SeekGoal};
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::chunk_index::ChunkIndex;
@@ -193,23 +191,22 @@ impl ChunkRegistry {
 }
 
 /// The error of a tier operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TierError {
     /// A transient failure, such as an unreachable bucket. A retry may succeed.
+    #[error("{0}")]
     Unavailable(String),
     /// A permanent failure: an object is missing or does not have the expected contents.
+    #[error("{0}")]
     Lost(String),
 }
 
-impl fmt::Display for TierError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unavailable(reason) | Self::Lost(reason) => f.write_str(reason),
-        }
+impl From<AddRowError> for TierError {
+    /// Frames that do not form a valid chunk fail in the same way on every attempt.
+    fn from(error: AddRowError) -> Self {
+        Self::Lost(error.to_string())
     }
 }
-
-impl Error for TierError {}
 
 /// Reads records from the chunks of their group.
 ///

@@ -12,6 +12,7 @@
 mod runner;
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,7 @@ use self::runner::{ClassRunner, RunnerOutput};
 use super::abort::ExitOnPanic;
 use super::context::ShardContext;
 use super::doorbell::sleep_on;
-use super::journal::{CreateJournal, JournalHandle};
+use super::journal::{ClassShardError, CreateJournal, JournalHandle};
 use super::mailbox::ShardResponse;
 use crate::event::{ClassRequest, Event, GroupEnvelope, GroupMessage, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::{ShardConfig, ShardStats};
@@ -87,7 +88,7 @@ enum ClassShardState {
     Closed {
         until_us: u64,
     },
-    Opening(Receiver<Result<Option<Box<ClassRunner>>, String>>),
+    Opening(Receiver<Result<Option<Box<ClassRunner>>, ClassShardError>>),
     /// No stream of this class was ever created, so it has no journal and incurs no cost.
     Unused,
     Open(Box<ClassRunner>),
@@ -336,7 +337,7 @@ impl ClassShardOwner {
     }
 
     /// Closes the shard after a journal failure, and schedules a retry.
-    fn fail(&mut self, now: Now, reason: &str) {
+    fn fail(&mut self, now: Now, reason: &dyn Display) {
         if self.setup.term() == self.term {
             if self.failure_logged_us.is_none_or(|at_us| now.mono_us >= at_us + FAILURE_LOG_INTERVAL_US) {
                 tracing::warn!(class = self.setup.name(), error = %reason, "storage class unavailable; retrying");

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use model::{GroupId, ShardId};
 use replication::ReplicaId;
+use tiering::TierError;
 
 use super::abort::exit_on_device_failure;
 use super::clock::Stopwatch;
@@ -207,12 +208,12 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
     match event {
         Event::SegmentFailed { reason, .. } => Some((RetriedOperation::Segment, reason)),
         Event::TableFailed { reason, .. } => Some((RetriedOperation::Tables, reason)),
-        Event::Tier(TierDone::Uploaded(_, Err(reason))) => Some((RetriedOperation::Tier, reason)),
+        Event::Tier(TierDone::Uploaded(_, Err(TierError::Unavailable(reason) | TierError::Lost(reason)))) => {
+            Some((RetriedOperation::Tier, reason))
+        }
         Event::CheckpointFailed { reason, .. } => Some((RetriedOperation::Checkpoint, reason)),
         Event::LogRead { result: Err(ReadFailure::Transient(reason)), .. } => Some((RetriedOperation::Read, reason)),
-        Event::Tier(TierDone::Read(_, Err(tiering::TierError::Unavailable(reason)))) => {
-            Some((RetriedOperation::Read, reason))
-        }
+        Event::Tier(TierDone::Read(_, Err(TierError::Unavailable(reason)))) => Some((RetriedOperation::Read, reason)),
         Event::LogRead { .. }
         | Event::Request(_)
         | Event::BurstEnd

@@ -84,14 +84,30 @@ struct FaultRule {
 
 static PLAN: OnceLock<Vec<FaultRule>> = OnceLock::new();
 
+/// The reason why a fault plan cannot be installed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FaultPlanError {
+    /// A rule cannot be parsed.
+    #[error("invalid MILLRACE_FAULTS rule `{rule}`: cannot parse `{part}`")]
+    InvalidRule {
+        /// The whole rule.
+        rule: String,
+        /// The part of it that is invalid.
+        part: String,
+    },
+    /// The process already has a plan.
+    #[error("a fault plan is already installed")]
+    AlreadyInstalled,
+}
+
 /// Activates a fault plan. Call this once, before the node starts.
 ///
 /// # Errors
 ///
 /// If the plan does not follow the grammar in the module documentation, or a plan is already active.
-pub fn install(plan: &str) -> Result<(), String> {
+pub fn install(plan: &str) -> Result<(), FaultPlanError> {
     let rules: Vec<FaultRule> = plan.split(',').filter(|rule| !rule.is_empty()).map(parse).collect::<Result<_, _>>()?;
-    PLAN.set(rules).map_err(|_| "a fault plan is already installed".to_owned())
+    PLAN.set(rules).map_err(|_| FaultPlanError::AlreadyInstalled)
 }
 
 /// Sleeps for any injected delay, and then returns `result` with any injected failure applied.
@@ -203,8 +219,8 @@ impl FaultRule {
     }
 }
 
-fn parse(text: &str) -> Result<FaultRule, String> {
-    let invalid = |part: &str| format!("invalid MILLRACE_FAULTS rule `{text}`: cannot parse `{part}`");
+fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
+    let invalid = |part: &str| FaultPlanError::InvalidRule { rule: text.to_owned(), part: part.to_owned() };
     let mut parts = text.split(':');
     let point = match parts.next().unwrap_or_default() {
         "write" => FaultPoint::Write,
@@ -295,7 +311,7 @@ mod tests {
             [("rite:eio", "`rite`"), ("write:oops", "`oops`"), ("write:eio:at=x", "`x`"), ("write:eio:on=1", "`on=1`")]
         {
             let error = parse(rule).unwrap_err();
-            assert!(error.contains(part), "{error}");
+            assert!(error.to_string().contains(part), "{error}");
         }
     }
 }

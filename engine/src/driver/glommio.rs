@@ -12,13 +12,14 @@
 //! the delay that a request can suffer from the race, which requires a 100 ms stall at exactly the wrong point.
 
 use std::future::{Future as _, poll_fn};
+use std::io;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
 use ::glommio::io::{PollState, PollableFd};
 use ::glommio::timer::Timer;
-use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use ::glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement};
 use rustix::fd::{AsFd, OwnedFd};
 
 use super::context::ShardContext;
@@ -28,27 +29,35 @@ use super::io::probe::DurabilityOp;
 use super::io::uring::LogRing;
 
 /// Creates an executor for a shard.
-pub(super) fn executor() -> Result<LocalExecutor, String> {
-    LocalExecutorBuilder::new(Placement::Unbound)
-        .name("shard")
-        .io_memory(IO_MEMORY_BYTES)
-        .ring_depth(RING_DEPTH)
-        .make()
-        .map_err(|error| error.to_string())
+pub(super) fn executor() -> Result<LocalExecutor, GlommioError<()>> {
+    LocalExecutorBuilder::new(Placement::Unbound).name("shard").io_memory(IO_MEMORY_BYTES).ring_depth(RING_DEPTH).make()
+}
+
+/// The reason why this driver cannot run on this system. Each message includes its cause.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProbeError {
+    #[error(transparent)]
+    Glommio(#[from] GlommioError<()>),
+    #[error("eventfd: {0}")]
+    Eventfd(io::Error),
+    #[error("io_uring: {0}")]
+    IoUring(io::Error),
+    #[error("glommio panicked during the probe")]
+    Panicked,
 }
 
 /// Checks, on a separate thread, that an executor and an io_uring can be created on this system.
-pub(super) fn probe() -> Result<(), String> {
+pub(super) fn probe() -> Result<(), ProbeError> {
     let attempt = std::thread::spawn(|| {
         let executor = executor()?;
-        let doorbell = Doorbell::new().map_err(|error| format!("eventfd: {error}"))?;
-        LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map_err(|error| format!("io_uring: {error}"))?;
+        let doorbell = Doorbell::new().map_err(ProbeError::Eventfd)?;
+        LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map_err(ProbeError::IoUring)?;
         executor.run(async move {
-            let fd = doorbell.as_fd().try_clone_to_owned().map_err(|error| format!("eventfd: {error}"))?;
-            PollableFd::new(fd).map(drop).map_err(|error| error.to_string())
+            let fd = doorbell.as_fd().try_clone_to_owned().map_err(ProbeError::Eventfd)?;
+            PollableFd::new(fd).map(drop).map_err(ProbeError::from)
         })
     });
-    attempt.join().unwrap_or_else(|_| Err("glommio panicked during the probe".to_owned()))
+    attempt.join().unwrap_or(Err(ProbeError::Panicked))
 }
 
 /// Runs a started shard until it is stopped. `doorbell` is a duplicate of the shard's doorbell descriptor.

@@ -2,11 +2,16 @@
 //! server implements it on its own threads.
 
 use std::fmt::{Debug, Formatter, Result as Formatted};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::GroupId;
+use tiering::TierError;
+
+use super::start_error::StartError;
+use crate::shard::RecoveryError;
 
 /// A handle that opens the journals of storage classes.
 #[derive(Clone)]
@@ -16,10 +21,35 @@ pub struct JournalHandle {
 }
 
 /// Takes over the journal of a class, and restores its files into the empty directory that the callback creates.
-/// Returns `None` if there is no journal. Blocks. The error text is logged.
-type OpenJournal = dyn Fn(GroupId, CreateJournal, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String>
-    + Send
-    + Sync;
+/// Returns `None` if there is no journal. Blocks. The error is logged.
+type OpenJournal =
+    dyn Fn(GroupId, CreateJournal, CreateDir<'_>) -> Result<Option<Journal>, ClassShardError> + Send + Sync;
+
+/// Creates the empty directory into which a journal restores its files, and returns its path.
+pub type CreateDir<'a> = &'a dyn Fn() -> Result<PathBuf, ClassShardError>;
+
+/// The reason why a storage-class shard cannot open or must close. Each message includes its cause.
+#[derive(Debug, thiserror::Error)]
+pub enum ClassShardError {
+    /// The journal cannot be opened, or a commit failed.
+    #[error(transparent)]
+    Journal(#[from] TierError),
+    /// The journal dropped a [`CommitCallback`] without calling it.
+    #[error("the journal dropped the operation before it completed")]
+    Dropped,
+    /// An operation in the directory of the restored files failed.
+    #[error("I/O error in {dir}: {1}", dir = .0.display())]
+    Io(PathBuf, io::Error),
+    /// A log read or an index job failed, for the reason that its event reports.
+    #[error("{0}")]
+    Job(String),
+    /// The restored files cannot be read.
+    #[error(transparent)]
+    Unreadable(#[from] StartError),
+    /// The restored files are corrupt.
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
+}
 
 /// Controls whether opening a journal creates it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +67,7 @@ pub struct Journal(Box<dyn Fn(Vec<FileChange>, CommitCallback) + Send>);
 ///
 /// `Ok` means that the changes are durable, and that no other node owned the journal when they were submitted. An error
 /// means that the outcome is unknown, and that no later change becomes durable.
-pub type CommitCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub type CommitCallback = Box<dyn FnOnce(Result<(), TierError>) + Send>;
 
 /// A change to a file. Changes become durable in submission order, except for [`FileChange::Put`].
 #[derive(Debug)]
@@ -71,7 +101,7 @@ impl JournalHandle {
     #[must_use]
     pub fn new(
         groups: Vec<GroupId>,
-        open: impl Fn(GroupId, CreateJournal, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String>
+        open: impl Fn(GroupId, CreateJournal, CreateDir<'_>) -> Result<Option<Journal>, ClassShardError>
         + Send
         + Sync
         + 'static,
@@ -87,8 +117,8 @@ impl JournalHandle {
         &self,
         group: GroupId,
         create: CreateJournal,
-        dir: &dyn Fn() -> Result<PathBuf, String>,
-    ) -> Result<Option<Journal>, String> {
+        dir: CreateDir<'_>,
+    ) -> Result<Option<Journal>, ClassShardError> {
         (self.open)(group, create, dir)
     }
 }

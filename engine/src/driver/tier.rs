@@ -83,7 +83,7 @@ impl TierRequest {
         &self,
         build_chunk: &UploadJob,
         packing: ChunkOptions,
-    ) -> Result<(UploadedChunk, Vec<u8>), String> {
+    ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let path = self.log.segment(build_chunk.segment);
         let segment = File::open(&path).map_err(|error| self.read_error(&error))?;
         let direct = self.is_direct.then(|| open_log_file(&path, true, OpenMode::Read).ok()).flatten();
@@ -123,12 +123,12 @@ impl TierRequest {
     /// # Errors
     ///
     /// If a file is unreadable or corrupt.
-    pub fn next_upload(&self, cut: &UploadJob, packing: ChunkOptions) -> Result<Option<UploadJob>, String> {
+    pub fn next_upload(&self, cut: &UploadJob, packing: ChunkOptions) -> Result<Option<UploadJob>, TierError> {
         cut.next_job(packing, self.block_reader())
     }
 
     /// Returns a function that reads table blocks.
-    fn block_reader(&self) -> impl FnMut(&Table, BlockId) -> Result<Block, String> {
+    fn block_reader(&self) -> impl FnMut(&Table, BlockId) -> Result<Block, TierError> {
         let mut tables: Vec<(TableId, TableReadahead)> = Vec::new();
         move |table: &Table, at: BlockId| {
             let open = tables.iter().position(|(id, _)| *id == at.table);
@@ -144,8 +144,8 @@ impl TierRequest {
         }
     }
 
-    fn read_error(&self, error: &io::Error) -> String {
-        format!("cannot read the log in {}: {error}", self.log.path().display())
+    fn read_error(&self, error: &io::Error) -> TierError {
+        TierError::Unavailable(format!("cannot read the log in {}: {error}", self.log.path().display()))
     }
 
     /// Reports the job's result to the shard.
@@ -162,16 +162,16 @@ impl TierRequest {
 
 impl Drop for TierRequest {
     fn drop(&mut self) {
-        let reason = || "the tier dropped the request before it completed".to_owned();
+        let error = || TierError::Unavailable("the tier dropped the request before it completed".to_owned());
         let failed = match &self.job {
             _ if self.is_done => return,
-            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(reason())),
-            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(reason())),
-            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(reason())),
-            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(reason())),
-            TierJob::Merge(_) => TierDone::Merged(Err(reason())),
-            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(reason())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(TierError::Unavailable(reason()))),
+            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(error())),
+            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(error())),
+            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error())),
+            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
+            TierJob::Merge(_) => TierDone::Merged(Err(error())),
+            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(error())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(error())),
             TierJob::Probe => TierDone::Probed(BucketAccess::NONE),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return,
         };

@@ -61,20 +61,20 @@ impl BucketAccess {
 #[derive(Debug, Clone)]
 pub enum TierDone {
     /// The result of [`TierJob::Upload`]: the prefix of its chunks that was uploaded.
-    Uploaded(GroupId, Result<Vec<UploadedChunk>, String>),
+    Uploaded(GroupId, Result<Vec<UploadedChunk>, TierError>),
     /// The result of [`TierJob::Read`], with the read's number.
     Read(u64, Result<VerifiedFrames, TierError>),
     /// The result of [`TierJob::ListStreams`].
-    StreamsListed(Result<ChunkStreams, String>),
+    StreamsListed(Result<ChunkStreams, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
-    GcCandidatesListed(Result<Listing, String>),
+    GcCandidatesListed(Result<Listing, TierError>),
     /// The result of [`TierJob::Catalog`].
-    CatalogWritten(Result<(), String>),
+    CatalogWritten(Result<(), TierError>),
     /// The result of [`TierJob::Merge`].
-    Merged(Result<Chunk, String>),
+    Merged(Result<Chunk, TierError>),
     /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
     /// uploaded later with its segment.
-    WrittenThrough(GroupId, ChunkId, Result<(), String>),
+    WrittenThrough(GroupId, ChunkId, Result<(), TierError>),
     /// The result of [`TierJob::Probe`].
     Probed(BucketAccess),
 }
@@ -238,7 +238,7 @@ impl UploadedChunk {
     /// # Errors
     ///
     /// Returns the error of the first upload if that one failed.
-    pub fn completed_prefix(results: Vec<Result<Self, String>>) -> Result<Vec<Self>, String> {
+    pub fn completed_prefix(results: Vec<Result<Self, TierError>>) -> Result<Vec<Self>, TierError> {
         if let Some(Err(error)) = results.first() {
             return Err(error.clone());
         }

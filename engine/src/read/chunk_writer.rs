@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
-use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, chunk_name, merge, note_name};
+use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, TierError, chunk_name, merge, note_name};
 
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FrameHeader, LOST};
@@ -29,7 +29,7 @@ impl ChunkMergeJob {
         &self,
         compression: Compression,
         objects: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(Chunk, Vec<u8>), String> {
+    ) -> Result<(Chunk, Vec<u8>), TierError> {
         let parts = self.chunks.iter().copied().zip(objects);
         let wanted = |row: Row, frames: &[u8]| {
             let Some(live_streams) = &self.live_streams else { return Some(row) };
@@ -37,9 +37,7 @@ impl ChunkMergeJob {
                 live_streams[live_streams.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
             (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
         };
-        let merged =
-            merge((self.group, self.id), compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok());
-        merged.map_err(|failure| failure.to_string())
+        merge((self.group, self.id), compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
     }
 }
 
@@ -49,14 +47,14 @@ impl WriteThrough {
     /// # Errors
     ///
     /// If the frames do not form a valid chunk.
-    pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, String> {
+    pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, TierError> {
         let mut frames: Vec<_> = self.frames.iter().collect();
         frames.sort_unstable_by_key(|(row, _)| row.key);
         let mut chunk = ChunkBuilder::new(self.group, self.id, compression);
         for (row, frame) in frames {
-            chunk.push(row, &[frame]).map_err(|error| error.to_string())?;
+            chunk.push(row, &[frame])?;
         }
-        let chunk = chunk.finish().map_err(|error| error.to_string())?;
+        let chunk = chunk.finish()?;
         let chunk = chunk.map(|(_, object)| (chunk_name(self.group, self.id), object.into()));
         let note = self.note.as_ref().map(|note| (note_name(self.group, note.index, self.id), note.bytes.clone()));
         Ok(chunk.into_iter().chain(note).collect())
@@ -74,9 +72,9 @@ impl UploadJob {
     pub fn perform(
         &self,
         packing: ChunkOptions,
-        block: impl FnMut(&Table, BlockId) -> Result<Block, String>,
-        mut log: impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
-    ) -> Result<(UploadedChunk, Vec<u8>), String> {
+        block: impl FnMut(&Table, BlockId) -> Result<Block, TierError>,
+        mut log: impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
+    ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let mut rows = ChunkPlanner::new(self, packing, block);
         let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
         let (mut last, mut corrupt_row, mut has_lost_records) = (self.after, None, false);
@@ -102,7 +100,7 @@ impl UploadJob {
             }
         }
         let next = last.filter(|_| corrupt_row.is_some() || rows.has_more());
-        let built: Option<(Chunk, Vec<u8>)> = chunk.finish().map_err(|error| error.to_string())?;
+        let built: Option<(Chunk, Vec<u8>)> = chunk.finish()?;
         let (chunk, object) = built.map_or((None, Vec::new()), |(chunk, object)| (Some(chunk), object));
         Ok((UploadedChunk { chunk, next, corrupt_row, has_lost_records }, object))
     }
@@ -116,8 +114,8 @@ impl UploadJob {
     pub fn next_job(
         &self,
         packing: ChunkOptions,
-        block: impl FnMut(&Table, BlockId) -> Result<Block, String>,
-    ) -> Result<Option<Self>, String> {
+        block: impl FnMut(&Table, BlockId) -> Result<Block, TierError>,
+    ) -> Result<Option<Self>, TierError> {
         let (mut rows, mut last) = (ChunkPlanner::new(self, packing, block), None);
         while let Some(row) = rows.take(SORTED_BYTES)?.last() {
             last = Some(row.key);
@@ -144,8 +142,8 @@ impl UploadJob {
     /// If the first chunk fails.
     pub fn run_sequentially(
         &self,
-        mut store: impl FnMut(&Self) -> Result<UploadedChunk, String>,
-    ) -> Result<Vec<UploadedChunk>, String> {
+        mut store: impl FnMut(&Self) -> Result<UploadedChunk, TierError>,
+    ) -> Result<Vec<UploadedChunk>, TierError> {
         let successor =
             |job: &Self, stored: &UploadedChunk| job.job_after(stored.next.filter(|_| stored.corrupt_row.is_none())?);
         let mut all = vec![store(self)?];
@@ -162,13 +160,13 @@ impl UploadJob {
         chunk: &mut ChunkBuilder,
         row: &Row,
         sorted: &SortedFrames,
-        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
-    ) -> Result<RowOutcome, String> {
+        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
+    ) -> Result<RowOutcome, TierError> {
         let repair = self.repair.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
         // If no replica has the frames, try the local copy once more.
         if let Some(frames) = repair.filter(|frames| !frames.is_empty()) {
             let pushed = frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]));
-            return pushed.map(|()| RowOutcome::Complete).map_err(|error| error.to_string());
+            return pushed.map(|()| RowOutcome::Complete).map_err(TierError::from);
         }
         let (frames, outcome) = match sorted.frames_of(row) {
             Some(frames) => (frames, RowOutcome::Complete),
@@ -185,7 +183,7 @@ impl UploadJob {
         let frames = planted!(&frames[..], ChunkOmitsFrame => &frames[usize::from(frames.len() > 1)..]);
         // Skip placeholders, whose records are already in the tier.
         for (header, payload) in frames.iter().filter(|(header, _)| !header.is_tiered()) {
-            chunk.push(&row_for_frame(header), &[&header.encode(), payload]).map_err(|error| error.to_string())?;
+            chunk.push(&row_for_frame(header), &[&header.encode(), payload])?;
         }
         Ok(outcome)
     }
@@ -200,8 +198,8 @@ impl UploadJob {
         &self,
         part: Range<u64>,
         is_read_once: bool,
-        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
-    ) -> Result<Option<(Lsn, Bytes)>, String> {
+        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
+    ) -> Result<Option<(Lsn, Bytes)>, TierError> {
         let (start, end) =
             (part.start - part.start % BLOCK_BYTES as u64, part.end.next_multiple_of(BLOCK_BYTES as u64));
         let piece = log(SegmentRange {

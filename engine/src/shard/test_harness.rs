@@ -11,6 +11,7 @@ use model::stored::StoredRecords;
 use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Position, Routes, ShardId, Slot, StreamName};
 use replication::ReplicaId;
 use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
+use tiering::TierError;
 
 use crate::event::*;
 use crate::log::index_job::build;
@@ -403,7 +404,7 @@ impl Rig {
             }
             TierJob::WriteThrough(job) => {
                 let result = if self.is_tier_down {
-                    Err("503 slow down".to_owned())
+                    Err(TierError::Unavailable("503 slow down".to_owned()))
                 } else {
                     let objects = job.perform(self.packing.compression).expect("frames are in order");
                     if let Some((_, object)) = objects.into_iter().find(|(name, _)| name.ends_with(".chunk")) {
@@ -415,7 +416,10 @@ impl Rig {
                 self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
             }
             TierJob::Upload(job_spec) if self.is_tier_down => {
-                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, Err("503 slow down".to_owned()))));
+                self.step(Event::Tier(TierDone::Uploaded(
+                    job_spec.group,
+                    Err(TierError::Unavailable("503 slow down".to_owned())),
+                )));
             }
             TierJob::Upload(job_spec) => {
                 assert!(
@@ -426,7 +430,9 @@ impl Rig {
                 let MemoryDisk { tables, segments, tier, .. } = &mut self.disk;
                 let block = |table: &Table, at: BlockId| {
                     let offset = table.offset(at.block) as usize;
-                    table.block(at.block, &tables[&at.table][offset..offset + 4096]).map_err(|e| e.to_string())
+                    table
+                        .block(at.block, &tables[&at.table][offset..offset + 4096])
+                        .map_err(|e| TierError::Lost(e.to_string()))
                 };
                 let all = job_spec.run_sequentially(|job_spec| {
                     let log = |SegmentRange { offset, len, .. }| {

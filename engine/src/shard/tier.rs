@@ -29,7 +29,7 @@ use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
 use smallvec::SmallVec;
 use table::{Key, Row};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, IndexedChunkList};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, IndexedChunkList, TierError};
 
 use crate::event::{Effect, Effects, Now};
 use crate::format::frame::FrameHeader;
@@ -528,7 +528,7 @@ impl Shard {
         &mut self,
         now: Now,
         group: GroupId,
-        result: Result<Vec<UploadedChunk>, String>,
+        result: Result<Vec<UploadedChunk>, TierError>,
         effects: &mut Effects,
     ) {
         let at = self.state.group_index(group).expect("the upload belongs to a group of this shard");

@@ -416,7 +416,7 @@ fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
 #[cfg(feature = "faults")]
 fn install_fault_plan() -> anyhow::Result<()> {
     let plan = std::env::var("MILLRACE_FAULTS").unwrap_or_default();
-    engine::driver::faults::install(&plan).map_err(anyhow::Error::msg)?;
+    engine::driver::faults::install(&plan)?;
     tracing::warn!(%plan, "fault injection is enabled; this binary is for tests only");
     Ok(())
 }

@@ -21,7 +21,7 @@ pub(super) async fn check_tier_owner(url: &str, membership: &Membership) -> anyh
     if url.is_empty() || membership.changes > 0 || membership.origin.is_some() {
         return Ok(());
     }
-    let bucket = Bucket::open(url).map_err(anyhow::Error::msg)?;
+    let bucket = Bucket::open(url)?;
     let owner = match tokio::time::timeout(TIMEOUT, bucket.owner()).await {
         Ok(owner) => owner.map_err(anyhow::Error::from),
         Err(_) => Err(anyhow!("no response within {} s", TIMEOUT.as_secs())),

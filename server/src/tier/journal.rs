@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::driver::{self, CommitCallback, CreateJournal, FileChange};
+use engine::driver::{self, ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange};
 use model::GroupId;
 use model::config::MeteredClass;
 use tiering::TierError;
@@ -45,15 +45,13 @@ impl TierContext {
         self: &Arc<Self>,
         runtime: &Runtime,
         (group, begin): (GroupId, CreateJournal),
-        dir: &dyn Fn() -> Result<PathBuf, String>,
-    ) -> Result<Option<driver::Journal>, String> {
+        dir: CreateDir<'_>,
+    ) -> Result<Option<driver::Journal>, ClassShardError> {
         let place = Arc::clone(&self.journals[&group]);
-        if begin == CreateJournal::Never
-            && !runtime.block_on(place.is_initialized()).map_err(|failure| failure.to_string())?
-        {
+        if begin == CreateJournal::Never && !runtime.block_on(place.is_initialized())? {
             return Ok(None);
         }
-        let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
+        let nonce = u64::from_le_bytes(random().map_err(|error| TierError::Unavailable(error.to_string()))?);
         let dir = dir()?;
         let opening = async {
             // Check ownership first: a server that has lost the tier to a restored server must not fence that server
@@ -61,7 +59,7 @@ impl TierContext {
             self.claim.check(self.read_cache.bucket()).await?;
             Journal::open(place, &dir, nonce).await
         };
-        let journal = runtime.block_on(self.checked_upload(opening)).map_err(|failure| failure.to_string())?;
+        let journal = runtime.block_on(self.checked_upload(opening))?;
         self.claim.mark_used();
         // The channel is bounded in practice by the number of writes that the shard has in flight.
         let (sender, receiver) = unbounded_channel();
@@ -106,7 +104,7 @@ impl JournalCommitter {
                         self.has_changes = true;
                         self.waiting.push(done);
                     }
-                    Err(failure) => return done(Err(failure.to_string())),
+                    Err(failure) => return done(Err(failure)),
                 },
                 () = tokio::time::sleep_until(next_commit_at), if self.has_changes => {}
             }
@@ -122,7 +120,7 @@ impl JournalCommitter {
             } else {
                 self.journal.confirm_ownership().await
             };
-            let result = result.map_err(|failure| failure.to_string());
+
             self.waiting.drain(..).for_each(|done| done(result.clone()));
             if result.is_err() {
                 return;

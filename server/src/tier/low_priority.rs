@@ -20,10 +20,7 @@ pub(super) struct ChunkUploader {
 impl ChunkUploader {
     /// Starts an uploader for `bucket`.
     pub(super) fn open(bucket: &Bucket) -> anyhow::Result<Self> {
-        Ok(Self {
-            bucket: bucket.reconnect().map_err(anyhow::Error::msg)?,
-            threads: TierRuntime::start("tier-send", lower_thread_priority)?,
-        })
+        Ok(Self { bucket: bucket.reconnect()?, threads: TierRuntime::start("tier-send", lower_thread_priority)? })
     }
 
     /// See [`create`].

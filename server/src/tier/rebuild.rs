@@ -38,7 +38,7 @@ pub(crate) async fn rebuild(
     let objects = load_group(&BucketStore(tier), group, catalog::summarize).await?;
     let losses = objects.losses();
     let stored = async {
-        let (changes, streams) = restore_class(objects, &dir, skipped).map_err(anyhow::Error::msg)?;
+        let (changes, streams) = restore_class(objects, &dir, skipped)?;
         let mut journal = Journal::reset(place, nonce).await?;
         store(&mut journal, changes).await?;
         anyhow::Ok(streams)

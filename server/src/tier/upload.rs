@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use engine::driver::{Throttle, TierRequest};
 use engine::event::{TierDone, UploadJob, UploadedChunk};
 use model::ShardId;
-use tiering::{ChunkOptions, chunk_name};
+use tiering::{ChunkOptions, TierError, chunk_name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::TierContext;
@@ -64,7 +64,7 @@ impl TierContext {
         // Wait for all chunks, because the shard assumes that no upload is in progress once the job is done.
         let mut results = Vec::new();
         for chunk in chunks {
-            results.push(chunk.await.unwrap_or_else(|error| Err(error.to_string())));
+            results.push(chunk.await.unwrap_or_else(|error| Err(TierError::Unavailable(error.to_string()))));
         }
         let all = UploadedChunk::completed_prefix(results);
         // The request is still shared only if a thread panicked while holding it, and then the job has already failed.
@@ -78,7 +78,7 @@ impl TierContext {
         request: Arc<TierRequest>,
         job: UploadJob,
         slot: PipelineSlot,
-    ) -> Result<UploadedChunk, String> {
+    ) -> Result<UploadedChunk, TierError> {
         let (PipelineSlot { mut memory, next_job, previous_is_complete, is_complete }, packing) = (slot, self.packing);
         let throttle = request.throttle.clone();
         let building = run_at_low_priority(move || {
@@ -86,11 +86,12 @@ impl TierContext {
             let _ = next_job.send(request.next_upload(&job, packing).ok().flatten());
             request.build_chunk(&job, packing).map(|built| (built, job))
         });
-        let ((stored, mut object), job) = building.await.ok_or("the chunk builder thread failed")??;
+        let thread_failed = || TierError::Unavailable("the chunk builder thread failed".to_owned());
+        let ((stored, mut object), job) = building.await.ok_or_else(thread_failed)??;
         if let Some(previous_is_complete) = previous_is_complete
             && previous_is_complete.await != Ok(true)
         {
-            return Err("the previous chunk ended early".to_owned());
+            return Err(TierError::Unavailable("the previous chunk ended early".to_owned()));
         }
         let _ = is_complete.send(stored.corrupt_row.is_none());
         if object.len() < object.capacity() / 2 {
@@ -107,7 +108,7 @@ impl TierContext {
         stored: UploadedChunk,
         object: Vec<u8>,
         throttle: Throttle,
-    ) -> Result<UploadedChunk, String> {
+    ) -> Result<UploadedChunk, TierError> {
         if let Some((key, _)) = job.repair.filter(|_| stored.has_lost_records) {
             tracing::error!(
                 group = key.group.0,
@@ -121,7 +122,7 @@ impl TierContext {
             let name = chunk_name(job.group, job.id);
             let uploaded =
                 self.upload_limiter.run(self.checked_upload(self.uploader.create(name, object.into(), throttle))).await;
-            uploaded.map_err(|failure| format!("tier upload failed: {failure}"))?;
+            uploaded.map_err(|failure| TierError::Unavailable(format!("tier upload failed: {failure}")))?;
             self.claim.mark_used();
         }
         Ok(stored)

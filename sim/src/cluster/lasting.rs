@@ -22,7 +22,7 @@ use model::{GroupId, Routes, ShardId};
 use super::clients::StreamOutcomes;
 use super::seeds::ClusterRunResult;
 use super::{Cluster, ClusterEvent, ClusterViolation, PendingClusterRequest, SeedRange, to_usize};
-use crate::bucket::SLOW_DOWN;
+use crate::bucket::slow_down;
 use crate::disk::DiskJob;
 use crate::payload::RecordSpec;
 use crate::run::catch;
@@ -115,22 +115,21 @@ impl Cluster {
         let (DiskJob::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
             return false;
         };
-        let error = || SLOW_DOWN.to_owned();
         let done = match job {
             TierJob::Probe => TierDone::Probed(access),
             TierJob::WriteThrough(job) => {
                 if if job.class == MeteredClass::Express { access.express } else { access.tier } {
                     return false;
                 }
-                TierDone::WrittenThrough(job.group, job.id, Err(error()))
+                TierDone::WrittenThrough(job.group, job.id, Err(slow_down()))
             }
             _ if access.tier => return false,
-            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(error())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(tiering::TierError::Unavailable(error()))),
-            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(error())),
-            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error())),
-            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
-            TierJob::Merge(_) => TierDone::Merged(Err(error())),
+            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(slow_down())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(slow_down())),
+            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down())),
+            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(slow_down())),
+            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(slow_down())),
+            TierJob::Merge(_) => TierDone::Merged(Err(slow_down())),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
         };
         self.schedule(delay_us, node, ClusterEvent::Event(Box::new(Event::Tier(done))));

@@ -8,9 +8,9 @@ use engine::event::{
 use engine::shard::{Shard, ShardConfig};
 use model::GroupId;
 use tiering::lineage::restores_between;
-use tiering::{ChunkId, ChunkOptions, Compression, chunk_name};
+use tiering::{ChunkId, ChunkOptions, Compression, TierError, chunk_name};
 
-use crate::bucket::{Bucket, SLOW_DOWN};
+use crate::bucket::{Bucket, slow_down};
 use crate::disk::{Disk, DiskJob, DiskJobId};
 use crate::rng::Rng;
 
@@ -27,7 +27,7 @@ pub(super) struct RestoreNode {
     last_id: u64,
     timer_us: Option<u64>,
     /// The result of each upload in the current job of a group, or `None` while it is in flight.
-    uploads: BTreeMap<GroupId, Vec<Option<Result<UploadedChunk, String>>>>,
+    uploads: BTreeMap<GroupId, Vec<Option<Result<UploadedChunk, TierError>>>>,
     reply: Option<Reply>,
     /// The current term of each group, once the node has started a catalog for it.
     terms: BTreeMap<GroupId, u64>,
@@ -244,7 +244,7 @@ impl RestoreNode {
     /// Completes or fails one upload. Returns the result of its job if it was the last one.
     fn finish_upload(&mut self, upload: Upload) -> Option<Event> {
         let (group, position) = (upload.group, upload.position);
-        let result = if self.rng.one_in(12) { Err(SLOW_DOWN.to_owned()) } else { Ok(upload.stored) };
+        let result = if self.rng.one_in(12) { Err(slow_down()) } else { Ok(upload.stored) };
         // A request that fails may still have created the object.
         if result.is_ok() || self.rng.one_in(3) {
             self.put(upload);

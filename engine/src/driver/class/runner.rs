@@ -26,7 +26,7 @@ use crate::driver::io::segment_files::{
     LogDir, OpenMode, ReadSource, SegmentFile, SegmentFiles, create_private_dir, create_private_file, open_log_file,
 };
 use crate::driver::io::throttle::Throttle;
-use crate::driver::journal::{CreateJournal, FileChange, Journal};
+use crate::driver::journal::{ClassShardError, CreateJournal, FileChange, Journal};
 use crate::driver::mailbox::Inbox;
 use crate::driver::tier::{TierHandle, TierRequest};
 use crate::event::{
@@ -41,7 +41,7 @@ pub(super) struct ClassRunner {
     effects: Effects,
     journal: Journal,
     /// Results of journal operations.
-    completions: Arc<SegQueue<Result<RunnerCompletion, String>>>,
+    completions: Arc<SegQueue<Result<RunnerCompletion, ClassShardError>>>,
     /// A private inbox for table and tier results, so that a later incarnation never receives results of this one.
     inbox: Arc<Inbox>,
     tier: (TierHandle, ShardId),
@@ -56,7 +56,7 @@ pub(super) struct ClassRunner {
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
     is_ready: bool,
     outputs: Vec<RunnerOutput>,
-    failure: Option<String>,
+    failure: Option<ClassShardError>,
     /// Declared last so that the directory is removed after all of its writers are dropped.
     _dir: ScratchDir,
 }
@@ -78,24 +78,20 @@ enum RunnerCompletion {
 
 /// Reports the result of a journal operation to the runner. Reports a failure if it is dropped without a result.
 struct CompletionGuard {
-    completions: Arc<SegQueue<Result<RunnerCompletion, String>>>,
+    completions: Arc<SegQueue<Result<RunnerCompletion, ClassShardError>>>,
     inbox: Arc<Inbox>,
-    result: Option<Result<RunnerCompletion, String>>,
+    result: Option<Result<RunnerCompletion, ClassShardError>>,
 }
 
 impl CompletionGuard {
-    fn complete(mut self, result: Result<RunnerCompletion, String>) {
+    fn complete(mut self, result: Result<RunnerCompletion, ClassShardError>) {
         self.result = Some(result);
     }
 }
 
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
-        self.completions.push(
-            self.result
-                .take()
-                .unwrap_or_else(|| Err("the journal dropped the operation before it completed".to_owned())),
-        );
+        self.completions.push(self.result.take().unwrap_or(Err(ClassShardError::Dropped)));
         self.inbox.doorbell.ring();
     }
 }
@@ -113,9 +109,13 @@ impl Drop for ScratchDir {
 impl ClassRunner {
     /// Takes over the journal and recovers the shard from it, with local files in `dir`. Returns `None` if there is no
     /// journal. Blocks, possibly for a long time.
-    pub(super) fn open(setup: &ClassShardSetup, dir: PathBuf, begin: CreateJournal) -> Result<Option<Self>, String> {
+    pub(super) fn open(
+        setup: &ClassShardSetup,
+        dir: PathBuf,
+        begin: CreateJournal,
+    ) -> Result<Option<Self>, ClassShardError> {
         let (log, dir) = (LogDir::at(dir.clone()), ScratchDir(dir));
-        let describe = |error: io::Error| format!("I/O error in {}: {error}", log.path().display());
+        let describe = |error: io::Error| ClassShardError::Io(log.path().to_owned(), error);
         let create_dir = || create_private_dir(log.path()).map(|()| log.path().to_owned()).map_err(describe);
         let Some(journal) = setup.journals.open(setup.group, begin, &create_dir)? else { return Ok(None) };
         let segment_bytes = setup.config.segment_bytes;
@@ -128,10 +128,10 @@ impl ClassRunner {
             }
             unlisted.extend(LogDir::table_id(&name).map(|id| (id, FileChange::Remove(entry.path()))));
         }
-        let image = DiskImage::open(&log, segment_bytes).map_err(|error| error.to_string())?;
-        let (shard, recovered) = Shard::recover(setup.config.clone(), &image).map_err(|error| error.text)?;
+        let image = DiskImage::open(&log, segment_bytes)?;
+        let (shard, recovered) = Shard::recover(setup.config.clone(), &image)?;
         if let Some(unreadable) = image.into_read_error(false) {
-            return Err(unreadable.to_string());
+            return Err(unreadable.into());
         }
         unlisted.retain(|id, _| !recovered.tables.contains(id));
         if !unlisted.is_empty() {
@@ -215,13 +215,13 @@ impl ClassRunner {
     }
 
     /// Ends the burst and executes all effects. Returns the outputs, and an error if the runner must be closed.
-    pub(super) fn end_burst(&mut self, now: Now) -> (Vec<RunnerOutput>, Result<(), String>) {
+    pub(super) fn end_burst(&mut self, now: Now) -> (Vec<RunnerOutput>, Result<(), ClassShardError>) {
         self.step(now, Event::BurstEnd);
         let mut effects = std::mem::take(&mut self.effects);
         // Stop at the first failure, because the journal must not have gaps.
         let executed = effects.drain().try_for_each(|effect| self.execute_effect(effect));
         self.effects = effects;
-        let executed = executed.map_err(|error| format!("I/O error in {}: {error}", self.log().path().display()));
+        let executed = executed.map_err(|error| ClassShardError::Io(self.log().path().to_owned(), error));
         (std::mem::take(&mut self.outputs), self.failure.take().map_or(executed, Err))
     }
 
@@ -282,7 +282,8 @@ impl ClassRunner {
             inbox: Arc::clone(&self.inbox),
             result: None,
         };
-        self.journal.commit(changes, Box::new(move |committed| guard.complete(committed.map(|()| then))));
+        self.journal
+            .commit(changes, Box::new(move |committed| guard.complete(committed.map(|()| then).map_err(Into::into))));
     }
 
     /// Reads synchronously, because the data is usually in the page cache.
@@ -290,7 +291,7 @@ impl ClassRunner {
         match self.files.for_read(from).map(|file| LogRead::new(id, file, offset, len).perform()) {
             Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })) => {
                 // Close the runner. The next incarnation restores the file from the buckets.
-                self.completions.push(Err(reason));
+                self.completions.push(Err(ClassShardError::Job(reason)));
             }
             Ok(Completion::Event(event)) => self.queue_event(event),
             Ok(Completion::SegmentReady(..) | Completion::Fatal(_)) => unreachable!("a read completes with an event"),
@@ -352,7 +353,7 @@ impl ClassRunner {
             changes.push(FileChange::Put(self.log().table(table.info().id)));
         }
         if let Event::TableFailed { reason, .. } = event {
-            self.completions.push(Err(reason));
+            self.completions.push(Err(ClassShardError::Job(reason)));
         } else if changes.is_empty() {
             self.queue_event(event);
         } else {

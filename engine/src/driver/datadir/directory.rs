@@ -57,8 +57,7 @@ impl DataDirectory {
         let (superblock, format) = match fs::read(&file) {
             Ok(bytes) => {
                 let (superblock, format) = parse(&bytes).map_err(|error| error.into_start_error(&dir))?;
-                let reject = |reason| StartError::Directory { dir: dir.clone(), reason };
-                check_settings(config, &superblock, &mut warnings).map_err(reject)?;
+                check_settings(config, &superblock, &mut warnings)?;
                 (superblock, format)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -385,14 +384,15 @@ fn has_log(dir: &Path) -> io::Result<bool> {
 
 /// Compares the settings with the superblock. Rejects a different number of shards, which would route streams to the
 /// wrong shard, and adds a warning for each ignored setting.
-fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut Vec<String>) -> Result<(), String> {
+fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut Vec<String>) -> Result<(), StartError> {
     let Placement { groups_count, shards_count } = superblock.placement;
     if let Some(requested) = config.shards.filter(|requested| *requested != shards_count) {
-        return Err(format!(
+        let reason = format!(
             "it was created with {}, but --shards is {requested}. The number of shards cannot be changed: set \
              --shards to {shards_count} or omit it",
             count(shards_count.into(), "shard")
-        ));
+        );
+        return Err(StartError::Directory { dir: config.dir.clone(), reason });
     }
     if self::groups_count(config, shards_count) != groups_count {
         let groups = count(groups_count.into(), "group");

@@ -1,7 +1,7 @@
 //! Restore of a data directory, or of a storage class's log, from the tier.
 
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
@@ -59,6 +59,17 @@ pub fn restore_directory(
     Ok(streams)
 }
 
+/// The reason why the log of a storage class cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreClassError {
+    /// The objects in the tier do not form a valid log.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The log cannot be written to the directory.
+    #[error("cannot write the restored log to {}", .0.display())]
+    Write(PathBuf, #[source] io::Error),
+}
+
 /// Creates the log of a storage class in `dir` from its group's data in the tier. Returns the changes to commit to the
 /// new journal, and the restored streams.
 ///
@@ -69,11 +80,12 @@ pub fn restore_class(
     group: TieredGroup,
     dir: &Path,
     skipped: u32,
-) -> Result<(Vec<FileChange>, Vec<RestoredStream>), String> {
+) -> Result<(Vec<FileChange>, Vec<RestoredStream>), RestoreClassError> {
     let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class_config(group.id));
-    let (files, streams) = restore(&config, vec![group], &[], skipped)?;
+    let (files, streams) =
+        restore(&config, vec![group], &[], skipped).map_err(|error| RestoreClassError::Corrupt(error.to_string()))?;
     let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
-    written.map_err(|error| format!("cannot write the restored log to {}: {error}", dir.display()))?;
+    written.map_err(|error| RestoreClassError::Write(dir.to_owned(), error))?;
     let whole_files =
         files.table.iter().map(|(id, _)| log.table(*id)).chain([log.tables(), log.checkpoint(CheckpointCopy::First)]);
     let mut changes: Vec<_> = whole_files.map(FileChange::Put).collect();

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use model::StreamId;
 use table::{Block, BlockId, CursorStep, FileId, Key, MergingCursor, Row, Table};
-use tiering::ChunkOptions;
+use tiering::{ChunkOptions, TierError};
 
 use crate::log::tier_job::UploadJob;
 
@@ -27,7 +27,7 @@ pub(super) struct ChunkPlanner<'a, B> {
     has_more: bool,
 }
 
-impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B> {
+impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, TierError>> ChunkPlanner<'a, B> {
     /// Returns a planner that reads table blocks through `block`.
     pub(super) fn new(job: &'a UploadJob, packing: ChunkOptions, block: B) -> Self {
         let begin = job.after.unwrap_or(Key { group: job.group, ..Key::MIN });
@@ -46,7 +46,7 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B>
     }
 
     /// Returns the next rows, until their frames total `bytes`. The result is empty at the end of the chunk.
-    pub(super) fn take(&mut self, bytes: usize) -> Result<Vec<Row>, String> {
+    pub(super) fn take(&mut self, bytes: usize) -> Result<Vec<Row>, TierError> {
         let (mut rows, end) = (Vec::new(), self.bytes + bytes);
         while self.bytes < end
             && let Some(row) = self.next()?
@@ -66,7 +66,7 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B>
         self.has_more
     }
 
-    fn next(&mut self) -> Result<Option<Row>, String> {
+    fn next(&mut self) -> Result<Option<Row>, TierError> {
         if self.has_more {
             return Ok(None);
         }
@@ -90,7 +90,7 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B>
 
     /// Returns whether the stream of `first` is large: it has enough bytes from that row on, or it filled the previous
     /// chunk.
-    fn is_large(&mut self, first: &Row) -> Result<bool, String> {
+    fn is_large(&mut self, first: &Row) -> Result<bool, TierError> {
         assert!(self.lookahead.is_empty(), "the lookahead never passes the first row of the next stream");
         if self.job.after.is_some_and(|after| after.stream == first.key.stream) {
             return Ok(true);
@@ -108,7 +108,7 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, String>> ChunkPlanner<'a, B>
         Ok(bytes >= self.packing.dedicated_chunk_threshold_bytes())
     }
 
-    fn read_row(&mut self) -> Result<Option<Row>, String> {
+    fn read_row(&mut self) -> Result<Option<Row>, TierError> {
         let Self { job, union, block, fetched, .. } = self;
         let is_relevant = |row: &Row| {
             let is_after_start = job.after.is_none_or(|after| row.key > after);

@@ -8,6 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::StreamId;
 use table::Row;
+use tiering::TierError;
 
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
@@ -24,8 +25,8 @@ impl SortedFrames {
     pub(super) fn gather(
         job: &UploadJob,
         rows: &[Row],
-        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, String>,
-    ) -> Result<Self, String> {
+        log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
+    ) -> Result<Self, TierError> {
         let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(Self::default()) };
         let is_wanted = |stream: StreamId| rows.binary_search_by_key(&stream, |row| row.key.stream).is_ok();
         let (base, mut frames) = (job.base(), Vec::new());

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tiering::TierError;
 
 use crate::event::{CatalogPart, Effect, Effects, Now, TierJob};
 use crate::format::catalog;
@@ -113,7 +114,7 @@ impl Shard {
     }
 
     /// Handles the completion or failure of a catalog part.
-    pub(super) fn on_catalog_written(&mut self, now: Now, result: Result<(), String>, effects: &mut Effects) {
+    pub(super) fn on_catalog_written(&mut self, now: Now, result: Result<(), TierError>, effects: &mut Effects) {
         let Some(CatalogUpload { at, term, index, next, bytes, .. }) = &self.tier.catalogs.upload else { return };
         if result.is_ok() && next.is_some() && self.leads_in(*at, *term) {
             return self.write_catalog(effects);

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use model::StreamId;
 use model::planted_bugs::Mutation;
-use tiering::{Chunk, ChunkId};
+use tiering::{Chunk, ChunkId, TierError};
 
 use crate::event::{ChunkMergeJob, Effect, Effects, Now, TierJob};
 use crate::shard::timer::earliest;
@@ -145,7 +145,7 @@ impl Shard {
     }
 
     /// Handles the result of a merge.
-    pub(super) fn on_merge_done(&mut self, now: Now, result: Result<Chunk, String>, effects: &mut Effects) {
+    pub(super) fn on_merge_done(&mut self, now: Now, result: Result<Chunk, TierError>, effects: &mut Effects) {
         let MergeInProgress { at, merge, .. } = self.tier.compaction.current.take().expect("a merge is in progress");
         self.tier.compaction.is_due = true;
         let Ok(chunk) = result else {

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use tiering::lineage::{awaits_confirmation, restores_between};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange, TierError};
 
 use crate::event::{ChunkStreams, Effect, Effects, Listing, Now, TierJob};
 use crate::shard::state::group::Group;
@@ -170,7 +170,7 @@ impl Shard {
     pub(super) fn on_chunk_index_page(
         &mut self,
         now: Now,
-        result: Result<ChunkStreams, String>,
+        result: Result<ChunkStreams, TierError>,
         effects: &mut Effects,
     ) {
         let Some(GcCheck { at, term, phase }) = self.take_gc_check(now) else { return };
@@ -231,7 +231,7 @@ impl Shard {
     }
 
     /// Handles the listing of a group's objects in the bucket.
-    pub(super) fn on_bucket_listed(&mut self, now: Now, result: Result<Listing, String>, effects: &mut Effects) {
+    pub(super) fn on_bucket_listed(&mut self, now: Now, result: Result<Listing, TierError>, effects: &mut Effects) {
         let Some(GcCheck { at, term, phase: GcPhase::ListObjects }) = self.take_gc_check(now) else { return };
         let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return };
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
