@@ -39,6 +39,7 @@ use crate::cluster::SeedRange;
 use crate::cluster::trace::{TraceFile, write_line};
 use crate::rng::Rng;
 use crate::run::catch;
+use crate::violation::{ScenarioViolation, violation};
 
 struct ClassSim {
     rng: Rng,
@@ -93,12 +94,9 @@ struct ClassCounts {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClassRunResult {
     pub(crate) simulated_us: u64,
-    pub(crate) violation: Option<ClassViolation>,
+    pub(crate) violation: Option<ScenarioViolation>,
     counts: ClassCounts,
 }
-
-/// Description of the violated invariant that ended a run.
-type ClassViolation = String;
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
 pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> ClassRunResult {
@@ -114,7 +112,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let (results, minutes) = (Mutex::new(Vec::new()), all.minutes);
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = run(seed, minutes, trace);
-        let differs = || (all.twice && run(seed, minutes, None) != result).then(|| "two runs differ".to_owned());
+        let differs = || (all.twice && run(seed, minutes, None) != result).then(|| violation!("two runs differ"));
         let violation = result.violation.clone().or_else(differs);
         if let Some(message) = &violation {
             println!(
@@ -170,7 +168,7 @@ impl ClassSim {
         }
     }
 
-    fn run(&mut self, minutes: u64) -> Result<(), ClassViolation> {
+    fn run(&mut self, minutes: u64) -> Result<(), ScenarioViolation> {
         self.open_all()?;
         self.create_basin()?;
         self.run_with_faults(minutes * 60_000_000)?;
@@ -179,14 +177,14 @@ impl ClassSim {
     }
 
     /// Runs clients and faults for `for_us`, then waits until every request has a reply.
-    fn run_with_faults(&mut self, for_us: u64) -> Result<(), ClassViolation> {
+    fn run_with_faults(&mut self, for_us: u64) -> Result<(), ScenarioViolation> {
         (self.has_faults, self.has_load) = (true, true);
         (0..CLIENTS).for_each(|client| self.schedule(1_000, ClassEvent::Act(client)));
         self.schedule(100_000, ClassEvent::Fault);
         self.run_for(for_us)?;
         (self.has_faults, self.has_load) = (false, false);
         self.run_for(QUIESCE_US)?;
-        self.pending.values().next().map_or(Ok(()), |(owner, _)| Err(format!("{owner} never replied to a request")))
+        self.pending.values().next().map_or(Ok(()), |(owner, _)| Err(violation!("{owner} never replied to a request")))
     }
 
     fn next_id(&mut self) -> u64 {
@@ -204,7 +202,7 @@ impl ClassSim {
         Now { mono_us: self.now_us + node * 7_000_000, wall_ms: EPOCH_MS + self.now_us / 1000 + node * 370 }
     }
 
-    fn run_for(&mut self, for_us: u64) -> Result<(), ClassViolation> {
+    fn run_for(&mut self, for_us: u64) -> Result<(), ScenarioViolation> {
         let until_us = self.now_us + for_us;
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= until_us) {
             let ((at_us, _), event) = first.remove_entry();

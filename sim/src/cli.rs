@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 
 use crate::cluster::operator::Procedure;
@@ -81,11 +82,11 @@ pub struct SimArgs {
     pub need_coverage: bool,
 }
 
-fn parse_seeds(text: &str) -> Result<(u64, u64), String> {
-    let (from, to) = text.split_once("..").ok_or("expected a seed range of the form A..B")?;
-    let number = |n: &str| n.trim().parse::<u64>().map_err(|e| format!("invalid seed `{n}`: {e}"));
+fn parse_seeds(text: &str) -> anyhow::Result<(u64, u64)> {
+    let (from, to) = text.split_once("..").context("expected a seed range of the form A..B")?;
+    let number = |n: &str| n.trim().parse::<u64>().map_err(|e| anyhow!("invalid seed `{n}`: {e}"));
     let (from, to) = (number(from)?, number(to)?);
-    if from < to { Ok((from, to)) } else { Err("the seed range is empty".into()) }
+    if from < to { Ok((from, to)) } else { Err(anyhow!("the seed range is empty")) }
 }
 
 /// Runs the simulation selected by `args`.
@@ -94,13 +95,13 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
     match run_all(args) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("millrace sim: {error}");
+            eprintln!("millrace sim: {error:#}");
             ExitCode::from(EXIT_SETTINGS)
         }
     }
 }
 
-fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
+fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
     if args.nodes > 1 || args.classes || args.multi_shard || args.lasting || args.restore {
@@ -137,7 +138,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     };
     let (plans, total) = (Mutex::new(plans), Mutex::new(CampaignTotals::default()));
     let should_stop = AtomicBool::new(false);
-    let work = || -> Result<(), String> {
+    let work = || -> anyhow::Result<()> {
         #[cfg(feature = "mutations")]
         crate::mutants::plant();
         while args.within.is_none_or(|within| started.elapsed() < Duration::from_secs(within)) {
@@ -150,11 +151,11 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
         Ok(())
     };
     // Each run is single-threaded, so parallel runs use one thread each.
-    let results: Vec<Result<(), String>> = std::thread::scope(|scope| {
+    let results: Vec<anyhow::Result<()>> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..args.jobs.max(1)).map(|_| scope.spawn(work)).collect();
         threads.into_iter().map(|thread| thread.join().expect("panics of a run are caught")).collect()
     });
-    results.into_iter().collect::<Result<(), String>>()?;
+    results.into_iter().collect::<anyhow::Result<()>>()?;
     let total = total.into_inner().expect("lock is not poisoned");
     total.print(started.elapsed(), args.jobs.max(1));
     let misses_coverage = args.need_coverage && !total.coverage.summary().2.is_empty();
@@ -162,20 +163,20 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn trace_file(args: &SimArgs) -> Result<Option<File>, String> {
-    args.trace.as_deref().map(|path| File::create(path).map_err(|error| file_error(path, error))).transpose()
+fn trace_file(args: &SimArgs) -> anyhow::Result<Option<File>> {
+    args.trace.as_deref().map(|path| File::create(path).with_context(|| cannot_write(path))).transpose()
 }
 
-fn file_error(path: &Path, error: io::Error) -> String {
-    format!("cannot write {}: {error}", path.display())
+fn cannot_write(path: &Path) -> String {
+    format!("cannot write {}", path.display())
 }
 
 /// Runs one plan. Returns false if it violated an invariant or was not deterministic.
-fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<CampaignTotals>) -> Result<bool, String> {
+fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<CampaignTotals>) -> anyhow::Result<bool> {
     let outcome = run(plan, trace_file(args)?.map(file_sink));
     total.lock().expect("lock is not poisoned").add(&outcome);
     if let Some(path) = &args.history {
-        export(&outcome, path).map_err(|error| file_error(path, error))?;
+        export(&outcome, path).with_context(|| cannot_write(path))?;
     }
     if args.twice {
         let second_run = run(plan, None);
@@ -207,8 +208,8 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<CampaignTotals>) -> Result
 
 /// Reads plans from a file. Each line is `seed minutes faults description`, and `#` starts a comment line. The faults
 /// `all+tier` mean all faults with a tier.
-fn read_plans(path: &Path) -> Result<Vec<Plan>, String> {
-    let text = fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+fn read_plans(path: &Path) -> anyhow::Result<Vec<Plan>> {
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     let plan_of = |(number, line): (usize, &str)| {
         let mut words = line.split_whitespace();
@@ -222,7 +223,7 @@ fn read_plans(path: &Path) -> Result<Vec<Plan>, String> {
             (Some(seed), Some(minutes), Some(Ok(Some(faults)))) => {
                 Ok(Plan { seed, minutes, faults, load_percent: 100, has_tier })
             }
-            _ => Err(format!("{}:{number}: expected `seed minutes faults`, found: {line}", path.display())),
+            _ => Err(anyhow!("{}:{number}: expected `seed minutes faults`, found: {line}", path.display())),
         }
     };
     lines.map(plan_of).collect()
@@ -250,7 +251,7 @@ fn file_sink(file: File) -> TraceSink {
     Box::new(move |entry| drop(writeln!(file, "{entry}")))
 }
 
-fn parse_faults(list: &str) -> Result<Option<Vec<Fault>>, String> {
+fn parse_faults(list: &str) -> anyhow::Result<Option<Vec<Fault>>> {
     match list {
         "all" => return Ok(Some(Fault::ALL.to_vec())),
         "none" => return Ok(Some(Vec::new())),
@@ -262,7 +263,7 @@ fn parse_faults(list: &str) -> Result<Option<Vec<Fault>>, String> {
     }
     let find = |name: &str| {
         let found = Fault::ALL.iter().find(|fault| fault.name() == name.trim()).copied();
-        found.ok_or_else(|| format!("unknown fault `{name}`; run with `--faults list` to see the valid names"))
+        found.with_context(|| format!("unknown fault `{name}`; run with `--faults list` to see the valid names"))
     };
     list.split(',').map(find).collect::<Result<_, _>>().map(Some)
 }

@@ -40,6 +40,7 @@ use crate::cluster::trace::TraceFile;
 use crate::disk::{Disk, DiskJob, DiskJobId, TearMode};
 use crate::payload::Attempt;
 use crate::rng::Rng;
+use crate::violation::{ScenarioViolation, violation};
 
 mod backups;
 mod clients;
@@ -240,9 +241,6 @@ struct ClusterCounts {
     merged: u64,
 }
 
-/// Description of the violated invariant that ended a run.
-type ClusterViolation = String;
-
 impl Cluster {
     fn new(seed: u64, nodes_count: u16, has_tier: bool) -> Self {
         let mut rng = Rng::new(seed ^ 0x0c1a_5713);
@@ -329,7 +327,7 @@ impl Cluster {
         Now { mono_us: self.now_us + mono_offset_us, wall_ms: EPOCH_MS + self.now_us / 1000 + wall_offset_ms }
     }
 
-    fn run(&mut self, minutes: u64) -> Result<(), ClusterViolation> {
+    fn run(&mut self, minutes: u64) -> Result<(), ScenarioViolation> {
         let first = if self.growth == Growth::Alone { 1 } else { self.nodes.len() };
         for node in 0..first {
             self.schedule(1, node, ClusterEvent::Restart);
@@ -342,7 +340,7 @@ impl Cluster {
         self.heal_and_verify()
     }
 
-    fn run_for(&mut self, for_us: u64) -> Result<(), ClusterViolation> {
+    fn run_for(&mut self, for_us: u64) -> Result<(), ScenarioViolation> {
         let until_us = self.now_us + for_us;
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= until_us) {
             let ((at_us, _), (node, incarnation, scheduled)) = first.remove_entry();
@@ -353,7 +351,12 @@ impl Cluster {
         Ok(())
     }
 
-    fn handle_event(&mut self, node: usize, incarnation: u32, scheduled: ClusterEvent) -> Result<(), ClusterViolation> {
+    fn handle_event(
+        &mut self,
+        node: usize,
+        incarnation: u32,
+        scheduled: ClusterEvent,
+    ) -> Result<(), ScenarioViolation> {
         match scheduled {
             ClusterEvent::Act(actor) => {
                 self.act(actor);
@@ -427,7 +430,7 @@ impl Cluster {
             },
             ClusterEvent::PeerMessage { from, group, message, frames } => {
                 let message =
-                    PeerMessage::decode(&message).map_err(|_| "failed to decode a peer message".to_owned())?;
+                    PeerMessage::decode(&message).map_err(|_| violation!("failed to decode a peer message"))?;
                 Event::Peer { from, group, message, frames }
             }
             ClusterEvent::Restart
@@ -443,7 +446,7 @@ impl Cluster {
         self.step(node, event)
     }
 
-    fn step(&mut self, node: usize, event: Event) -> Result<(), ClusterViolation> {
+    fn step(&mut self, node: usize, event: Event) -> Result<(), ScenarioViolation> {
         let (now, is_end) = (self.now(node), matches!(event, Event::BurstEnd));
         if !is_end {
             self.trace(node, "receives", &event);
@@ -457,10 +460,10 @@ impl Cluster {
         }
         let stats = shard.stats();
         if stats.invalid_peer_messages_total > 0 {
-            return Err(format!("node {node} rejected a valid peer message"));
+            return Err(violation!("node {node} rejected a valid peer message"));
         }
         if stats.groups.has_lost_state && !self.runs_on_old_backup(node) {
-            return Err(format!("node {node} detects lost state, but was not started from a backup"));
+            return Err(violation!("node {node} detects lost state, but was not started from a backup"));
         }
         self.counts.snapshots += stats.snapshots_installed_total
             - std::mem::replace(&mut self.nodes[node].snapshots_installed, stats.snapshots_installed_total);
@@ -473,7 +476,7 @@ impl Cluster {
     }
 
     /// Verifies that each term has one leader, and that replicas have the same state after the same entry.
-    fn check_replicas(&mut self, node: usize) -> Result<(), ClusterViolation> {
+    fn check_replicas(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         let ClusterNode { shard, applied, .. } = &mut self.nodes[node];
         let Some(shard) = shard else { return Ok(()) };
         for replica in shard.replicas() {
@@ -483,7 +486,7 @@ impl Cluster {
                     node
                 });
                 if leader != node {
-                    return Err(format!("{:?} has two leaders in term {}", replica.group, replica.term));
+                    return Err(violation!("{:?} has two leaders in term {}", replica.group, replica.term));
                 }
             }
             let is_same = applied.insert(replica.group, replica.applied_index) == Some(replica.applied_index);
@@ -494,13 +497,15 @@ impl Cluster {
             let expected = *self.digests.entry((replica.group, replica.applied_index)).or_insert(digest);
             if expected != digest {
                 let (group, index) = (replica.group, replica.applied_index);
-                return Err(format!("node {node} diverges from the other replicas of {group:?} after entry {index}"));
+                return Err(violation!(
+                    "node {node} diverges from the other replicas of {group:?} after entry {index}"
+                ));
             }
         }
         Ok(())
     }
 
-    fn execute(&mut self, node: usize, mut effects: Effects) -> Result<(), ClusterViolation> {
+    fn execute(&mut self, node: usize, mut effects: Effects) -> Result<(), ScenarioViolation> {
         for effect in effects.drain().collect::<Vec<_>>() {
             self.trace(node, "emits", &effect);
             match DiskJob::from_effect(effect) {
@@ -603,7 +608,7 @@ impl Cluster {
         disk.completion_event((work, read), &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)))
     }
 
-    fn restart(&mut self, node: usize) -> Result<(), ClusterViolation> {
+    fn restart(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         self.nodes[node].mono_offset_us = self.rng.below(3_600_000_000);
         let now = self.now(node);
         self.nodes[node].activate_configuration(self.growth != Growth::Done);
@@ -645,7 +650,7 @@ impl Cluster {
         self.kill_remaining_shards(node);
     }
 
-    fn inject_fault(&mut self) -> Result<(), ClusterViolation> {
+    fn inject_fault(&mut self) -> Result<(), ScenarioViolation> {
         if !self.has_faults {
             return Ok(());
         }

@@ -3,6 +3,7 @@
 //! A seed counts only if it passes without the bug. This control run ensures that the planted bug caused the violation.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, bail};
 use clap::Args;
 use model::planted_bugs::{Mutation, choose};
 
@@ -94,8 +96,8 @@ pub(crate) fn plant() {
     choose(PLANTED.get().copied());
 }
 
-fn usage_error(error: &str) -> ExitCode {
-    eprintln!("millrace sim: {error}");
+fn usage_error(error: &(impl Display + ?Sized)) -> ExitCode {
+    eprintln!("millrace sim: {error:#}");
     ExitCode::from(2)
 }
 
@@ -185,25 +187,25 @@ impl MutantRunner {
             }
             MutantScenario::Cluster { has_tier } => {
                 let result = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None, None);
-                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Operator(procedure) => {
                 // Four nodes are the fewest from which one can be removed.
                 let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
                 let result = cluster::seeds::run(seed, nodes, 1, false, Some(procedure), None);
-                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Lasting { nodes_count } => {
                 let result = cluster::lasting::run(seed, nodes_count, None);
-                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Replicated, message }))
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Replicated)))
             }
             MutantScenario::Restore => {
                 let outcome = restore::run(seed, 1);
-                (outcome.simulated_us, outcome.violation.map(|message| Violation { rule: Rule::Restore, message }))
+                (outcome.simulated_us, outcome.violation.map(|violation| violation.with_rule(Rule::Restore)))
             }
             MutantScenario::Classes => {
                 let result = classes::run(seed, 1, None);
-                (result.simulated_us, result.violation.map(|message| Violation { rule: Rule::Classes, message }))
+                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Classes)))
             }
         };
         choose(None);
@@ -260,9 +262,9 @@ fn search_all(
     runner: &MutantRunner,
     args: &MutantArgs,
     limits: impl Fn(Mutation) -> SearchLimits + Sync,
-) -> Result<Vec<(Mutation, Verdict)>, String> {
+) -> anyhow::Result<Vec<(Mutation, Verdict)>> {
     if let Some(unknown) = args.only.iter().find(|name| find_mutation(name).is_none()) {
-        return Err(format!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names"));
+        bail!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names");
     }
     let wanted = |m: &Mutation| args.only.is_empty() || args.only.iter().any(|name| name == m.name());
     let mut mutations: Vec<Mutation> = Mutation::ALL.iter().copied().filter(wanted).collect();
@@ -350,18 +352,18 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
     text
 }
 
-fn write_between_markers(path: &Path, run_full: &str) -> Result<(), String> {
+fn write_between_markers(path: &Path, run_full: &str) -> anyhow::Result<()> {
     let name = path.display();
-    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {name}: {e}"))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let (before, after) = parts.ok_or_else(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
+    let (before, after) = parts.with_context(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
     std::fs::write(path, format!("{before}{BEGIN}\n{run_full}{END}{after}"))
-        .map_err(|e| format!("cannot write {name}: {e}"))
+        .with_context(|| format!("cannot write {name}"))
 }
 
 /// Reads the number of seeds that each bug needed from a result table.
-fn read_recorded_seeds(path: &Path) -> Result<BTreeMap<String, u64>, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
+fn read_recorded_seeds(path: &Path) -> anyhow::Result<BTreeMap<String, u64>> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let row = |line: &str| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, name, _, _, seeds, ..] = cells[..] else { return None };

@@ -33,13 +33,14 @@ use crate::disk::Disk;
 use crate::payload::{self, Attempt, RecordSpec};
 use crate::rng::Rng;
 use crate::run::catch;
+use crate::violation::{ScenarioViolation, violation};
 
 /// The result of one seed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RestoreRunResult {
     pub(crate) simulated_us: u64,
     /// The rule that was violated, if any.
-    pub(crate) violation: Option<String>,
+    pub(crate) violation: Option<ScenarioViolation>,
     counts: RestoreCounts,
 }
 
@@ -91,7 +92,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let (outcomes, minutes) = (Mutex::new(Vec::new()), all.minutes);
     let code = all.for_each(trace, init_thread, |seed, _| {
         let outcome = run(seed, minutes);
-        let differs = || (all.twice && run(seed, minutes) != outcome).then(|| "two runs differ".to_owned());
+        let differs = || (all.twice && run(seed, minutes) != outcome).then(|| violation!("two runs differ"));
         let violation = outcome.violation.clone().or_else(differs);
         if let Some(message) = &violation {
             println!(
@@ -117,7 +118,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
 }
 
 impl RestoreScenario {
-    fn new(seed: u64) -> Result<Self, String> {
+    fn new(seed: u64) -> Result<Self, ScenarioViolation> {
         let mut node = RestoreNode::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
         node.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None })?;
         node.wait_for_catalogs()?;
@@ -125,7 +126,7 @@ impl RestoreScenario {
         Ok(Self { rng: Rng::new(!seed), node, streams, last_attempt: 0, counts: RestoreCounts::default() })
     }
 
-    fn run_round(&mut self) -> Result<(), String> {
+    fn run_round(&mut self) -> Result<(), ScenarioViolation> {
         // Garbage collection starts ten seconds after a start, so some rounds are longer than that.
         let duration_us = self.rng.between(500_000, 6_000_000) + if self.rng.one_in(3) { 12_000_000 } else { 0 };
         let end_us = self.node.now_us + duration_us;
@@ -147,7 +148,7 @@ impl RestoreScenario {
     }
 
     /// Appends to a stream. The first two streams fill several chunks per segment, and the last two are often trimmed.
-    fn append(&mut self) -> Result<(), String> {
+    fn append(&mut self) -> Result<(), ScenarioViolation> {
         let index = if self.rng.percent(60) { self.rng.index(2) } else { self.rng.index(STREAMS) };
         let stream = &mut self.streams[index];
         let tail = stream.records.last_key_value().map_or(0, |(seq_num, _)| seq_num + 1);
@@ -174,14 +175,14 @@ impl RestoreScenario {
     }
 
     /// Restores from the intact bucket, possibly with incomplete listings, and continues on the restored node.
-    fn restore_and_continue(&mut self) -> Result<(), String> {
+    fn restore_and_continue(&mut self) -> Result<(), ScenarioViolation> {
         let bucket = self.node.bucket.clone();
         let required = self.listed_records(&bucket)?;
         let omissions = self.rng.one_in(3).then(|| self.rng.below(u64::MAX));
         let (mut node, losses) = self.restore(bucket, omissions)?;
         self.streams = self.check_records(&mut node, &required, false)?;
         if let Some(loss) = losses.first() {
-            return Err(format!("restore reports a loss in an intact bucket: {loss}"));
+            return Err(violation!("restore reports a loss in an intact bucket: {loss}"));
         }
         // Until its first catalogs exist, the bucket does not record which unlisted chunks this restore found.
         if omissions.is_some() || self.rng.percent(70) {
@@ -192,7 +193,7 @@ impl RestoreScenario {
     }
 
     /// Restores from a copy of the bucket that has lost a listed chunk or the catalogs of a group.
-    fn restore_with_lost_objects(&mut self) -> Result<(), String> {
+    fn restore_with_lost_objects(&mut self) -> Result<(), ScenarioViolation> {
         let mut bucket = self.node.bucket.clone();
         let group = self.rng.pick(&GROUPS);
         let listed = bucket.listed_chunks(group);
@@ -205,19 +206,23 @@ impl RestoreScenario {
         let (mut node, losses) = self.restore(bucket, None)?;
         self.counts.losses += 1;
         if losses.is_empty() {
-            return Err(format!("restore does not report that group {} has lost an object", group.0));
+            return Err(violation!("restore does not report that group {} has lost an object", group.0));
         }
         self.check_records(&mut node, &required, true)?;
         node.run_for(15_000_000)
     }
 
     /// Returns the restored node and the losses that the restore reported.
-    fn restore(&mut self, bucket: Bucket, omissions: Option<u64>) -> Result<(RestoreNode, Vec<String>), String> {
+    fn restore(
+        &mut self,
+        bucket: Bucket,
+        omissions: Option<u64>,
+    ) -> Result<(RestoreNode, Vec<String>), ScenarioViolation> {
         let groups = expect_ready(inventory::load(&RestoreView { bucket: &bucket, omissions }, catalog::summarize));
-        let groups = groups.map_err(|failure| failure.to_string())?;
+        let groups = groups?;
         let losses = groups.iter().flat_map(TieredGroup::losses).collect();
-        let basins = noted_basins(&groups)?;
-        let (log, streams) = restore(&config(), groups, &basins, 0)?;
+        let basins = noted_basins(&groups).map_err(|error| violation!("{error}"))?;
+        let (log, streams) = restore(&config(), groups, &basins, 0).map_err(|error| violation!("{error}"))?;
         self.counts.restores += 1;
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
@@ -234,11 +239,11 @@ impl RestoreScenario {
     }
 
     /// Returns, for each stream, the untrimmed sequence numbers in existing chunks that the newest catalog lists.
-    fn listed_records(&self, bucket: &Bucket) -> Result<Vec<Vec<u64>>, String> {
+    fn listed_records(&self, bucket: &Bucket) -> Result<Vec<Vec<u64>>, ScenarioViolation> {
         let mut required = vec![Vec::new(); STREAMS];
         for group in GROUPS {
             for chunk in bucket.listed_chunks(group).iter().filter(|chunk| bucket.chunks.contains(group, chunk.id)) {
-                for row in bucket.chunks.read_rows((group, chunk)).map_err(|failure| failure.to_string())? {
+                for row in bucket.chunks.read_rows((group, chunk))? {
                     let is_owner =
                         |at: &usize| target(*at).group == group && self.streams[*at].id == Some(row.key.stream);
                     let Some(index) = (0..STREAMS).find(is_owner) else { continue };
@@ -257,17 +262,17 @@ impl RestoreScenario {
         node: &mut RestoreNode,
         required: &[Vec<u64>],
         has_losses: bool,
-    ) -> Result<Vec<StreamModel>, String> {
+    ) -> Result<Vec<StreamModel>, ScenarioViolation> {
         let mut restored = Vec::new();
         for (index, (model, required)) in self.streams.iter().zip(required).enumerate() {
             let mut found = read_stream(node, index, has_losses)?;
             if let Some(seq_num) = required.iter().find(|seq_num| !found.records.contains_key(seq_num)) {
-                return Err(format!("record {seq_num} of s{index} is listed in a catalog but was not restored"));
+                return Err(violation!("record {seq_num} of s{index} is listed in a catalog but was not restored"));
             }
             // A trim that was not restored also brings back records that an earlier restore did not show.
             let mut untrimmed = found.records.range(model.trim_point..);
             if let Some((seq_num, _)) = untrimmed.find(|(at, record)| model.records.get(at) != Some(record)) {
-                return Err(format!("restored record {seq_num} of s{index} is not the acknowledged one"));
+                return Err(violation!("restored record {seq_num} of s{index} is not the acknowledged one"));
             }
             self.counts.records += found.records.len() as u64;
             found.trim_point = found.records.first_key_value().map_or(found.trim_point, |(seq_num, _)| *seq_num);
@@ -278,7 +283,7 @@ impl RestoreScenario {
 }
 
 /// Reads a whole stream. Unreadable records are skipped if `has_losses`, and are a violation otherwise.
-fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result<StreamModel, String> {
+fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result<StreamModel, ScenarioViolation> {
     let (mut found, mut next) = (StreamModel::default(), 0);
     let Reply::Tail(tail) = node.request(Op::CheckTail { target: target(index), create: None })? else {
         return Ok(found);
@@ -299,9 +304,9 @@ fn read_stream(node: &mut RestoreNode, index: usize, has_losses: bool) -> Result
             next += 1;
             continue;
         }
-        let Reply::Read(read) = reply else { return Err(format!("reading s{index} at {next} fails: {reply:?}")) };
+        let Reply::Read(read) = reply else { return Err(violation!("reading s{index} at {next} fails: {reply:?}")) };
         for record in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
-            let record = record.map_err(|error| format!("s{index}: {error:?}"))?;
+            let record = record.map_err(|error| violation!("s{index}: {error:?}"))?;
             found.records.insert(record.position.seq_num, payload::identify(&record, None).map(|(attempt, _)| attempt));
         }
         (found.id, next) = (Some(read.stream), read.next_seq_num.max(next + 1));

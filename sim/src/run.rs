@@ -8,7 +8,7 @@ use crate::history::History;
 use crate::plan::Plan;
 use crate::single_node::{RunCounts, SingleNodeSim};
 use crate::trace::{Trace, TraceEntry, TraceSink};
-use crate::violation::{Rule, Violation};
+use crate::violation::{Rule, ScenarioViolation, Violation};
 
 /// The result of a run.
 #[derive(Debug, Clone)]
@@ -50,11 +50,11 @@ pub fn catch_panics() {
 }
 
 /// Calls `run`, and converts a panic into an error.
-pub(crate) fn catch(run: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+pub(crate) fn catch(run: impl FnOnce() -> Result<(), ScenarioViolation>) -> Result<(), ScenarioViolation> {
     PANIC.with(|panic| *panic.borrow_mut() = Some("a panic without a message".to_owned()));
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     let panic_message = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
-    result.unwrap_or(Err(panic_message))
+    result.unwrap_or(Err(ScenarioViolation(panic_message)))
 }
 
 /// Runs a plan. `sink` receives every trace entry.

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use engine::shard::RecoveryError;
+use tiering::TierError;
+
 /// A violated invariant. The first violation ends the run, because later ones would only be noise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
@@ -28,6 +31,39 @@ impl Violation {
 pub(crate) fn violated<T>(rule: Rule, message: impl Into<String>) -> Result<T, Violation> {
     Err(Violation { rule, message: message.into() })
 }
+
+/// A violated invariant of a cluster, storage-class or restore scenario. These have a description but no [`Rule`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ScenarioViolation(pub(crate) String);
+
+#[cfg(feature = "mutations")]
+impl ScenarioViolation {
+    /// Attributes the violation to the rule that stands for its scenario.
+    pub(crate) fn with_rule(self, rule: Rule) -> Violation {
+        Violation { rule, message: self.0 }
+    }
+}
+
+impl From<RecoveryError> for ScenarioViolation {
+    fn from(error: RecoveryError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<TierError> for ScenarioViolation {
+    fn from(error: TierError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Builds a [`ScenarioViolation`] from the arguments of `format!`.
+macro_rules! violation {
+    ($($arguments:tt)*) => {
+        $crate::violation::ScenarioViolation(format!($($arguments)*))
+    };
+}
+pub(crate) use violation;
 
 macro_rules! rules {
     ($($variant:ident, $name:literal;)*) => {

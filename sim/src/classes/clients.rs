@@ -15,8 +15,9 @@ use model::{BasinName, Failure, GroupId, Outcome, Rejected, Slot, StreamConfig, 
 
 use super::names::Observation;
 use super::owners::SimOwnerId;
-use super::{CLIENTS, ClassEvent, ClassSim, ClassViolation, NODES, SHARDS};
+use super::{CLIENTS, ClassEvent, ClassSim, NODES, SHARDS};
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
+use crate::violation::{ScenarioViolation, violation};
 
 /// A client that performs one operation at a time.
 #[derive(Default)]
@@ -193,7 +194,7 @@ impl ClassSim {
         }
     }
 
-    pub(super) fn on_reply(&mut self, token: u64, reply: Reply) -> Result<(), ClassViolation> {
+    pub(super) fn on_reply(&mut self, token: u64, reply: Reply) -> Result<(), ScenarioViolation> {
         let Some((owner, requester)) = self.pending.remove(&token) else { return Ok(()) };
         let result = if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) };
         match requester {
@@ -211,7 +212,7 @@ impl ClassSim {
         (client_op, mut search): (ClientOp, Box<ClassRouter>),
         owner: SimOwnerId,
         result: Result<Reply, Failure>,
-    ) -> Result<(), ClassViolation> {
+    ) -> Result<(), ScenarioViolation> {
         // Vary the shard count, as if it were always in the middle of being raised.
         let shards_count = u8::try_from(self.rng.between(1, SHARDS.into())).expect("few");
         let (pause_us, op) = match search.on_result(result, || shards_count) {
@@ -241,14 +242,14 @@ impl ClassSim {
         Ok(())
     }
 
-    fn on_input_reply(&mut self, client_op: ClientOp, result: Result<Reply, Failure>) -> Result<(), ClassViolation> {
+    fn on_input_reply(&mut self, client_op: ClientOp, result: Result<Reply, Failure>) -> Result<(), ScenarioViolation> {
         let session =
             self.clients[client_op.client].session.as_mut().expect("a session ends only after its last reply");
         session.open_count -= 1;
         let group = session.stream.1;
         match (&result, session.failed) {
             (Ok(_), Some(failed)) if failed < client_op.start_id => {
-                return Err(format!(
+                return Err(violation!(
                     "input {} of a session was appended after input {failed} had failed",
                     client_op.start_id
                 ));
@@ -270,7 +271,7 @@ impl ClassSim {
         client_op: ClientOp,
         group: GroupId,
         result: Result<Reply, Failure>,
-    ) -> Result<(), ClassViolation> {
+    ) -> Result<(), ScenarioViolation> {
         let (interval, client) = (client_op.start_id..self.next_id(), &mut self.clients[client_op.client]);
         match (&result, client_op.kind) {
             (Ok(Reply::Appended(appended)), _) => {
@@ -297,7 +298,10 @@ impl ClassSim {
 }
 
 /// Returns what a result reveals about the state of the name, if anything.
-fn observation_of(kind: ClientOpKind, result: &Result<Reply, Failure>) -> Result<Option<Observation>, ClassViolation> {
+fn observation_of(
+    kind: ClientOpKind,
+    result: &Result<Reply, Failure>,
+) -> Result<Option<Observation>, ScenarioViolation> {
     Ok(Some(match (result, kind) {
         (Ok(Reply::Stream(_, Provision::Created)), ClientOpKind::Create(class) | ClientOpKind::Ensure(class)) => {
             Observation::Created(class)
@@ -326,7 +330,7 @@ fn observation_of(kind: ClientOpKind, result: &Result<Reply, Failure>) -> Result
             Err(Failure::Unavailable(_) | Failure::Rejected(Rejected::BasinDeleting(_) | Rejected::BasinNotFound(_))),
             _,
         ) => return Ok(None),
-        (Ok(_) | Err(_), _) => return Err(format!("unexpected reply to {kind:?}: {result:?}")),
+        (Ok(_) | Err(_), _) => return Err(violation!("unexpected reply to {kind:?}: {result:?}")),
     }))
 }
 

@@ -6,10 +6,11 @@ use model::config::{BasinConfig, MeteredClass};
 use model::{Failure, Rejected};
 
 use super::clients::{ClientOpKind, NAMES_COUNT, basin_name};
-use super::{CLIENTS, ClassSim, ClassViolation, NAME_SHARD, QUIESCE_US};
+use super::{CLIENTS, ClassSim, NAME_SHARD, QUIESCE_US};
+use crate::violation::{ScenarioViolation, violation};
 
 impl ClassSim {
-    pub(super) fn create_basin(&mut self) -> Result<(), ClassViolation> {
+    pub(super) fn create_basin(&mut self) -> Result<(), ScenarioViolation> {
         self.send_control_request(Op::CreateBasin {
             basin: basin_name(),
             config: BasinConfig::default(),
@@ -17,13 +18,13 @@ impl ClassSim {
         });
         match self.await_reply()? {
             Ok(Reply::Basin(info, _)) => self.basin = info.id,
-            result @ (Ok(_) | Err(_)) => return Err(format!("unexpected reply to CreateBasin: {result:?}")),
+            result @ (Ok(_) | Err(_)) => return Err(violation!("unexpected reply to CreateBasin: {result:?}")),
         }
         Ok(())
     }
 
     /// Verifies that all records can be recovered from the journals and the tier, and that each stream has one claim.
-    pub(super) fn verify_names(&mut self) -> Result<(), ClassViolation> {
+    pub(super) fn verify_names(&mut self) -> Result<(), ScenarioViolation> {
         // Reopening also invalidates all outstanding create tokens.
         self.open_all()?;
         let (mut names_count, mut claims_count) = (0, 0);
@@ -37,7 +38,7 @@ impl ClassSim {
         self.run_for(QUIESCE_US)?;
         let rows = self.rows()?;
         if rows != (names_count, claims_count) {
-            return Err(format!(
+            return Err(violation!(
                 "expected {names_count} streams, {claims_count} of them in classes, but the shards have {rows:?}"
             ));
         }
@@ -45,18 +46,18 @@ impl ClassSim {
     }
 
     /// Deletes the basin while clients keep using it, and verifies that nothing remains.
-    pub(super) fn verify_deletion(&mut self) -> Result<(), ClassViolation> {
+    pub(super) fn verify_deletion(&mut self) -> Result<(), ScenarioViolation> {
         self.send_control_request(Op::DeleteBasin { basin: basin_name() });
-        self.await_reply()?.map_err(|failure| format!("failed to delete the basin: {failure}"))?;
+        self.await_reply()?.map_err(|failure| violation!("failed to delete the basin: {failure}"))?;
         self.run_with_faults(10_000_000)?;
         match self.rows()? {
             (0, 0) => self.create_basin(),
-            rows => Err(format!("a deleted basin left {rows:?} streams behind")),
+            rows => Err(violation!("a deleted basin left {rows:?} streams behind")),
         }
     }
 
     /// Reads a stream to its end. Returns its class, or `None` if it does not exist.
-    fn read_all(&mut self, name: usize) -> Result<Option<MeteredClass>, ClassViolation> {
+    fn read_all(&mut self, name: usize) -> Result<Option<MeteredClass>, ScenarioViolation> {
         let mut kind = ClientOpKind::Read(ReadStart::SeqNum(0));
         loop {
             self.start_op(CLIENTS, name, kind);
@@ -70,20 +71,20 @@ impl ClassSim {
                 }
                 Err(Failure::Rejected(Rejected::StreamNotFound(..))) => return Ok(None),
                 result @ (Ok(_) | Err(_)) => {
-                    return Err(format!("unexpected reply for s{name} after faults ended: {result:?}"));
+                    return Err(violation!("unexpected reply for s{name} after faults ended: {result:?}"));
                 }
             };
         }
     }
 
     /// Returns the number of streams in the name shard, including claims, and the number in all class shards.
-    fn rows(&self) -> Result<(u64, u64), ClassViolation> {
+    fn rows(&self) -> Result<(u64, u64), ScenarioViolation> {
         let rows = |group| self.shard_of(group).map(|shard| shard.stats().streams_count);
         let class_rows = self.routes.classes().iter().map(|(group, _)| rows(*group)).sum::<Result<_, _>>()?;
         Ok((rows(NAME_SHARD.group)?, class_rows))
     }
 
-    fn await_reply(&mut self) -> Result<Result<Reply, Failure>, ClassViolation> {
+    fn await_reply(&mut self) -> Result<Result<Reply, Failure>, ScenarioViolation> {
         let until_us = self.now_us + QUIESCE_US;
         while self.now_us < until_us {
             self.run_for(1_000)?;
@@ -91,6 +92,6 @@ impl ClassSim {
                 return Ok(result);
             }
         }
-        Err("a request got no reply although no fault is active".to_owned())
+        Err(violation!("a request got no reply although no fault is active"))
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use model::config::MeteredClass;
 
-use super::ClassViolation;
+use crate::violation::{ScenarioViolation, violation};
 
 /// Observations by name, each with its logical start and end time.
 #[derive(Default)]
@@ -59,14 +59,14 @@ impl NameHistories {
         self.0.entry(name).or_default().push((interval, observation));
     }
 
-    pub(super) fn verify(&self) -> Result<(), ClassViolation> {
-        self.0
-            .iter()
-            .try_for_each(|(name, observations)| verify(observations).map_err(|message| format!("s{name}: {message}")))
+    pub(super) fn verify(&self) -> Result<(), ScenarioViolation> {
+        self.0.iter().try_for_each(|(name, observations)| {
+            verify(observations).map_err(|message| violation!("s{name}: {message}"))
+        })
     }
 }
 
-fn verify(observations: &[(Range<u64>, Observation)]) -> Result<(), ClassViolation> {
+fn verify(observations: &[(Range<u64>, Observation)]) -> Result<(), ScenarioViolation> {
     let mut moments: Vec<_> =
         (0..).zip(observations).flat_map(|(at, (interval, _))| [(interval.start, at), (interval.end, at)]).collect();
     moments.sort_unstable();
@@ -98,7 +98,7 @@ fn verify(observations: &[(Range<u64>, Observation)]) -> Result<(), ClassViolati
         };
         candidates = candidates.into_iter().filter_map(survives).collect();
         if candidates.is_empty() {
-            return Err(format!(
+            return Err(violation!(
                 "a client observed {observation:?} during {interval:?}, but the possible states are {states:?}"
             ));
         }

@@ -10,9 +10,10 @@ use engine::shard::{Shard, ShardConfig};
 use engine::storage_class::{ClassResponse, InFlightRequests};
 use model::{GroupId, Routes, Unavailable};
 
-use super::{ClassEvent, ClassSim, ClassViolation, NAME_SHARD, NODES};
+use super::{ClassEvent, ClassSim, NAME_SHARD, NODES};
 use crate::cluster::{SEGMENT_BYTES, small_shard};
 use crate::disk::{Disk, DiskJob, DiskJobId};
+use crate::violation::{ScenarioViolation, violation};
 
 /// Identifies one node's instance of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,17 +112,17 @@ impl ClassSim {
     }
 
     /// Returns the shard that runs at the assigned owner.
-    pub(super) fn shard_of(&self, group: GroupId) -> Result<&Shard, ClassViolation> {
+    pub(super) fn shard_of(&self, group: GroupId) -> Result<&Shard, ScenarioViolation> {
         let id = self.owner_of(group);
         self.owners[&id]
             .incarnation
             .as_ref()
             .map(|incarnation| &incarnation.shard)
-            .ok_or_else(|| format!("{id} did not restart"))
+            .ok_or_else(|| violation!("{id} did not restart"))
     }
 
     /// Restarts every shard from its journal alone.
-    pub(super) fn open_all(&mut self) -> Result<(), ClassViolation> {
+    pub(super) fn open_all(&mut self) -> Result<(), ScenarioViolation> {
         for id in self.owners.keys().copied().collect::<Vec<_>>() {
             self.close_shard(id);
         }
@@ -187,7 +188,11 @@ impl ClassSim {
         self.schedule(after_us, ClassEvent::Owner(id, OwnerEvent::Open));
     }
 
-    pub(super) fn handle_owner_event(&mut self, id: SimOwnerId, owner_event: OwnerEvent) -> Result<(), ClassViolation> {
+    pub(super) fn handle_owner_event(
+        &mut self,
+        id: SimOwnerId,
+        owner_event: OwnerEvent,
+    ) -> Result<(), ScenarioViolation> {
         let left_us = self.owners[&id].paused_until_us.saturating_sub(self.now_us);
         if left_us > 0 {
             self.schedule(left_us, ClassEvent::Owner(id, owner_event));
@@ -220,7 +225,7 @@ impl ClassSim {
         Ok(())
     }
 
-    fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ClassViolation> {
+    fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ScenarioViolation> {
         let routes = if id == NAME_SHARD { self.routes.clone() } else { Routes::for_class(id.group) };
         let config = ShardConfig {
             directory_id: id.group.0.into(),
@@ -232,7 +237,7 @@ impl ClassSim {
         journal.epoch += 1;
         // An incomplete file upload leaves nothing behind.
         journal.files.discard_volatile_state();
-        let (mut shard, recovered) = Shard::recover(config, &journal.files).map_err(|error| error.text)?;
+        let (mut shard, recovered) = Shard::recover(config, &journal.files)?;
         journal.files.keep_tables(None, &recovered.tables);
         shard.start(now, effects);
         let incarnation = OwnerIncarnation {

@@ -11,8 +11,9 @@ use engine::shard::Shard;
 use model::config::{BasinConfig, ResolvedStreamConfig};
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConfig, StreamName, Unavailable};
 
-use super::{Actor, Cluster, ClusterEvent, ClusterViolation, PendingClusterRequest, to_usize};
+use super::{Actor, Cluster, ClusterEvent, PendingClusterRequest, to_usize};
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
+use crate::violation::{ScenarioViolation, violation};
 
 /// The client's knowledge at the time that it sent a request.
 #[derive(Debug, Clone, Copy)]
@@ -225,7 +226,7 @@ impl Cluster {
         self.clients[client] = self.rng.index(self.nodes.len());
     }
 
-    pub(super) fn on_reply(&mut self, node: usize, to: ReplyTo, on_reply: Reply) -> Result<(), ClusterViolation> {
+    pub(super) fn on_reply(&mut self, node: usize, to: ReplyTo, on_reply: Reply) -> Result<(), ScenarioViolation> {
         self.forwarded.remove(&to.token);
         let Some(pending_request) = self.pending.remove(&to.token) else {
             self.replies.insert(to.token, on_reply);
@@ -283,7 +284,7 @@ impl Cluster {
         }
     }
 
-    fn on_tail_reply(&mut self, node: usize, context: RequestContext, reply: &Reply) -> Result<(), ClusterViolation> {
+    fn on_tail_reply(&mut self, node: usize, context: RequestContext, reply: &Reply) -> Result<(), ScenarioViolation> {
         let RequestContext { client, stream, acked_before } = context;
         if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
             self.switch_node(client);
@@ -292,7 +293,7 @@ impl Cluster {
         // A missing stream counts as empty.
         let tail = if let Reply::Tail(tail) = reply { tail.seq_num } else { 0 };
         if tail < acked_before {
-            return Err(format!(
+            return Err(violation!(
                 "node {node} reports tail {tail} for s{stream}, but records up to {acked_before} were acknowledged"
             ));
         }
@@ -306,7 +307,7 @@ impl Cluster {
         attempt: Attempt,
         context: RequestContext,
         reply: Reply,
-    ) -> Result<AppendOutcome, ClusterViolation> {
+    ) -> Result<AppendOutcome, ScenarioViolation> {
         let RequestContext { stream, acked_before, .. } = context;
         if let Reply::Failed(failure) = reply {
             self.counts.rejections += 1;
@@ -316,29 +317,31 @@ impl Cluster {
             self.streams[stream].rejected.insert(attempt);
             return Ok(AppendOutcome::Rejected(failure));
         }
-        let Reply::Appended(appended) = reply else { return Err(format!("unexpected reply to an append: {reply:?}")) };
+        let Reply::Appended(appended) = reply else {
+            return Err(violation!("unexpected reply to an append: {reply:?}"));
+        };
         self.counts.acks += 1;
         let first = appended.start.seq_num;
         if first < acked_before {
-            return Err(format!(
+            return Err(violation!(
                 "s{stream} assigned {first} to an append sent after records up to {acked_before} were acknowledged"
             ));
         }
         // During a membership change, the committing leader may have used another configuration than this node.
         if !self.nodes.iter().any(|node| self.is_on_majority(&node.active_voters, attempt, first)) {
-            return Err(format!(
+            return Err(violation!(
                 "node {node} acknowledged attempt {attempt} at {first} of s{stream}, but it is not durable on a \
                  quorum"
             ));
         }
         let history = &mut self.streams[stream];
         if history.rejected.contains(&attempt) {
-            return Err(format!(
+            return Err(violation!(
                 "attempt {attempt} was acknowledged after an earlier input of its session was rejected"
             ));
         }
         if let Some(other) = history.acked.insert(first, attempt) {
-            return Err(format!("s{stream} assigned sequence number {first} to both {other} and {attempt}"));
+            return Err(violation!("s{stream} assigned sequence number {first} to both {other} and {attempt}"));
         }
         history.acked_end = history.acked_end.max(appended.end.seq_num);
         Ok(AppendOutcome::Appended)
@@ -364,13 +367,16 @@ impl Cluster {
     }
 
     /// Tries each node in turn until one serves the request.
-    pub(super) fn send_with_retries(&mut self, op: &Op) -> Result<Reply, ClusterViolation> {
+    pub(super) fn send_with_retries(&mut self, op: &Op) -> Result<Reply, ScenarioViolation> {
         self.try_send_with_retries(op)?
     }
 
     /// Like `send_with_retries`, but separates the errors. The inner error means that no node served the request, and
     /// the outer error that an invariant was violated meanwhile.
-    pub(super) fn try_send_with_retries(&mut self, op: &Op) -> Result<Result<Reply, String>, ClusterViolation> {
+    pub(super) fn try_send_with_retries(
+        &mut self,
+        op: &Op,
+    ) -> Result<Result<Reply, ScenarioViolation>, ScenarioViolation> {
         let mut errors = vec![None; self.nodes.len()];
         for attempt in 0..200 {
             let node = attempt % self.nodes.len();
@@ -383,13 +389,13 @@ impl Cluster {
                 Some(reply) => return Ok(Ok(reply)),
             }
         }
-        Ok(Err(format!("no node served {op:?} within ten seconds: {errors:?}\n{}", self.debug_state())))
+        Ok(Err(violation!("no node served {op:?} within ten seconds: {errors:?}\n{}", self.debug_state())))
     }
 
-    pub(super) fn create_basin(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn create_basin(&mut self) -> Result<(), ScenarioViolation> {
         let config = BasinConfig::default();
         let reply = self.send_with_retries(&Op::EnsureBasin { basin: basin_name(), config })?;
-        let Reply::Basin(info, _) = reply else { return Err(format!("unexpected reply to EnsureBasin: {reply:?}")) };
+        let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
         self.basin = Some(info.id);
         Ok(())
     }

@@ -5,8 +5,9 @@
 use engine::log::Geometry;
 use engine::shard::{RecoverySummary, Shard};
 
-use super::{Cluster, ClusterNode, ClusterViolation, to_usize};
+use super::{Cluster, ClusterNode, to_usize};
 use crate::rng::Rng;
+use crate::violation::ScenarioViolation;
 
 impl ClusterNode {
     /// Corrupts an extent that is followed by others, so that it cannot be mistaken for a torn write.
@@ -48,13 +49,13 @@ impl ClusterNode {
     }
 
     /// Recovers as a server does, skipping corrupt extents if necessary.
-    pub(super) fn recover(&mut self) -> Result<(Shard, RecoverySummary), ClusterViolation> {
+    pub(super) fn recover(&mut self) -> Result<(Shard, RecoverySummary), ScenarioViolation> {
         let recovery = Shard::recover(self.config.clone(), &self.disk);
         if !self.is_corrupt || !recovery.as_ref().is_err_and(|recovery_error| recovery_error.is_skippable) {
-            return recovery.map_err(|error| error.text);
+            return recovery.map_err(ScenarioViolation::from);
         }
         self.config.voters.has_lost_state = true;
-        Shard::recover(self.config.clone(), &self.disk).map_err(|error| error.text)
+        Shard::recover(self.config.clone(), &self.disk).map_err(ScenarioViolation::from)
     }
 }
 

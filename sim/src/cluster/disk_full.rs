@@ -7,8 +7,9 @@
 use engine::event::Op;
 
 use super::clients::STREAMS;
-use super::{Actor, Cluster, ClusterNode, ClusterViolation};
+use super::{Actor, Cluster, ClusterNode};
 use crate::payload::RecordSpec;
+use crate::violation::ScenarioViolation;
 
 /// State of the client that fills the logs. Its replies are ignored; only those of other clients are checked.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ impl Cluster {
     }
 
     /// Deletes the filler's streams, which must always be possible.
-    pub(super) fn stop_log_filler(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn stop_log_filler(&mut self) -> Result<(), ScenarioViolation> {
         if self.log_filler.is_none() {
             return Ok(());
         }

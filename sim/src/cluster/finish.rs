@@ -11,15 +11,16 @@ use model::stored::StoredRecords;
 use replication::ReplicaConfig;
 
 use super::clients::{STREAMS, StreamOutcomes};
-use super::{Cluster, ClusterNode, ClusterViolation, PendingClusterRequest};
+use super::{Cluster, ClusterNode, PendingClusterRequest};
 use crate::disk::Disk;
 use crate::payload::{self, Attempt};
 use crate::recovered_shard::RecoveredShard;
+use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
     /// Ends all faults and verifies that groups serve, replicas converge and acknowledged records are readable. Then
     /// restarts all nodes and verifies the same from their disks alone.
-    pub(super) fn heal_and_verify(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn heal_and_verify(&mut self) -> Result<(), ScenarioViolation> {
         self.has_faults = false;
         self.partitions.clear();
         for node in &mut self.nodes {
@@ -44,7 +45,7 @@ impl Cluster {
 
     /// Makes each replica the leader in turn, and verifies that it serves all records without read repair once the bit
     /// flips are reverted.
-    fn verify_each_replica(&mut self) -> Result<(), ClusterViolation> {
+    fn verify_each_replica(&mut self) -> Result<(), ScenarioViolation> {
         let misses = |node: &ClusterNode| node.shard.as_ref().map_or(0, |shard| shard.stats().corrupt_reads_total);
         self.nodes.iter_mut().for_each(ClusterNode::revert_bit_flips);
         for node in self.members() {
@@ -55,18 +56,20 @@ impl Cluster {
             }
             self.run_for(HEAL_US / 5)?;
             if let Some(stream) = (0..STREAMS).find(|stream| !self.leads(node, *stream)) {
-                return Err(format!("node {node} did not become the leader of s{stream}\n{}", self.debug_state()));
+                return Err(violation!("node {node} did not become the leader of s{stream}\n{}", self.debug_state()));
             }
             (0..STREAMS).try_for_each(|stream| self.verify_stream(stream))?;
             let failed_reads = misses(&self.nodes[node]) - excused;
             if failed_reads > 0 {
-                return Err(format!("node {node} failed {failed_reads} reads of records that it should have locally"));
+                return Err(violation!(
+                    "node {node} failed {failed_reads} reads of records that it should have locally"
+                ));
             }
         }
         Ok(())
     }
 
-    fn verify_cluster(&mut self) -> Result<(), ClusterViolation> {
+    fn verify_cluster(&mut self) -> Result<(), ScenarioViolation> {
         self.check_readers()?;
         // Readers legitimately wait at the tail.
         let mut open = self
@@ -74,7 +77,7 @@ impl Cluster {
             .iter()
             .filter(|(_, pending_request)| !matches!(pending_request, PendingClusterRequest::Read(_)));
         if let Some((token, pending_request)) = open.next() {
-            return Err(format!("request {token} ({pending_request:?}) never got a reply"));
+            return Err(violation!("request {token} ({pending_request:?}) never got a reply"));
         }
         for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
             let members: Vec<_> = self.members().into_iter().filter(|node| self.nodes[*node].hosts(group)).collect();
@@ -91,7 +94,10 @@ impl Cluster {
             }
             let applied = applied(&self.nodes);
             if applied.iter().any(|index| *index < last) {
-                return Err(format!("replicas of {group:?} have not caught up: {applied:?}\n{}", self.debug_state()));
+                return Err(violation!(
+                    "replicas of {group:?} have not caught up: {applied:?}\n{}",
+                    self.debug_state()
+                ));
             }
         }
         self.verify_chunk_lists()?;
@@ -99,14 +105,14 @@ impl Cluster {
     }
 
     /// Verifies that every chunk in a replica's chunk list exists in the bucket.
-    fn verify_chunk_lists(&self) -> Result<(), ClusterViolation> {
+    fn verify_chunk_lists(&self) -> Result<(), ScenarioViolation> {
         for node in self.members() {
             let known = &self.nodes[node].disk.known_chunks;
             for group in self.routes.groups_of(ShardId(0)) {
                 if let Some(chunk) =
                     known.chunks(group).iter().find(|chunk| !self.tier.chunks.contains(group, chunk.id))
                 {
-                    return Err(format!("node {node} lists chunk {:?} of {group:?}, which was deleted", chunk.id));
+                    return Err(violation!("node {node} lists chunk {:?} of {group:?}, which was deleted", chunk.id));
                 }
             }
         }
@@ -115,7 +121,7 @@ impl Cluster {
 
     /// Simulates the loss of all disks, and verifies that the tier has every acknowledged record of the write-through
     /// streams.
-    fn verify_restore(&mut self) -> Result<(), ClusterViolation> {
+    fn verify_restore(&mut self) -> Result<(), ScenarioViolation> {
         let config = ShardConfig {
             voters: ReplicaConfig::single_node(),
             routes: self.routes.clone(),
@@ -126,32 +132,34 @@ impl Cluster {
         }
         let tier = self.tier.without_zone(self.last_event_id);
         let groups: Vec<_> = self.routes.groups_of(ShardId(0)).map(|id| tier.group(id)).collect();
-        let (log, _) = noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0))?;
+        let (log, _) = noted_basins(&groups)
+            .and_then(|basins| restore(&config, groups, &basins, 0))
+            .map_err(|error| violation!("{error}"))?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
-        let mut scratch = RecoveredShard::recover(config, &disk, self.now(0)).map_err(|error| error.text)?;
+        let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
         for stream in (0..STREAMS).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
             let send =
-                |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| "a read is blocked on a write".to_owned());
+                |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
             let found = self.read_all(stream, send)?.unwrap_or_default();
             let history = &self.streams[stream];
             if let Some(lost) = history.find_lost(&history.acked, &found) {
-                return Err(format!("an acknowledged append to s{stream} is missing from the tier: {lost}"));
+                return Err(violation!("an acknowledged append to s{stream} is missing from the tier: {lost}"));
             }
         }
         Ok(())
     }
 
-    pub(super) fn verify_stream(&mut self, stream: usize) -> Result<(), ClusterViolation> {
+    pub(super) fn verify_stream(&mut self, stream: usize) -> Result<(), ScenarioViolation> {
         let Some(found) = self.read_all(stream, |cluster, op| cluster.send_with_retries(&op))? else { return Ok(()) };
         self.streams[stream].check_sessions(&found)?;
         let history @ StreamOutcomes { acked, rejected, read, .. } = &self.streams[stream];
         for (how, reported) in [("acknowledged", acked), ("read", read)] {
             if let Some(lost) = history.find_lost(reported, &found) {
-                return Err(format!("an append that was {how} is missing from s{stream}: {lost}"));
+                return Err(violation!("an append that was {how} is missing from s{stream}: {lost}"));
             }
         }
         match rejected.iter().find(|attempt| found.contains_key(attempt)) {
-            Some(attempt) => Err(format!("attempt {attempt} was rejected but is in s{stream}")),
+            Some(attempt) => Err(violation!("attempt {attempt} was rejected but is in s{stream}")),
             None => Ok(()),
         }
     }
@@ -161,8 +169,8 @@ impl Cluster {
     fn read_all(
         &mut self,
         stream: usize,
-        mut send: impl FnMut(&mut Self, Op) -> Result<Reply, ClusterViolation>,
-    ) -> Result<Option<BTreeMap<Attempt, u64>>, ClusterViolation> {
+        mut send: impl FnMut(&mut Self, Op) -> Result<Reply, ScenarioViolation>,
+    ) -> Result<Option<BTreeMap<Attempt, u64>>, ScenarioViolation> {
         let (mut found, mut from, mut current_token, mut next) = (BTreeMap::new(), 0, None, None);
         loop {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
@@ -180,14 +188,14 @@ impl Cluster {
                 return Ok(None);
             }
             let Reply::Read(read) = reply else {
-                return Err(format!("unexpected reply to a read of s{stream}: {reply:?}"));
+                return Err(violation!("unexpected reply to a read of s{stream}: {reply:?}"));
             };
             for run in read.batches.iter().flat_map(|batch| &batch.runs) {
                 for record in StoredRecords::new(run) {
-                    let record = record.map_err(|error| format!("s{stream}: {error:?}"))?;
+                    let record = record.map_err(|error| violation!("s{stream}: {error:?}"))?;
                     let number = record.position.seq_num;
                     if next.replace(number + 1).is_some_and(|next| next != number) {
-                        return Err(format!("s{stream} has a gap before record {number}"));
+                        return Err(violation!("s{stream} has a gap before record {number}"));
                     }
                     if let Some(command) = record.command() {
                         if let Command::Fence(token) = command {
@@ -197,16 +205,16 @@ impl Cluster {
                     }
                     let origin = payload::identify(&record, None);
                     let (attempt, index_in_batch) =
-                        origin.ok_or_else(|| format!("s{stream} has a record that no client sent"))?;
+                        origin.ok_or_else(|| violation!("s{stream} has a record that no client sent"))?;
                     let wanted = self.streams[stream].fenced.get(&attempt);
                     if wanted.is_some() && current_token.is_some() && wanted != current_token.as_ref() {
-                        return Err(format!(
+                        return Err(violation!(
                             "s{stream} stored attempt {attempt} under fencing token {current_token:?} instead of \
                          {wanted:?}"
                         ));
                     }
                     if index_in_batch == 0 && found.insert(attempt, record.position.seq_num).is_some() {
-                        return Err(format!("s{stream} has attempt {attempt} twice"));
+                        return Err(violation!("s{stream} has attempt {attempt} twice"));
                     }
                 }
             }

@@ -9,7 +9,8 @@
 
 use replication::{ReplicaConfig, ReplicaId};
 
-use super::{Cluster, ClusterEvent, ClusterNode, ClusterViolation};
+use super::{Cluster, ClusterEvent, ClusterNode};
+use crate::violation::{ScenarioViolation, violation};
 
 /// Progress of the growth procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,14 +100,14 @@ impl Cluster {
     }
 
     /// Runs until the procedure completes.
-    pub(super) fn finish_growing(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn finish_growing(&mut self) -> Result<(), ScenarioViolation> {
         for _ in 0..GROW_SECONDS_MAX {
             if self.growth == Growth::Done {
                 return Ok(());
             }
             self.run_for(1_000_000)?;
         }
-        Err(format!("the nodes did not form a cluster; stuck at {:?}", self.growth))
+        Err(violation!("the nodes did not form a cluster; stuck at {:?}", self.growth))
     }
 }
 

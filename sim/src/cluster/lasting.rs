@@ -21,11 +21,12 @@ use model::{GroupId, Routes, ShardId};
 
 use super::clients::StreamOutcomes;
 use super::seeds::ClusterRunResult;
-use super::{Cluster, ClusterEvent, ClusterViolation, PendingClusterRequest, SeedRange, to_usize};
+use super::{Cluster, ClusterEvent, PendingClusterRequest, SeedRange, to_usize};
 use crate::bucket::slow_down;
 use crate::disk::DiskJob;
 use crate::payload::RecordSpec;
 use crate::run::catch;
+use crate::violation::{ScenarioViolation, violation};
 
 /// One node's loss of bucket access.
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +83,7 @@ struct LastingScenario {
 pub(crate) fn run(seed: u64, nodes_count: u16, trace: Option<File>) -> ClusterRunResult {
     let cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, true) };
     let mut scenario = LastingScenario::new(cluster, FAULTS[to_usize(seed % FAULTS.len() as u64)]);
-    let violation = catch(|| scenario.run()).err().map(|message| format!("{:?}: {message}", scenario.fault));
+    let violation = catch(|| scenario.run()).err().map(|message| violation!("{:?}: {message}", scenario.fault));
     let Cluster { now_us: simulated_us, counts, digests, .. } = scenario.cluster;
     ClusterRunResult { simulated_us, violation, counts, digests }
 }
@@ -93,7 +94,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = run(seed, nodes, trace);
         let differs = || all.twice && run(seed, nodes, None).digests != result.digests;
-        let violation = result.violation.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
+        let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             println!(
                 "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",
@@ -150,7 +151,7 @@ impl LastingScenario {
         Self { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() }
     }
 
-    fn run(&mut self) -> Result<(), ClusterViolation> {
+    fn run(&mut self) -> Result<(), ScenarioViolation> {
         for node in 0..self.cluster.nodes.len() {
             self.cluster.schedule(1, node, ClusterEvent::Restart);
         }
@@ -227,7 +228,7 @@ impl LastingScenario {
     }
 
     /// Checks liveness under bulk load first, because the placement rules only exist to preserve it.
-    fn run_partial_fault(&mut self) -> Result<(), ClusterViolation> {
+    fn run_partial_fault(&mut self) -> Result<(), ScenarioViolation> {
         self.apply_load(DETECTION_US, Load::Bulk)?;
         let (evacuated, terms_before) = (self.leaders(), self.terms());
         self.apply_load(SETTLING_US, Load::Bulk)?;
@@ -236,13 +237,13 @@ impl LastingScenario {
         let later = self.cluster.leaders.iter().filter(|(term, _)| !terms_before.contains(*term));
         let mut leaders = evacuated.iter().copied().chain(later.map(|((group, _), node)| (*group, *node)));
         if let Some((group, node)) = leaders.find(|(_, node)| self.unhealthy.contains(node)) {
-            return Err(format!("unhealthy node {node} leads {group:?}"));
+            return Err(violation!("unhealthy node {node} leads {group:?}"));
         }
         self.check_no_leader_change(&settled_terms)
     }
 
     /// The load is light because no log can release segments: full logs would be a reason to move.
-    fn run_shared_outage(&mut self) -> Result<(), ClusterViolation> {
+    fn run_shared_outage(&mut self) -> Result<(), ScenarioViolation> {
         let terms = self.terms();
         self.apply_load(DETECTION_US + STEADY_US, Load::Light)?;
         self.cluster.outages.clear();
@@ -250,12 +251,12 @@ impl LastingScenario {
         self.check_no_leader_change(&terms)
     }
 
-    fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), ClusterViolation> {
+    fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), ScenarioViolation> {
         let changes: Vec<_> = self.cluster.leaders.iter().filter(|(term, _)| !before.contains(*term)).collect();
-        if changes.is_empty() { Ok(()) } else { Err(format!("leadership changed without need: {changes:?}")) }
+        if changes.is_empty() { Ok(()) } else { Err(violation!("leadership changed without need: {changes:?}")) }
     }
 
-    fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), ClusterViolation> {
+    fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), ScenarioViolation> {
         self.cluster.partitions.clear();
         self.cluster.outages.clear();
         self.entry_node = None;
@@ -263,7 +264,7 @@ impl LastingScenario {
         while self.leaders() != homes {
             if self.cluster.now_us > deadline_us {
                 let (leaders, state) = (self.leaders(), self.cluster.debug_state());
-                return Err(format!("leaders are {leaders:?} after the fault, not {homes:?}\n{state}"));
+                return Err(violation!("leaders are {leaders:?} after the fault, not {homes:?}\n{state}"));
             }
             self.apply_load(1_000_000, Load::Light)?;
         }
@@ -271,7 +272,7 @@ impl LastingScenario {
     }
 
     /// Appends to every stream, and fails when one makes no progress for too long.
-    fn apply_load(&mut self, duration_us: u64, load: Load) -> Result<(), ClusterViolation> {
+    fn apply_load(&mut self, duration_us: u64, load: Load) -> Result<(), ScenarioViolation> {
         for _ in 0..duration_us / ROUND_US {
             (0..self.writers.len()).for_each(|at| self.append(at, load));
             self.cluster.run_for(ROUND_US)?;
@@ -286,7 +287,7 @@ impl LastingScenario {
                 if now_us - writer.acked_us > stall_us_max {
                     let (stream, seconds, state) =
                         (writer.stream, stall_us_max / 1_000_000, self.cluster.debug_state());
-                    return Err(format!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
+                    return Err(violation!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
                 }
             }
         }

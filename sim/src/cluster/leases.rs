@@ -11,7 +11,8 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::{Failure, FencingToken, Rejected};
 
 use super::clients::{AppendOutcome, KnownLease, RequestContext, StreamOutcomes, THINK_US};
-use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
+use super::{Actor, Cluster, PendingClusterRequest};
+use crate::violation::{ScenarioViolation, violation};
 
 /// A client that competes for the lease of one stream.
 pub(super) struct LeaseClient {
@@ -130,12 +131,12 @@ impl Cluster {
         context: RequestContext,
         fence: FenceContext,
         outcome: &AppendOutcome,
-    ) -> Result<(), ClusterViolation> {
+    ) -> Result<(), ScenarioViolation> {
         let LeaseClient { stream, ref held, .. } = self.lease_clients[context.client];
         let FenceContext { generation, has_ended } = fence;
         let is_fenced_out = match outcome {
             AppendOutcome::Appended if has_ended => {
-                return Err(format!(
+                return Err(violation!(
                     "s{stream} accepted a batch under lease {generation}, which was known to have ended"
                 ));
             }
@@ -148,7 +149,7 @@ impl Cluster {
             return Ok(());
         }
         match held.as_ref().filter(|held| held.generation == generation && held.until_us > self.now_us) {
-            Some(held) => Err(format!("s{stream} rejected the token of the valid lease {held:?}")),
+            Some(held) => Err(violation!("s{stream} rejected the token of the valid lease {held:?}")),
             None => Ok(()),
         }
     }
@@ -181,7 +182,7 @@ impl Cluster {
         self.lease_clients[pending_op.client].is_request_in_flight = false;
     }
 
-    pub(super) fn on_lease_reply(&mut self, pending_op: PendingLeaseOp, reply: Reply) -> Result<(), ClusterViolation> {
+    pub(super) fn on_lease_reply(&mut self, pending_op: PendingLeaseOp, reply: Reply) -> Result<(), ScenarioViolation> {
         let PendingLeaseOp { client: at, request, sent_us, known_lease, acked_before } = pending_op;
         self.lease_clients[at].is_request_in_flight = false;
         let stream = self.lease_clients[at].stream;
@@ -204,12 +205,12 @@ impl Cluster {
                 if held.generation == info.generation {
                     Ok(())
                 } else {
-                    Err(format!("renewal of {held:?} returned another generation: {info:?}"))
+                    Err(violation!("renewal of {held:?} returned another generation: {info:?}"))
                 }
             }
             (LeaseRequest::Renew { .. } | LeaseRequest::Release { .. }, Reply::LeaseLost) => {
                 let held = self.lease_clients[at].held.take().filter(|held| held.until_us > self.now_us);
-                held.map_or(Ok(()), |held| Err(format!("s{stream} reported the valid lease {held:?} as lost")))
+                held.map_or(Ok(()), |held| Err(violation!("s{stream} reported the valid lease {held:?} as lost")))
             }
             (LeaseRequest::Release { .. }, Reply::Done) => {
                 let held = self.lease_clients[at].held.take().expect("only a holder releases");
@@ -223,7 +224,7 @@ impl Cluster {
             (LeaseRequest::Inspect, Reply::Lease(info)) => {
                 self.check_reported_holder(stream, sent_us, known_lease, info.as_ref())
             }
-            (request, reply) => Err(format!("unexpected reply to {request:?} on s{stream}: {reply:?}")),
+            (request, reply) => Err(violation!("unexpected reply to {request:?} on s{stream}: {reply:?}")),
         }
     }
 
@@ -234,11 +235,11 @@ impl Cluster {
         known_lease: KnownLease,
         info: &LeaseInfo,
         until_us: u64,
-    ) -> Result<(), ClusterViolation> {
+    ) -> Result<(), ScenarioViolation> {
         let (generation, now_us) = (info.generation, self.now_us);
         let history = &mut self.streams[stream];
         if generation <= known_lease.0 || !history.leases.insert(generation) {
-            return Err(format!(
+            return Err(violation!(
                 "s{stream} granted lease generation {generation} again; the known lease was {known_lease:?}"
             ));
         }
@@ -253,7 +254,7 @@ impl Cluster {
             .filter(|client| client.stream == stream)
             .filter_map(|client| client.held.as_ref());
         match held_leases.find(overlaps) {
-            Some(held) => Err(format!("s{stream} granted lease {generation} at {now_us}, overlapping {held:?}")),
+            Some(held) => Err(violation!("s{stream} granted lease {generation} at {now_us}, overlapping {held:?}")),
             None => Ok(()),
         }
     }
@@ -265,10 +266,10 @@ impl Cluster {
         sent_us: u64,
         known_lease: KnownLease,
         reported: Option<&LeaseInfo>,
-    ) -> Result<(), ClusterViolation> {
+    ) -> Result<(), ScenarioViolation> {
         let generation = reported.map(|info| info.generation);
         if generation.is_some_and(|generation| (generation, false) < known_lease) {
-            return Err(format!(
+            return Err(violation!(
                 "s{stream} reported the stale lease {reported:?}; the known lease was {known_lease:?}"
             ));
         }
@@ -279,13 +280,13 @@ impl Cluster {
             .filter_map(|client| client.held.as_ref());
         let mut valid_throughout = held_leases.filter(|held| held.since_us <= sent_us && held.until_us > self.now_us);
         match valid_throughout.find(|held| Some(held.generation) != generation) {
-            Some(held) => Err(format!("s{stream} reported lease {reported:?}, but the valid lease is {held:?}")),
+            Some(held) => Err(violation!("s{stream} reported lease {reported:?}, but the valid lease is {held:?}")),
             None => Ok(()),
         }
     }
 
     /// Verifies that every lease can be acquired again once renewals stop.
-    pub(super) fn verify_leases_expire(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn verify_leases_expire(&mut self) -> Result<(), ScenarioViolation> {
         let until_us = self.now_us + EXPIRY_US_MAX;
         for stream in 0..LEASES {
             loop {
@@ -300,7 +301,7 @@ impl Cluster {
                     break;
                 }
                 if !matches!(reply, Reply::LeaseHeld(_)) || self.now_us > until_us {
-                    return Err(format!("the lease of s{stream} never expires: {reply:?}"));
+                    return Err(violation!("the lease of s{stream} never expires: {reply:?}"));
                 }
                 self.run_for(200_000)?;
             }

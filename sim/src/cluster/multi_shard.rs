@@ -17,8 +17,9 @@ use engine::event::{Event, LeadershipCommand, Op};
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
 
-use super::{Cluster, ClusterNode, ClusterViolation, SeedRange};
+use super::{Cluster, ClusterNode, SeedRange};
 use crate::run::catch;
+use crate::violation::{ScenarioViolation, violation};
 
 /// Runs many seeds, with at least three nodes; see [`SeedRange::for_each`].
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
@@ -32,7 +33,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let (violation, cluster) = run(seed, trace);
         let differs = || all.twice && run(seed, None).1.digests != cluster.digests;
-        let violation = violation.or_else(|| differs().then(|| "two runs differ".to_owned()));
+        let violation = violation.or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             let tier = if all.has_tier { " --tier" } else { "" };
             println!(
@@ -112,12 +113,12 @@ impl Cluster {
     }
 
     /// Starts all shards of a process. The first one sets the clock.
-    pub(super) fn restart_process(&mut self, node: usize) -> Result<(), ClusterViolation> {
+    pub(super) fn restart_process(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         self.shards_of(node).into_iter().try_for_each(|shard| self.restart(shard))
     }
 
     /// Starts a graceful stop of all shards of a process.
-    pub(super) fn drain_process(&mut self, node: usize) -> Result<(), ClusterViolation> {
+    pub(super) fn drain_process(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         self.shards_of(node).into_iter().try_for_each(|shard| self.step(shard, Event::Drain))
     }
 

@@ -7,7 +7,8 @@ use clap::ValueEnum;
 use replication::{Configuration, PeerFilter, ReplicaConfig};
 
 use super::backups::BackupStep;
-use super::{Cluster, ClusterEvent, ClusterNode, ClusterViolation};
+use super::{Cluster, ClusterEvent, ClusterNode};
+use crate::violation::{ScenarioViolation, violation};
 
 /// The procedure that the operator repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -91,14 +92,14 @@ impl Cluster {
     }
 
     /// Lets the operator complete the current procedure after the faults have ended.
-    pub(super) fn finish_operating(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn finish_operating(&mut self) -> Result<(), ScenarioViolation> {
         for _ in 0..FINISH_SECONDS_MAX {
             if matches!(self.operator, None | Some(Operator::Membership(None) | Operator::Backups(BackupStep::Idle))) {
                 return Ok(());
             }
             self.run_for(1_000_000)?;
         }
-        Err(format!("the operator cannot complete the procedure:\n{}", self.debug_state()))
+        Err(violation!("the operator cannot complete the procedure:\n{}", self.debug_state()))
     }
 }
 

@@ -7,8 +7,9 @@ use model::stored::StoredRecords;
 use model::{Failure, Rejected, StreamId};
 
 use super::clients::{RequestContext, STREAMS, THINK_US};
-use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
+use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload;
+use crate::violation::{ScenarioViolation, violation};
 
 /// A client that reads a stream from its start and then waits at the tail.
 pub(super) struct TailingReader {
@@ -97,14 +98,14 @@ impl Cluster {
         (reader.pending_token, reader.follows, reader.node) = (None, None, node);
     }
 
-    pub(super) fn on_read_reply(&mut self, context: RequestContext, reply: Reply) -> Result<(), ClusterViolation> {
+    pub(super) fn on_read_reply(&mut self, context: RequestContext, reply: Reply) -> Result<(), ScenarioViolation> {
         let RequestContext { client: at, stream, acked_before } = context;
         self.readers[at].pending_token = None;
         let next = self.readers[at].next;
         if let Reply::Read(read) = reply {
             if read.tail.seq_num < acked_before.max(next) {
                 let end = read.tail.seq_num;
-                return Err(format!(
+                return Err(violation!(
                     "a reader of s{stream} at {next} got tail {end}, but records up to {acked_before} were \
                      acknowledged"
                 ));
@@ -119,21 +120,25 @@ impl Cluster {
         if is_missing && acked_before.max(next) == 0 {
             return Ok(());
         }
-        Err(format!("unexpected reply to a reader of s{stream} at {next}: {reply:?}"))
+        Err(violation!("unexpected reply to a reader of s{stream} at {next}: {reply:?}"))
     }
 
-    fn check_records(&mut self, at: usize, read: &ReadReply) -> Result<(), ClusterViolation> {
+    fn check_records(&mut self, at: usize, read: &ReadReply) -> Result<(), ScenarioViolation> {
         let reader = &mut self.readers[at];
         let (stream, history) = (reader.stream, &mut self.streams[reader.stream]);
         let advance = |next: &mut u64, at: u64| {
             // A gap is allowed only if it was trimmed.
             let is_next = at == *next || (at > *next && at <= history.trimmed);
             let before = std::mem::replace(next, at);
-            if is_next { Ok(()) } else { Err(format!("a reader of s{stream} got record {at} but expected {before}")) }
+            if is_next {
+                Ok(())
+            } else {
+                Err(violation!("a reader of s{stream} got record {at} but expected {before}"))
+            }
         };
         for run in read.batches.iter().flat_map(|batch| &batch.runs) {
             for record in StoredRecords::new(run) {
-                let record = record.map_err(|error| format!("s{stream}: {error:?}"))?;
+                let record = record.map_err(|error| violation!("s{stream}: {error:?}"))?;
                 let number = record.position.seq_num;
                 advance(&mut reader.next, number)?;
                 reader.next += 1;
@@ -142,14 +147,14 @@ impl Cluster {
                 }
                 let origin = payload::identify(&record, None);
                 let (attempt, index_in_batch) =
-                    origin.ok_or_else(|| format!("s{stream} has a record that no client sent"))?;
+                    origin.ok_or_else(|| violation!("s{stream} has a record that no client sent"))?;
                 if index_in_batch > 0 {
                     continue;
                 }
                 let before = history.read.insert(number, attempt);
                 let other = before.or_else(|| history.acked.get(&number).copied()).filter(|other| *other != attempt);
                 if other.is_some() || history.rejected.contains(&attempt) {
-                    return Err(format!(
+                    return Err(violation!(
                         "a reader of s{stream} got attempt {attempt} at {number}, which was rejected or conflicts \
                      with {other:?}"
                     ));
@@ -162,12 +167,12 @@ impl Cluster {
     }
 
     /// Verifies that readers have received all acknowledged records.
-    pub(super) fn check_readers(&self) -> Result<(), ClusterViolation> {
+    pub(super) fn check_readers(&self) -> Result<(), ScenarioViolation> {
         let is_behind = |reader: &&TailingReader| reader.next < self.streams[reader.stream].acked_end;
         match self.readers.iter().find(is_behind) {
             Some(TailingReader { stream, node, pending_token, next, .. }) => {
                 let end = self.streams[*stream].acked_end;
-                Err(format!(
+                Err(violation!(
                     "a reader of s{stream} stopped at {next} of {end}, waiting for request {pending_token:?} on node \
                      {node}"
                 ))

@@ -3,7 +3,8 @@
 //! A new node joins as a learner and is promoted later. The next change starts only after all nodes run with the new
 //! configuration and all groups serve.
 
-use super::{Cluster, ClusterEvent, ClusterNode, ClusterViolation};
+use super::{Cluster, ClusterEvent, ClusterNode};
+use crate::violation::{ScenarioViolation, violation};
 
 impl Cluster {
     /// Returns the indexes of the current members.
@@ -85,7 +86,7 @@ impl Cluster {
     }
 
     /// Runs until the last change completes.
-    pub(super) fn finish_resizing(&mut self) -> Result<(), ClusterViolation> {
+    pub(super) fn finish_resizing(&mut self) -> Result<(), ScenarioViolation> {
         for _ in 0..RESIZE_SECONDS_MAX {
             let has_learners = self.members().iter().any(|at| !self.nodes[*at].config.voters.learners.is_empty());
             if !has_learners && self.is_membership_settled() {
@@ -93,7 +94,7 @@ impl Cluster {
             }
             self.run_for(1_000_000)?;
         }
-        Err(format!("the membership change did not complete:\n{}", self.debug_state()))
+        Err(violation!("the membership change did not complete:\n{}", self.debug_state()))
     }
 
     /// Describes the state of each member, for failure reports.

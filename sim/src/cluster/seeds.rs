@@ -14,12 +14,13 @@ use super::operator::Procedure;
 use super::{Cluster, ClusterCounts};
 use crate::bucket::TierCounts;
 use crate::run::catch;
+use crate::violation::{ScenarioViolation, violation};
 
 /// The result of one seed.
 #[derive(Debug)]
 pub(crate) struct ClusterRunResult {
     pub(crate) simulated_us: u64,
-    pub(crate) violation: Option<String>,
+    pub(crate) violation: Option<ScenarioViolation>,
     pub(super) counts: ClusterCounts,
     /// Digest of each group's state after each applied entry.
     pub(super) digests: BTreeMap<(GroupId, u64), u32>,
@@ -108,7 +109,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = run(seed, nodes, minutes, has_tier, procedure, trace);
         let differs = || twice && run(seed, nodes, minutes, has_tier, procedure, None).digests != result.digests;
-        let violation = result.violation.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
+        let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             println!(
                 "seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {message}",

@@ -12,8 +12,9 @@ use model::{Failure, Unavailable};
 
 use super::clients::{AppendOutcome, STREAMS, SessionInputId, StreamOutcomes, THINK_US};
 use super::forwarded::NodeIncarnation;
-use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
+use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload::Attempt;
+use crate::violation::{ScenarioViolation, violation};
 
 /// Client-side state of an append session.
 pub(super) struct ClusterSession {
@@ -131,7 +132,7 @@ impl Cluster {
         at: usize,
         attempt: Attempt,
         outcome: AppendOutcome,
-    ) -> Result<(), ClusterViolation> {
+    ) -> Result<(), ScenarioViolation> {
         let inputs = &mut self.sessions[at].inputs;
         let Some(input_index) = inputs.iter().position(|input| input.attempt == attempt) else { return Ok(()) };
         // The outcome of an earlier input can be unknown if a replica installed a snapshot meanwhile.
@@ -141,7 +142,7 @@ impl Cluster {
         if let Some(SessionInput { attempt: before, outcome: other, .. }) =
             before.filter(|_| outcome == AppendOutcome::Appended)
         {
-            return Err(format!(
+            return Err(violation!(
                 "a session acknowledged attempt {attempt} after attempt {before}, whose outcome is {other:?}"
             ));
         }
@@ -212,13 +213,13 @@ impl Cluster {
 impl StreamOutcomes {
     /// Verifies that session inputs are stored in order, each once, and none after a missing one. `found` is the
     /// content of the stream.
-    pub(super) fn check_sessions(&self, found: &BTreeMap<Attempt, u64>) -> Result<(), ClusterViolation> {
+    pub(super) fn check_sessions(&self, found: &BTreeMap<Attempt, u64>) -> Result<(), ScenarioViolation> {
         let mut stored = BTreeMap::<SessionInputId, u64>::new();
         for (attempt, first) in found {
             if let Some(input_id) = self.inputs.get(attempt)
                 && let Some(other) = stored.insert(*input_id, *first)
             {
-                return Err(format!("session input {input_id:?} is stored at both {other} and {first}"));
+                return Err(violation!("session input {input_id:?} is stored at both {other} and {first}"));
             }
         }
         let mut before = None;
@@ -229,7 +230,7 @@ impl StreamOutcomes {
                 Some(_) | None => input_index == 0 || self.trimmed > 0,
             };
             if !is_next {
-                return Err(format!(
+                return Err(violation!(
                     "input {input_index} of session {session} is at {first}, out of order after {before:?}"
                 ));
             }

@@ -11,7 +11,8 @@ use engine::event::{LastAdministrator, Op, Reply, TokenChange};
 use model::{AccessToken, Failure, GroupId, Scope, SecretHash, TokenId};
 
 use super::clients::THINK_US;
-use super::{Actor, Cluster, ClusterViolation, PendingClusterRequest};
+use super::{Actor, Cluster, PendingClusterRequest};
+use crate::violation::{ScenarioViolation, violation};
 
 /// Acknowledged token changes, each with its acknowledgement time. IDs are never reused.
 #[derive(Debug, Default)]
@@ -86,7 +87,7 @@ impl Cluster {
         node: usize,
         pending_op: PendingTokenOp,
         reply: Reply,
-    ) -> Result<(), ClusterViolation> {
+    ) -> Result<(), ScenarioViolation> {
         self.tokens.is_request_in_flight = false;
         let now_us = self.now_us;
         match (pending_op, reply) {
@@ -102,23 +103,23 @@ impl Cluster {
                 return Ok(());
             }
             (PendingTokenOp::CatchUp(since_us), Reply::Done) => return self.check_tokens(node, since_us),
-            (pending_op, reply) => return Err(format!("unexpected reply to {pending_op:?}: {reply:?}")),
+            (pending_op, reply) => return Err(violation!("unexpected reply to {pending_op:?}: {reply:?}")),
         }
         self.check_tokens(node, now_us)
     }
 
     /// Verifies that a node has published all token changes acknowledged by `up_to_us`.
-    fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), ClusterViolation> {
+    fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), ScenarioViolation> {
         let published = &self.nodes[node].tokens;
         let find_mismatch = |tokens: &BTreeMap<TokenId, u64>, is_published: bool| {
             let mut known = tokens.iter().filter(|(_, at_us)| **at_us <= up_to_us);
             known.find(|(id, _)| published.contains(*id) != is_published).map(|(id, _)| id.clone())
         };
         if let Some(id) = find_mismatch(&self.tokens.revoked, false) {
-            return Err(format!("node {node} still publishes token {id}, which was revoked"));
+            return Err(violation!("node {node} still publishes token {id}, which was revoked"));
         }
         find_mismatch(&self.tokens.active, true)
-            .map_or(Ok(()), |id| Err(format!("node {node} has not published token {id}")))
+            .map_or(Ok(()), |id| Err(violation!("node {node} has not published token {id}")))
     }
 
     /// Applies a change to the tokens that a node's workers see.

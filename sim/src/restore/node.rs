@@ -13,6 +13,7 @@ use tiering::{ChunkId, ChunkOptions, Compression, TierError, chunk_name};
 use crate::bucket::{Bucket, slow_down};
 use crate::disk::{Disk, DiskJob, DiskJobId};
 use crate::rng::Rng;
+use crate::violation::{ScenarioViolation, violation};
 
 /// A shard with its disk, its bucket and its clock.
 pub(super) struct RestoreNode {
@@ -58,8 +59,8 @@ impl RestoreNode {
         bucket: Bucket,
         now_us: u64,
         seed: u64,
-    ) -> Result<Self, String> {
-        let (shard, recovered) = Shard::recover(config.clone(), &disk).map_err(|error| error.text)?;
+    ) -> Result<Self, ScenarioViolation> {
+        let (shard, recovered) = Shard::recover(config.clone(), &disk)?;
         disk.keep_tables(recovered.new_table_list, &recovered.tables);
         let mut node = Self {
             now_us: now_us + 1_000_000,
@@ -98,7 +99,7 @@ impl RestoreNode {
     }
 
     /// Starts the process again from its disk after a crash.
-    pub(super) fn restart(&mut self) -> Result<(), String> {
+    pub(super) fn restart(&mut self) -> Result<(), ScenarioViolation> {
         let (disk, bucket) = (std::mem::take(&mut self.disk), std::mem::take(&mut self.bucket));
         let node = Self::start(self.config.clone(), disk, bucket, self.now_us, self.rng.below(u64::MAX))?;
         *self = Self { protected: std::mem::take(&mut self.protected), ..node };
@@ -115,18 +116,18 @@ impl RestoreNode {
     }
 
     /// Runs until this process has written a catalog for every group.
-    pub(super) fn wait_for_catalogs(&mut self) -> Result<(), String> {
+    pub(super) fn wait_for_catalogs(&mut self) -> Result<(), ScenarioViolation> {
         for _ in 0..600 {
             if super::GROUPS.iter().all(|group| self.terms.get(group) == Some(&self.bucket.catalog_term(*group))) {
                 return Ok(());
             }
             self.run_for(100_000)?;
         }
-        Err("a group has no catalog after a minute".to_owned())
+        Err(violation!("a group has no catalog after a minute"))
     }
 
     /// Runs until the current segment has been uploaded.
-    pub(super) fn wait_for_uploads(&mut self) -> Result<(), String> {
+    pub(super) fn wait_for_uploads(&mut self) -> Result<(), ScenarioViolation> {
         self.run_for(self.config.tier_flush_us)?;
         for _ in 0..600 {
             self.run_for(100_000)?;
@@ -134,11 +135,11 @@ impl RestoreNode {
                 return Ok(());
             }
         }
-        Err(format!("uploads are incomplete after a minute: {}", self.shard.debug_state()))
+        Err(violation!("uploads are incomplete after a minute: {}", self.shard.debug_state()))
     }
 
     /// Sends a request and runs until its response arrives.
-    pub(super) fn request(&mut self, op: Op) -> Result<Reply, String> {
+    pub(super) fn request(&mut self, op: Op) -> Result<Reply, ScenarioViolation> {
         self.last_id += 1;
         let reply_to = ReplyTo { worker: 0, token: self.last_id };
         self.step(Event::Request(Request { reply_to, arrived_us: self.now_us, forwarded_by: None, op }))?;
@@ -148,11 +149,11 @@ impl RestoreNode {
             }
             self.run_for(1000)?;
         }
-        Err(format!("a request has no response after a minute: {}", self.shard.debug_state()))
+        Err(violation!("a request has no response after a minute: {}", self.shard.debug_state()))
     }
 
     /// Advances the clock and performs the steps that become due.
-    pub(super) fn run_for(&mut self, duration_us: u64) -> Result<(), String> {
+    pub(super) fn run_for(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
         let end_us = self.now_us + duration_us;
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= end_us) {
             let ((at_us, _), step) = first.remove_entry();
@@ -175,7 +176,7 @@ impl RestoreNode {
         Now { mono_us: self.now_us, wall_ms: EPOCH_MS + self.now_us / 1000 }
     }
 
-    fn step(&mut self, event: Event) -> Result<(), String> {
+    fn step(&mut self, event: Event) -> Result<(), ScenarioViolation> {
         let (now, mut effects) = (self.now(), Effects::default());
         self.shard.step(now, event, &mut effects);
         self.shard.step(now, Event::BurstEnd, &mut effects);
@@ -188,7 +189,7 @@ impl RestoreNode {
         self.queue.insert((self.now_us + delay_us, self.last_id), step);
     }
 
-    fn execute(&mut self, effect: Effect) -> Result<(), String> {
+    fn execute(&mut self, effect: Effect) -> Result<(), ScenarioViolation> {
         match DiskJob::from_effect(effect) {
             Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => self.disk.known_chunks.apply(group, change),
             Ok(DiskJob::Tier(TierJob::Upload(job))) => self.start_uploads(&job)?,
@@ -208,7 +209,7 @@ impl RestoreNode {
         Ok(())
     }
 
-    fn start_work(&mut self, work: DiskJob) -> Result<(), String> {
+    fn start_work(&mut self, work: DiskJob) -> Result<(), ScenarioViolation> {
         let mut delay_us = 100;
         if let DiskJob::Tier(TierJob::Catalog(part)) = &work {
             self.terms.insert(part.group, part.term);
@@ -217,7 +218,7 @@ impl RestoreNode {
         if let DiskJob::Tier(TierJob::Delete(group, ids)) = &work
             && let Some(id) = ids.iter().find(|id| self.protected.contains(&(*group, **id)))
         {
-            return Err(format!(
+            return Err(violation!(
                 "{} predates the restore and is deleted without confirmation",
                 chunk_name(*group, *id)
             ));
@@ -227,7 +228,7 @@ impl RestoreNode {
         Ok(())
     }
 
-    fn start_uploads(&mut self, first: &UploadJob) -> Result<(), String> {
+    fn start_uploads(&mut self, first: &UploadJob) -> Result<(), ScenarioViolation> {
         let chunks = self.disk.build_all_chunks(first, PACKING)?;
         self.uploads.insert(first.group, vec![None; chunks.len()]);
         for (position, (stored, object)) in chunks.into_iter().enumerate() {
