@@ -2,7 +2,7 @@
 //!
 //! Invalid files never replace the active certificates. Open connections keep the certificate that they started with.
 
-use std::fmt::Write as _;
+use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -16,6 +16,8 @@ use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
 
 use crate::clock;
+use crate::telemetry::metrics::catalog;
+use crate::telemetry::metrics::page::MetricsPage;
 
 /// Paths of the PEM files.
 #[derive(Debug, Clone)]
@@ -163,27 +165,17 @@ impl CertificateWatcher {
         expiry_warnings.chain(reload_errors.map(|error| format!("{RESTART_WOULD_FAIL}: {error}")))
     }
 
-    /// Appends the certificate metrics to a Prometheus page.
-    pub(crate) fn render(&self, page: &mut String) {
-        type Get = fn(&dyn ReloadableCertificates) -> i64;
-        let gauges: [(&str, &str, Get); 3] = [
-            ("start_timestamp_seconds", "Start of the active certificate's validity, in Unix seconds.", |active| {
-                active.validity().from_s
-            }),
-            ("expiry_timestamp_seconds", "End of the active certificate's validity, in Unix seconds.", |active| {
-                active.validity().until_s
-            }),
-            ("reload_failed", "1 while the certificate files on disk cannot be loaded, else 0.", |active| {
-                active.reload_error().is_some().into()
-            }),
-        ];
-        for (name, help, get) in gauges.into_iter().filter(|_| !self.is_empty()) {
-            let name = format!("millrace_certificate_{name}");
-            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge");
-            for active in &self.0 {
-                let _ = writeln!(page, "{name}{{setting=\"{}\"}} {}", active.files().setting, get(&**active));
-            }
+    /// Writes the certificate metrics, if there are certificates.
+    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+        if self.is_empty() {
+            return Ok(());
         }
+        let series = |get: fn(&dyn ReloadableCertificates) -> i64| {
+            self.0.iter().map(move |active| ([active.files().setting], get(&**active)))
+        };
+        page.family(&catalog::CERTIFICATE_START_TIMESTAMP_SECONDS, series(|active| active.validity().from_s))?;
+        page.family(&catalog::CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS, series(|active| active.validity().until_s))?;
+        page.family(&catalog::CERTIFICATE_RELOAD_FAILED, series(|active| active.reload_error().is_some().into()))
     }
 }
 

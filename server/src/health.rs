@@ -5,7 +5,7 @@ pub(crate) mod events;
 pub(crate) mod log_usage;
 pub(crate) mod readiness;
 
-use std::fmt::Write as _;
+use std::fmt;
 use std::sync::{Arc, Weak};
 
 use engine::driver::Node;
@@ -14,6 +14,8 @@ use engine::shard::ShardStats;
 use self::readiness::Readiness;
 use crate::certificates::CertificateWatcher;
 use crate::clock;
+use crate::telemetry::metrics::catalog;
+use crate::telemetry::metrics::page::MetricsPage;
 use crate::telemetry::tier_health::TierHealth;
 
 /// A handle to the health state of the shards, the tier and the certificates.
@@ -55,24 +57,12 @@ impl Health {
         (self.readiness.groups().len() as u64).saturating_sub(voting_count)
     }
 
-    /// Appends the health metrics to a Prometheus page.
-    pub(crate) fn render(&self, page: &mut String) {
-        readiness::render(page, self.readiness.check().is_ok());
-        let gauges = [
-            (
-                "millrace_groups_non_voting",
-                "Groups in which this node cannot vote until it has caught up.",
-                self.non_voting_count(),
-            ),
-            (
-                "millrace_class_shards_unavailable",
-                "Shards of the Standard and Express storage classes that this node owns but cannot open.",
-                self.unavailable_classes().len() as u64,
-            ),
-        ];
-        for (name, help, value) in gauges {
-            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-        }
+    /// Writes the health metrics.
+    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+        page.single(&catalog::READY, self.readiness.check().is_ok())?;
+        page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
+        page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
+        self.certificates.collect(page)
     }
 
     /// Returns the health state of the tier.

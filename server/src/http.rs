@@ -37,6 +37,7 @@ use crate::rate_limit::RateLimiter;
 use crate::service::Services;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::telemetry::metrics::WorkerMetrics;
+use crate::telemetry::metrics::page::Exporter;
 
 /// The state that the connections of one worker share.
 pub(crate) struct Worker {
@@ -47,7 +48,7 @@ pub(crate) struct Worker {
     /// The metrics of this worker.
     pub(crate) metrics: Arc<WorkerMetrics>,
     /// Renders the `/metrics` page for all workers.
-    pub(crate) render_metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    pub(crate) exporter: Arc<Exporter>,
     /// Health of the node.
     pub(crate) health: Health,
     /// Runs the check behind `/caughtupz`.

@@ -11,6 +11,8 @@ mod health;
 mod http;
 mod peers;
 mod rate_limit;
+#[cfg(test)]
+mod reference;
 mod route;
 mod service;
 mod settings;

@@ -81,6 +81,10 @@ pub(crate) const ROUTE_NAMES: [&str; 24] = [
     "caughtupz",
 ];
 
+/// Metrics row of unary appends.
+pub(crate) const APPEND_ROW: usize = 6;
+/// Metrics row of unary reads.
+pub(crate) const READ_ROW: usize = 7;
 /// Metrics row of append sessions.
 pub(crate) const APPEND_SESSION_ROW: usize = 14;
 /// Metrics row of read and SSE sessions.
@@ -197,9 +201,9 @@ impl<'a> Route<'a> {
             Self::Basin(_) => 3,
             Self::Streams => 4,
             Self::Stream(_) => 5,
-            Self::LegacyAppend(..) => 6,
-            Self::Records(_) if method == Method::POST => 6,
-            Self::Records(_) => 7,
+            Self::LegacyAppend(..) => APPEND_ROW,
+            Self::Records(_) if method == Method::POST => APPEND_ROW,
+            Self::Records(_) => READ_ROW,
             Self::Tail(_) => 8,
             Self::AccessTokens => 9,
             Self::AccessToken(_) => 10,
@@ -281,6 +285,7 @@ mod tests {
     #[test]
     fn every_row_has_a_name() {
         assert_eq!(ROUTE_NAMES[UNKNOWN_ROW], "unknown");
+        assert_eq!(ROUTE_NAMES[APPEND_ROW], "append");
         assert_eq!(ROUTE_NAMES[APPEND_SESSION_ROW], "append_session");
         assert_eq!(ROUTE_NAMES[GRPC_OTHER_ROW], "grpc_other");
         assert_eq!(ROUTE_NAMES[Route::OpenApi.metrics_row(&Method::GET)], "openapi");

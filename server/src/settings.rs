@@ -9,6 +9,8 @@ mod file;
 pub(crate) mod listen_address;
 mod parse;
 mod print;
+#[cfg(test)]
+pub(crate) mod reference;
 mod warnings;
 
 use std::ffi::OsString;
@@ -117,8 +119,9 @@ macro_rules! settings {
 
 settings! {
     ["Network"]
-    /// Address for client connections: ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses). An
-    /// address other than loopback requires TLS or --insecure
+    /// Address for client connections: ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses). Port 0
+    /// selects a free port, which the server prints at start-up. An address other than loopback requires TLS or
+    /// --insecure
     listen: ListenAddress = ListenAddress::loopback(8080), "listen", "MILLRACE_LISTEN";
     /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode: the node waits to
     /// join a cluster through `millrace cluster init` or --join
@@ -132,10 +135,11 @@ settings! {
     /// Availability zone of this cluster node. `millrace cluster status` shows it, and warns if the loss of one zone
     /// would cost the quorum
     zone: String = String::new(), "zone", "MILLRACE_ZONE";
-    /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Small
-    /// messages are never compressed
+    /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Messages
+    /// below 4KiB are never compressed
     peer_compression: PeerCompression = PeerCompression::Auto, "peer-compression", "MILLRACE_PEER_COMPRESSION";
-    /// Maximum number of client connections per worker. Further connections get status 429 and are closed
+    /// Maximum number of client connections per worker, or fewer if the file descriptor limit requires it. Further
+    /// connections get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
@@ -156,19 +160,19 @@ settings! {
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH",
         formerly "open-metrics", "MILLRACE_OPEN_METRICS";
-    /// Number of worker threads, which serve client requests. 0 means one per available core (half as many with the
-    /// `glommio` driver), as far as memory allows
+    /// Number of worker threads, which serve client requests, at most 256. 0 means one per available core (half as many
+    /// with the `glommio` driver), as far as memory allows
     workers: u16 = 0, "workers", "MILLRACE_WORKERS",
         formerly "fronts", "MILLRACE_FRONTS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
     ["Storage"]
-    /// Data directory, which holds all of the node's local state
+    /// Data directory, which holds all of the node's local state. Created if it does not exist
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
-    /// Number of shards, each a single-threaded engine with its own log. Fixed when the data directory is created. 0
-    /// means the existing number, or for a new directory one per worker, as far as memory, log space and the cluster's
-    /// groups allow
+    /// Number of shards, each a single-threaded engine with its own log, at most 256. Fixed when the data directory is
+    /// created. 0 means the existing number, or for a new directory one per worker, as far as memory, log space and the
+    /// cluster's groups allow
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
     /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
     /// requires io_uring). `auto` selects `inline`
@@ -193,8 +197,8 @@ settings! {
     /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and
     /// can be raised but not lowered
     class_shards: u8 = 1, "class-shards", "MILLRACE_CLASS_SHARDS";
-    /// Maximum time until a record is uploaded to the tier, in seconds. If every disk is lost, records newer than this
-    /// are lost (the RPO)
+    /// Maximum time until a record is uploaded to the tier, in seconds, from 1 to 2592000 (30 days). If every disk is
+    /// lost, records newer than this are lost (the RPO)
     tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";
     /// Target size of the records in one tier object, in bytes or with a unit, from 8MiB to 64MiB. Objects are smaller
     /// if a log segment holds less of a group. A stream with at least a quarter of this size in one segment gets its
@@ -217,19 +221,19 @@ settings! {
     /// means the cgroup limit or the machine's memory
     memory_bytes_max: ByteSize = ByteSize(0), "memory-bytes-max", "MILLRACE_MEMORY_BYTES_MAX";
     /// Memory for the cache of recent records across all shards, in bytes or with a unit. Older records are read from
-    /// disk. 0 means about 1/32 of --memory-bytes-max
+    /// disk. 0 means about 1/32 of --memory-bytes-max, up to 4GiB
     cache_bytes_max: ByteSize = ByteSize(0), "cache-bytes-max", "MILLRACE_CACHE_BYTES_MAX";
     /// Memory for the index of the newest segments and for cached index blocks of older ones, across all shards, in
-    /// bytes or with a unit. 0 means about 1/64 of --memory-bytes-max, or more with several shards
+    /// bytes or with a unit. 0 means about 1/64 of --memory-bytes-max, up to 1GiB, or more with several shards
     index_bytes_max: ByteSize = ByteSize(0), "index-bytes-max", "MILLRACE_INDEX_BYTES_MAX";
     /// Memory for the cache of records read from the tier, in bytes or with a unit. Used only with --tier
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
     /// Disk space in the data directory, in addition to the log, for caching records that are read from the tier
     /// repeatedly, in bytes or with a unit. 0 disables the disk cache
     tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max", "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
-    /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit. At the
-    /// limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if --memory-bytes-max
-    /// requires it
+    /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit, and at
+    /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if
+    /// --memory-bytes-max requires it
     worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX",
         formerly "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
     /// Maximum number of readers per shard that wait at the tail of a stream. Further readers get status 429
@@ -237,7 +241,7 @@ settings! {
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
     /// Maximum number of streams, divided evenly among the shards. Creating another one fails with status 403. 0 means
-    /// as many as fit in a quarter of --memory-bytes-max
+    /// as many as fit in a quarter of --memory-bytes-max, at 512 bytes each
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     ["TLS"]
     /// PEM certificate chain for client connections. With it and --tls-key, the client port accepts only TLS. Reloaded
@@ -412,11 +416,15 @@ impl SettingInfo {
         if !self.choices.is_empty() {
             help += &format!(" [possible values: {}]", self.choices.join(", "));
         }
-        let default = self.default.trim_matches('"');
-        if !default.is_empty() && default != UNSET {
+        if let Some(default) = self.default_text() {
             help += &format!(" [default: {default}]");
         }
         arg.help(help)
+    }
+
+    /// Returns the default as it is written in a flag, or `None` if it is empty or unset.
+    fn default_text(&self) -> Option<&str> {
+        Some(self.default.trim_matches('"')).filter(|default| !default.is_empty() && *default != UNSET)
     }
 }
 

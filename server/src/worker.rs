@@ -46,6 +46,7 @@ use crate::shard_client::ShardClient;
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::{ShutdownPhase, ShutdownState};
 use crate::telemetry::metrics::WorkerMetrics;
+use crate::telemetry::metrics::page::Exporter;
 use crate::telemetry::process::EXIT_WORKER_FAILED;
 use crate::usage::aggregator::{LocalUsageClient, UsageTotals};
 use crate::usage::cluster::ClusterUsageClient;
@@ -80,7 +81,7 @@ pub(crate) struct WorkerConfig {
     /// Client for usage queries.
     pub(crate) usage_client: LocalUsageClient,
     /// Renders the `/metrics` page.
-    pub(crate) render_metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    pub(crate) exporter: Arc<Exporter>,
     /// Health of the node.
     pub(crate) health: Health,
     /// The current shutdown phase. The worker exits when the sender is dropped.
@@ -115,7 +116,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         metrics,
         totals,
         usage_client,
-        render_metrics,
+        exporter,
         health,
         mut phase,
     } = config;
@@ -158,7 +159,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             lease_waits: LeaseWaiters::default(),
             shutdown: ShutdownState::new(),
         },
-        render_metrics,
+        exporter,
         health: health.clone(),
         caught_up: CaughtUpCheck::default(),
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),

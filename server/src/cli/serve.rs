@@ -19,6 +19,7 @@ use crate::certificates::{CertificateWatcher, Certificates};
 use crate::cli::sizing;
 use crate::cluster::{Cluster, ClusterMode};
 use crate::health::Health;
+use crate::peers::Peers;
 use crate::peers::mtls::PeerCertificates;
 use crate::peers::traffic::{self, Traffic};
 use crate::settings::listen_address::bind;
@@ -26,7 +27,8 @@ use crate::settings::{DriverChoice, LoadedSettings, Settings, StorageClass};
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
-use crate::telemetry::metrics::{self, WorkerMetrics};
+use crate::telemetry::metrics::page::Exporter;
+use crate::telemetry::metrics::{WorkerMetrics, collect};
 use crate::telemetry::tier_health::TierHealth;
 use crate::telemetry::{log, process};
 use crate::tier::{self, Tier};
@@ -512,22 +514,7 @@ fn start_workers(
     let traffic: Vec<Arc<Traffic>> = contexts.iter().map(|context| Arc::clone(&context.peers.traffic)).collect();
     let peers = contexts.first().map(|context| context.peers.clone());
     let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone());
-    let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
-        let (health, metrics) = (health.clone(), metrics.clone());
-        Arc::new(move || {
-            let workers: Vec<&WorkerMetrics> = metrics.iter().map(|m| &**m).collect();
-            let mut page = metrics::render(&workers, (&health.shards(), &health.classes()), recovery_time);
-            health.render(&mut page);
-            traffic::render(&mut page, &traffic);
-            health.certificates.render(&mut page);
-            if let Some(peers) = &peers {
-                peers.clocks.render(&mut page);
-                peers.connectivity.render(&mut page);
-                page += &metrics::render_replication(&peers.leaders.replication_statuses());
-            }
-            page
-        })
-    };
+    let exporter = Arc::new(exporter(health.clone(), metrics.clone(), traffic, peers, recovery_time));
     let limits =
         rate_limit::SharedLimits::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
     let mut contexts = contexts.into_iter();
@@ -546,7 +533,7 @@ fn start_workers(
             metrics: Arc::clone(metrics),
             totals: shared.aggregator.totals(),
             usage_client: shared.aggregator.client(),
-            render_metrics: Arc::clone(&scrape),
+            exporter: Arc::clone(&exporter),
             health: health.clone(),
             phase: receiver.clone(),
         };
@@ -555,6 +542,30 @@ fn start_workers(
         workers.push(thread.spawn(move || worker::run(worker_config, &settings))?);
     }
     Ok((ShutdownControl { sender, metrics }, workers))
+}
+
+/// Returns the exporter of all metrics. `traffic` is empty and `peers` is `None` on a standalone node.
+fn exporter(
+    health: Health,
+    workers: Vec<Arc<WorkerMetrics>>,
+    traffic: Vec<Arc<Traffic>>,
+    peers: Option<Peers>,
+    recovery_time: Duration,
+) -> Exporter {
+    Exporter::new(move |page| {
+        collect::build_info(page)?;
+        // `millrace tier` expects the process start time before the object storage counters.
+        process::collect(page)?;
+        collect::server(page, recovery_time)?;
+        collect::workers(page, &workers)?;
+        collect::shards(page, &health.shards(), &health.classes())?;
+        health.collect(page)?;
+        traffic::collect(page, &traffic)?;
+        let Some(peers) = &peers else { return Ok(()) };
+        peers.clocks.collect(page)?;
+        peers.connectivity.collect(page)?;
+        collect::replication(page, &peers.leaders.replication_statuses())
+    })
 }
 
 /// Prints the effective configuration and the client environment variables to stdout.

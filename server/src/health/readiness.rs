@@ -5,7 +5,7 @@
 //! group has passed a probe within the time that a request waits for a leader. See ADR 0039.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -96,13 +96,6 @@ impl Readiness {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<Instant>>> {
         self.passed_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Appends the readiness gauge to a Prometheus page.
-pub(crate) fn render(page: &mut String, is_ready: bool) {
-    let name = "millrace_ready";
-    let _ = writeln!(page, "# HELP {name} 1 while requests for Native streams succeed through this node, else 0.");
-    let _ = writeln!(page, "# TYPE {name} gauge\n{name} {}", u8::from(is_ready));
 }
 
 /// Probes the leader of `group` once. Returns its commit index, or `None` if the [`Op::Probe`] fails.

@@ -92,7 +92,7 @@ pub(crate) async fn append(
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
     };
-    Ok((6, response::full(StatusCode::OK, output.content_type(), body)))
+    Ok((route::APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
 }
 
 /// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if

@@ -64,6 +64,8 @@ mod tests {
     use crate::rate_limit::SharedLimits;
     use crate::rate_limit::setting::NameLimits;
     use crate::telemetry::metrics::WorkerMetrics;
+    use crate::telemetry::metrics::collect;
+    use crate::telemetry::metrics::page::Exporter;
 
     fn rate_limiter(stream: &str) -> (RateLimiter, LimitKeys, Arc<WorkerMetrics>) {
         let stream = stream.parse().expect("limits");
@@ -87,10 +89,8 @@ mod tests {
             assert_eq!(admitted, Ok(()));
         }
         assert!(started.elapsed() >= Duration::from_millis(150), "one at once and three at 50 ms");
-        assert!(
-            crate::telemetry::metrics::render(&[&metrics], (&[], &[]), Duration::ZERO)
-                .contains("millrace_rate_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n")
-        );
+        let page = Exporter::new(move |page| collect::workers(page, std::slice::from_ref(&metrics))).render();
+        assert!(page.contains("millrace_rate_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n"), "{page}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -88,7 +88,7 @@ pub(crate) async fn read(
             let response = unary_response(caller, opened, wire, format).await?;
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
-            return Ok((7, response));
+            return Ok((route::READ_ROW, response));
         }
         ReadKind::S2s => {
             let compression = negotiate::session_compression(header(headers, http::header::ACCEPT_ENCODING));

@@ -3,7 +3,7 @@
 //! The node uses the time on which a majority of the nodes agree ([`engine::driver::wall`]). See ADR 0026.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ use engine::driver::cluster_clock::{self, SKEW_MS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::membership::NodeId;
+use crate::telemetry::metrics::catalog;
+use crate::telemetry::metrics::page::MetricsPage;
 
 /// The latest clock sample from each peer. The clock of an unreachable peer is assumed to keep its offset.
 #[derive(Debug)]
@@ -93,15 +95,16 @@ impl PeerClocks {
             .for_each(cluster_clock::set_cluster_origin);
     }
 
-    /// Appends the clock metrics to a Prometheus page.
-    pub(crate) fn render(&self, page: &mut String) {
+    /// Writes the clock metrics.
+    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        for (name, help, get) in ROWS {
-            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge");
-            for (node, sample) in &*samples {
-                let _ = writeln!(page, "{name}{{node=\"{node}\"}} {:.6}", get(sample));
-            }
-        }
+        let round_trips = samples.iter().map(|(node, sample)| ([node], sample.round_trip.as_secs_f64()));
+        page.family(&catalog::PEER_ROUND_TRIP_SECONDS, round_trips)?;
+        let offset_secs = |sample: &ClockSample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0;
+        page.family(
+            &catalog::PEER_CLOCK_OFFSET_SECONDS,
+            samples.iter().map(|(node, sample)| ([node], offset_secs(sample))),
+        )
     }
 }
 
@@ -120,21 +123,6 @@ fn majority_origin(mut origins_ms: Vec<i64>, nodes_count: usize) -> Option<i64> 
 /// Maximum clock difference that is tolerated without a majority. Records may then expire this much too early.
 const UNCONFIRMED_SKEW_MS_MAX: u64 = 60_000;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(SKEW_MS_MAX / 2);
-
-type Row = (&'static str, &'static str, fn(&ClockSample) -> f64);
-
-const ROWS: [Row; 2] = [
-    (
-        "millrace_peer_round_trip_seconds",
-        "Round-trip time of the latest handshake with the peer, in seconds.",
-        |sample| sample.round_trip.as_secs_f64(),
-    ),
-    (
-        "millrace_peer_clock_offset_seconds",
-        "Offset of the peer's system clock from this node's, in seconds. Positive if the peer is ahead.",
-        |sample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0,
-    ),
-];
 
 #[cfg(test)]
 mod tests {

@@ -5,13 +5,15 @@
 //! connect to this node while this node cannot connect to the peer.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use replication::ReplicaId;
 
 use super::membership::NodeId;
+use crate::telemetry::metrics::catalog;
+use crate::telemetry::metrics::page::MetricsPage;
 
 /// Open connections by peer.
 #[derive(Debug)]
@@ -76,15 +78,11 @@ impl Connectivity {
             .collect()
     }
 
-    /// Appends the metrics to a Prometheus page.
-    pub(crate) fn render(&self, page: &mut String) {
-        let name = "millrace_peer_connected";
-        let _ = writeln!(page, "# HELP {name} 1 while all connections from this node to the peer are open, else 0.");
-        let _ = writeln!(page, "# TYPE {name} gauge");
-        for (peer, connections) in self.lock().iter() {
-            let is_connected = connections.open_count >= self.expected_count;
-            let _ = writeln!(page, "{name}{{node=\"{}\"}} {}", NodeId(peer.0), u8::from(is_connected));
-        }
+    /// Writes the connection state of each peer.
+    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+        let peers = self.lock();
+        let states = peers.iter().map(|(peer, state)| ([NodeId(peer.0)], state.open_count >= self.expected_count));
+        page.family(&catalog::PEER_CONNECTED, states)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, PeerConnections>> {

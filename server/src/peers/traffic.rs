@@ -1,13 +1,14 @@
 //! Metrics of the traffic that this node sends to each peer. Each worker has its own counters.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt;
 use std::sync::Arc;
 
 use replication::ReplicaId;
 
 use super::membership::NodeId;
-use crate::telemetry::metrics::Counter;
+use crate::telemetry::metrics::page::MetricsPage;
+use crate::telemetry::metrics::{Counter, catalog};
 
 /// One worker's traffic counters, by peer.
 #[derive(Debug, Default)]
@@ -38,37 +39,24 @@ impl Traffic {
     }
 }
 
-/// Appends the totals of all workers to a Prometheus page. Appends nothing on a standalone node.
-pub(crate) fn render(page: &mut String, workers: &[Arc<Traffic>]) {
-    let Some(first) = workers.first() else { return };
-    for (name, help, get) in ROWS {
-        let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} counter");
-        for node in first.0.keys() {
-            let sum: u64 = workers.iter().filter_map(|worker| worker.0.get(node)).map(|sent| get(sent).get()).sum();
-            let _ = writeln!(page, "{name}{{node=\"{}\"}} {sum}", NodeId(node.0));
-        }
-    }
+/// Writes the totals of all workers. Writes nothing on a standalone node.
+pub(crate) fn collect(page: &mut MetricsPage<'_>, workers: &[Arc<Traffic>]) -> fmt::Result {
+    let Some(first) = workers.first() else { return Ok(()) };
+    let totals = |get: fn(&SentCounters) -> &Counter| {
+        first.0.keys().map(move |node| {
+            let counters = workers.iter().filter_map(|worker| worker.0.get(node));
+            ([NodeId(node.0)], counters.map(|sent| get(sent).get()).sum::<u64>())
+        })
+    };
+    page.family(&catalog::PEER_SENT_MESSAGES_TOTAL, totals(|sent| &sent.count))?;
+    page.family(&catalog::PEER_SENT_BYTES_TOTAL, totals(|sent| &sent.bytes))?;
+    page.family(&catalog::PEER_UNCOMPRESSED_BYTES_TOTAL, totals(|sent| &sent.uncompressed_bytes))
 }
-
-type Row = (&'static str, &'static str, fn(&SentCounters) -> &Counter);
-
-const ROWS: [Row; 3] = [
-    ("millrace_peer_sent_messages_total", "Messages sent to the peer.", |sent| &sent.count),
-    (
-        "millrace_peer_sent_bytes_total",
-        "Size of the messages sent to the peer, after compression and delta encoding, in bytes.",
-        |sent| &sent.bytes,
-    ),
-    (
-        "millrace_peer_uncompressed_bytes_total",
-        "Size of the messages sent to the peer, before compression and delta encoding, in bytes.",
-        |sent| &sent.uncompressed_bytes,
-    ),
-];
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::metrics::page::Exporter;
 
     #[test]
     fn page_sums_the_traffic_of_all_workers() {
@@ -76,17 +64,14 @@ mod tests {
         workers[0].counters(ReplicaId(10)).bytes.add(3);
         workers[1].counters(ReplicaId(10)).bytes.add(4);
         workers[1].counters(ReplicaId(11)).uncompressed_bytes.add(5);
-        let mut page = String::new();
-        render(&mut page, &workers);
+        let page = Exporter::new(move |page| collect(page, &workers)).render();
         for line in [
-            "# TYPE millrace_peer_sent_bytes_total counter",
+            "# TYPE millrace_peer_sent_bytes counter",
             "millrace_peer_sent_bytes_total{node=\"000000000000000a\"} 7",
             "millrace_peer_uncompressed_bytes_total{node=\"000000000000000b\"} 5",
         ] {
             assert!(page.lines().any(|found| found == line), "{page}");
         }
-        let mut standalone = String::new();
-        render(&mut standalone, &[]);
-        assert_eq!(standalone, "");
+        assert_eq!(Exporter::new(|page| collect(page, &[])).render(), "# EOF\n", "a standalone node");
     }
 }

@@ -1,6 +1,6 @@
 //! Process-level facilities: the standard Prometheus `process_*` metrics, self-restart, and process settings.
 
-use std::fmt::Write as _;
+use std::fmt;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, Signal, getpid, getrlimit, kill_process};
+
+use crate::telemetry::metrics::catalog;
+use crate::telemetry::metrics::page::MetricsPage;
 
 /// Exit status if a worker loses an essential task. The engine uses 70 and 71.
 pub(crate) const EXIT_WORKER_FAILED: i32 = 72;
@@ -74,43 +77,24 @@ pub(crate) fn exec_self() -> std::io::Error {
     command.args(arguments).exec()
 }
 
-/// Appends the process metrics to a Prometheus page. Omits any that the kernel does not provide.
-pub(crate) fn render(page: &mut String) {
-    let mut line = |name: &str, kind: &str, help: &str, value: Option<String>| {
-        if let Some(value) = value {
-            let _ =
-                writeln!(page, "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}");
-        }
-    };
-    let stat = std::fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
-    let from_stat = |value: fn(&Stat) -> String| stat.as_ref().map(value);
-    line(
-        "cpu_seconds_total",
-        "counter",
-        "Total user and system CPU time, in seconds.",
-        from_stat(|stat| {
-            let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
-            format!("{}.{:02}", stat.ticks / ticks_per_second, stat.ticks % ticks_per_second * 100 / ticks_per_second)
-        }),
-    );
-    line(
-        "resident_memory_bytes",
-        "gauge",
-        "Resident memory size, in bytes.",
-        from_stat(|stat| (stat.resident_pages * rustix::param::page_size() as u64).to_string()),
-    );
-    line(
-        "virtual_memory_bytes",
-        "gauge",
-        "Virtual memory size, in bytes.",
-        from_stat(|stat| stat.virtual_bytes.to_string()),
-    );
-    line("open_fds", "gauge", "Number of open file descriptors.", open_descriptors().map(|count| count.to_string()));
-    let max = getrlimit(Resource::Nofile).current.map_or_else(|| "+Inf".to_owned(), |max| max.to_string());
-    line("max_fds", "gauge", "Maximum number of open file descriptors.", Some(max));
-    let started = STARTED.get().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    let started = started.map(|at| format!("{}.{:03}", at.as_secs(), at.subsec_millis()));
-    line("start_time_seconds", "gauge", "Start time of the process, in seconds since the Unix epoch.", started);
+/// Writes the process metrics. Omits any that the kernel does not provide.
+pub(crate) fn collect(page: &mut MetricsPage<'_>) -> fmt::Result {
+    if let Some(stat) = std::fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text)) {
+        let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
+        page.single(&catalog::PROCESS_CPU_SECONDS_TOTAL, stat.ticks as f64 / ticks_per_second as f64)?;
+        page.single(&catalog::PROCESS_RESIDENT_MEMORY_BYTES, stat.resident_pages * rustix::param::page_size() as u64)?;
+        page.single(&catalog::PROCESS_VIRTUAL_MEMORY_BYTES, stat.virtual_bytes)?;
+    }
+    if let Some(count) = open_descriptors() {
+        page.single(&catalog::PROCESS_OPEN_FDS, count)?;
+    }
+    if let Some(max) = getrlimit(Resource::Nofile).current {
+        page.single(&catalog::PROCESS_MAX_FDS, max)?;
+    }
+    if let Some(started) = STARTED.get().and_then(|at| at.duration_since(UNIX_EPOCH).ok()) {
+        page.single(&catalog::PROCESS_START_TIME_SECONDS, started.as_secs_f64())?;
+    }
+    Ok(())
 }
 
 static STARTED: OnceLock<SystemTime> = OnceLock::new();
@@ -147,6 +131,7 @@ fn open_descriptors() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::metrics::page::Exporter;
 
     #[test]
     fn process_name_may_contain_spaces_and_parentheses() {
@@ -159,8 +144,7 @@ mod tests {
     #[test]
     fn all_process_metrics_are_rendered() {
         record_start_time();
-        let mut page = String::new();
-        render(&mut page);
+        let page = Exporter::new(collect).render();
         let value = |name: &str| {
             let line = page.lines().find(|line| line.starts_with(&format!("process_{name} "))).expect(name);
             line.rsplit(' ').next().expect("a value").parse::<f64>().expect(name)

@@ -29,6 +29,7 @@ use crate::route::{Route, UNKNOWN_ROW};
 use crate::service::Caller;
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::ShutdownPhase;
+use crate::telemetry::metrics::page;
 use crate::usage::Meter;
 
 /// Handles one request.
@@ -363,7 +364,7 @@ async fn serve_system_route(
                 let access = worker.services.authenticator.authenticate(&parts.headers, &connection.token_cache)?;
                 access.permit_any(operation::required_operations(route, &parts.method), AccessTarget::default())?;
             }
-            response::full(StatusCode::OK, "text/plain; version=0.0.4", (worker.render_metrics)())
+            response::full(StatusCode::OK, page::CONTENT_TYPE, worker.exporter.render())
         }
         Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
         Route::Basins

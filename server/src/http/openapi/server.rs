@@ -63,8 +63,8 @@ const SERVING: &str =
 
 pub(super) fn scrape() -> OperationSpec {
     let page = json!({
-        "description": "The Prometheus text format, version 0.0.4.",
-        "content": { "text/plain": { "schema": { "type": "string" } } },
+        "description": "The OpenMetrics text format, version 1.0.0.",
+        "content": { "application/openmetrics-text": { "schema": { "type": "string" } } },
     });
     let description = "Returns the server's metrics for a monitoring system. If the server requires tokens, so does this \
      endpoint, unless `--metrics-no-auth` is set.";

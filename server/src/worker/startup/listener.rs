@@ -33,11 +33,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
 use crate::clock;
-use crate::health::readiness;
 use crate::http::origin::OriginPolicy;
 use crate::route::Route;
 use crate::settings::Settings;
-use crate::telemetry::{metrics, process};
+use crate::telemetry::metrics::page::{self, Exporter};
+use crate::telemetry::metrics::{catalog, collect};
+use crate::telemetry::process;
 
 /// Handle of the startup server. Dropping it stops the server.
 pub(crate) struct StartupListener {
@@ -184,7 +185,7 @@ impl Server {
         if route == Route::Live {
             Some(response(StatusCode::OK, "text/plain", "OK".to_owned()))
         } else if route == Route::Metrics {
-            Some(response(StatusCode::OK, "text/plain; version=0.0.4", self.metrics()))
+            Some(response(StatusCode::OK, page::CONTENT_TYPE, self.metrics()))
         } else if matches!(route, Route::Health | Route::Ready | Route::CaughtUp) {
             Some(response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", self.status() + "\n"))
         } else {
@@ -199,12 +200,13 @@ impl Server {
     /// Tokens cannot be verified before recovery. If `/metrics` needs one, the page is limited to what `/` and
     /// `/readyz` reveal anyway.
     fn metrics(&self) -> String {
-        let mut page = metrics::render_build_info();
-        readiness::render(&mut page, false);
-        if self.settings.serves_metrics_without_auth() {
-            process::render(&mut page);
-        }
-        page
+        let is_public = self.settings.serves_metrics_without_auth();
+        let exporter = Exporter::new(move |page| {
+            collect::build_info(page)?;
+            page.single(&catalog::READY, false)?;
+            if is_public { process::collect(page) } else { Ok(()) }
+        });
+        exporter.render()
     }
 }
 

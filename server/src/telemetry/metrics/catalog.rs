@@ -1,0 +1,159 @@
+//! The name, type, labels and help text of every metric, except for those in `shard_catalog`.
+//!
+//! The metrics reference in `docs/` is generated from both catalogs.
+
+use prometheus_client::metrics::MetricType;
+
+/// The description of a metric with `N` labels.
+#[derive(Debug)]
+pub(crate) struct Metric<const N: usize> {
+    /// The name in queries. That of a counter ends in `_total`.
+    pub(super) name: &'static str,
+    pub(super) kind: MetricType,
+    pub(super) labels: [&'static str; N],
+    pub(super) help: &'static str,
+}
+
+/// Declares a constant for each metric, under its heading and introduction in the metrics reference.
+macro_rules! catalog {
+    ($(
+        [$heading:literal, $introduction:literal]
+        $($constant:ident: $kind:ident $name:literal [$($label:literal),*] $help:literal;)+
+    )+) => {
+        $($(
+            #[doc = $help]
+            pub(crate) const $constant: Metric<{ <[&str]>::len(&[$($label),*]) }> =
+                Metric { name: $name, kind: MetricType::$kind, labels: [$($label),*], help: $help };
+        )+)+
+
+        /// Returns the heading, the introduction and the metrics of each section.
+        #[cfg(test)]
+        pub(super) fn sections() -> Vec<(&'static str, &'static str, Vec<super::reference::MetricRow>)> {
+            vec![$(($heading, $introduction, vec![$((&$constant).into()),+])),+]
+        }
+    };
+}
+
+catalog! {
+    ["Server", "Every node has these metrics."]
+    BUILD_INFO: Gauge "millrace_build_info" ["version", "commit"]
+        "Always 1. The labels give the version and commit of the running binary.";
+    READY: Gauge "millrace_ready" []
+        "1 while requests for Native streams succeed through this node, else 0.";
+    RECOVERY_SECONDS: Gauge "millrace_recovery_seconds" []
+        "Time that the last start-up took to recover the logs of all shards, in seconds.";
+    PANICS_TOTAL: Counter "millrace_panics_total" []
+        "Panics caught in a worker, each of which closed one connection. Should be 0.";
+    LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []
+        "Server log lines dropped because stderr was blocked or not writable.";
+
+    ["Process", "A metric is absent if the kernel does not provide its value."]
+    PROCESS_CPU_SECONDS_TOTAL: Counter "process_cpu_seconds_total" []
+        "Total user and system CPU time, in seconds.";
+    PROCESS_RESIDENT_MEMORY_BYTES: Gauge "process_resident_memory_bytes" []
+        "Resident memory size, in bytes.";
+    PROCESS_VIRTUAL_MEMORY_BYTES: Gauge "process_virtual_memory_bytes" []
+        "Virtual memory size, in bytes.";
+    PROCESS_OPEN_FDS: Gauge "process_open_fds" []
+        "Number of open file descriptors.";
+    PROCESS_MAX_FDS: Gauge "process_max_fds" []
+        "Maximum number of open file descriptors.";
+    PROCESS_START_TIME_SECONDS: Gauge "process_start_time_seconds" []
+        "Start time of the process, in seconds since the Unix epoch.";
+
+    ["Requests", "Values are sums over all workers. A series by route, status or limit appears with its first event."]
+    REQUESTS_TOTAL: Counter "millrace_requests_total" ["route", "status"]
+        "HTTP requests completed, by route and response status (0 stands for any other status).";
+    REQUEST_SECONDS: Histogram "millrace_request_seconds" ["route"]
+        "Time from the request headers to the start of the response in seconds, by route. A read includes its wait \
+         for records. A session counts until it is open.";
+    APPEND_SECONDS: Histogram "millrace_append_seconds" ["stage"]
+        "Append latency in seconds, by stage: queue (from the worker to the shard), commit_wait (until the write is \
+         submitted to the disk), device (until it is durable), reply (back to the worker), total.";
+    REQUESTS_OPEN: Gauge "millrace_requests_open" []
+        "Requests whose response is not complete.";
+    SESSIONS: Gauge "millrace_sessions" []
+        "Open append, read and SSE sessions.";
+    RATE_LIMITED_TOTAL: Counter "millrace_rate_limited_total" ["scope", "kind"]
+        "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.";
+    RATE_LIMIT_WAITS_TOTAL: Counter "millrace_rate_limit_waits_total" ["scope", "kind"]
+        "Append session batches delayed by a token, basin or stream limit, by scope and kind.";
+    WORKER_BUFFERED_BYTES: Gauge "millrace_worker_buffered_bytes" ["category"]
+        "Memory that the workers use to buffer client data, in bytes, by category.";
+
+    ["Client connections", "Values are sums over all workers."]
+    CONNECTIONS: Gauge "millrace_connections" []
+        "Open client connections.";
+    // OpenMetrics would name the family of this counter `millrace_connections`, which is taken.
+    CONNECTIONS_TOTAL: Unknown "millrace_connections_total" []
+        "Client connections accepted since start-up. Use it as a counter.";
+    CONNECTIONS_REJECTED_TOTAL: Counter "millrace_connections_rejected_total" []
+        "Client connections rejected because the worker had reached connections-max.";
+    CONNECTIONS_STALLED_TOTAL: Counter "millrace_connections_stalled_total" []
+        "Client connections closed because the client neither sent nor read data for too long.";
+    CONNECTIONS_FLOODING_TOTAL: Counter "millrace_connections_flooding_total" []
+        "Client connections closed for sending a flood of HTTP/2 control frames.";
+    CONNECTIONS_EVICTED_TOTAL: Counter "millrace_connections_evicted_total" []
+        "Idle client connections evicted because they held the most memory while the memory budget was full.";
+    ACCEPT_FAILURES_TOTAL: Counter "millrace_accept_failures_total" []
+        "Failed attempts to accept a connection, such as for lack of file descriptors.";
+
+    ["Certificates", "These metrics exist only with TLS for clients, or with `--peer-cert`."]
+    CERTIFICATE_START_TIMESTAMP_SECONDS: Gauge "millrace_certificate_start_timestamp_seconds" ["setting"]
+        "Start of the active certificate's validity, in Unix seconds.";
+    CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS: Gauge "millrace_certificate_expiry_timestamp_seconds" ["setting"]
+        "End of the active certificate's validity, in Unix seconds.";
+    CERTIFICATE_RELOAD_FAILED: Gauge "millrace_certificate_reload_failed" ["setting"]
+        "1 while the certificate files on disk cannot be loaded, else 0.";
+
+    ["Object storage", "These metrics are 0 without a tier."]
+    TIER_WRITES_TOTAL: Counter "millrace_tier_writes_total" []
+        "Object storage requests that create or list objects.";
+    TIER_READS_TOTAL: Counter "millrace_tier_reads_total" []
+        "Object storage requests that read objects.";
+    TIER_FAILURES_TOTAL: Counter "millrace_tier_failures_total" ["operation"]
+        "Object storage requests that failed after retries or could not be sent, by operation.";
+    TIER_DISK_CACHE_HITS_TOTAL: Counter "millrace_tier_disk_cache_hits_total" []
+        "Tier reads served from the local disk cache instead of object storage.";
+    CLASS_SHARDS_UNAVAILABLE: Gauge "millrace_class_shards_unavailable" []
+        "Shards of the Standard and Express storage classes that this node owns but cannot open.";
+
+    ["Replication", "Only cluster members have these metrics, except for `millrace_groups_non_voting`."]
+    REPLICATION_SECONDS: Histogram "millrace_replication_seconds" ["stage"]
+        "Replication latency on the leader in seconds, by stage: local_sync (until an entry is durable on the \
+         leader's disk), quorum (until it is durable on a quorum), read_index (until a quorum has confirmed \
+         leadership for a read).";
+    GROUP_TERM: Gauge "millrace_group_term" ["group"]
+        "Current Raft term of each group that this node leads.";
+    GROUP_LAG_ENTRIES: Gauge "millrace_group_lag_entries" ["group"]
+        "Lag of the slowest reachable replica in each group that this node leads, in entries.";
+    GROUP_LAG_SECONDS: Gauge "millrace_group_lag_seconds" ["group"]
+        "Lower bound on the age of the oldest entry that a reachable replica is missing, in seconds, for each group \
+         that this node leads.";
+    GROUP_IN_SYNC_REPLICAS: Gauge "millrace_group_in_sync_replicas" ["group"]
+        "Replicas that are reachable and at most 2 s behind, for each group that this node leads.";
+    GROUPS_NON_VOTING: Gauge "millrace_groups_non_voting" []
+        "Groups in which this node cannot vote until it has caught up.";
+    SNAPSHOTS_INSTALLING: Gauge "millrace_snapshots_installing" []
+        "Groups for which this node is currently installing a snapshot.";
+
+    ["Peers", "Only cluster members have these metrics."]
+    PEER_CONNECTED: Gauge "millrace_peer_connected" ["node"]
+        "1 while all connections from this node to the peer are open, else 0.";
+    PEER_ROUND_TRIP_SECONDS: Gauge "millrace_peer_round_trip_seconds" ["node"]
+        "Round-trip time of the latest handshake with the peer, in seconds.";
+    PEER_CLOCK_OFFSET_SECONDS: Gauge "millrace_peer_clock_offset_seconds" ["node"]
+        "Offset of the peer's system clock from this node's, in seconds. Positive if the peer is ahead.";
+    PEER_SENT_MESSAGES_TOTAL: Counter "millrace_peer_sent_messages_total" ["node"]
+        "Messages sent to the peer.";
+    PEER_SENT_BYTES_TOTAL: Counter "millrace_peer_sent_bytes_total" ["node"]
+        "Size of the messages sent to the peer, after compression and delta encoding, in bytes.";
+    PEER_UNCOMPRESSED_BYTES_TOTAL: Counter "millrace_peer_uncompressed_bytes_total" ["node"]
+        "Size of the messages sent to the peer, before compression and delta encoding, in bytes.";
+
+    ["Longest shard steps", "Class shards do not have these metrics."]
+    SHARD_LONGEST_STEP_WORK: Gauge "millrace_shard_longest_step_work" ["shard", "kind"]
+        "Work of the shard's longest step since start-up, in units of about 100 ns, by kind of step.";
+    SHARD_LONGEST_STEP_CPU_SECONDS: Gauge "millrace_shard_longest_step_cpu_seconds" ["shard", "kind"]
+        "CPU time of the shard's longest measured step since start-up, in seconds, by kind of step.";
+}

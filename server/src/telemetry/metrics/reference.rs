@@ -1,0 +1,106 @@
+//! Generator of `docs/reference/metrics.md`.
+
+use engine::shard::StepKind;
+use prometheus_client::metrics::MetricType;
+use tiering::failures::Operation;
+
+use super::catalog::{self, Metric};
+use super::collect::REPLICATION_STAGES;
+use super::page::bucket_bounds;
+use super::shard_catalog::SHARD_METRICS;
+use super::{STAGES, STATUSES};
+use crate::reference::markdown::{code_list, paragraph, table};
+use crate::route::ROUTE_NAMES;
+use crate::telemetry::limit_exceeded::{KINDS, SCOPES};
+use crate::telemetry::memory_category::MemoryCategory;
+
+/// A [`Metric`] with any number of labels.
+pub(super) struct MetricRow {
+    pub(super) name: &'static str,
+    pub(super) kind: MetricType,
+    labels: Vec<&'static str>,
+    pub(super) help: &'static str,
+}
+
+impl<const N: usize> From<&Metric<N>> for MetricRow {
+    fn from(metric: &Metric<N>) -> Self {
+        Self { name: metric.name, kind: metric.kind, labels: metric.labels.into(), help: metric.help }
+    }
+}
+
+/// Returns the page.
+pub(crate) fn render() -> String {
+    let mut page = "# Metrics\n\n".to_owned();
+    page += &paragraph(
+        "Each node serves its own metrics at `/metrics`, in the OpenMetrics text format, which Prometheus reads. \
+         [The monitoring guide](../guides/monitor.md) shows how to collect them and set up alerts.",
+    );
+    let bounds: Vec<f64> = bucket_bounds().collect();
+    page += &paragraph(&format!(
+        "Counters restart from 0 with the process. A histogram has the series `_bucket`, `_sum` and `_count`, and its \
+         bucket bounds double from {} to {} seconds. The [last section](#labels) lists the values of each label.",
+        bounds[0],
+        bounds[bounds.len() - 1]
+    ));
+    for (heading, introduction, metrics) in catalog::sections() {
+        page += &format!("## {heading}\n\n{}{}", paragraph(introduction), metrics_table(metrics));
+    }
+    page += "## Shards\n\nThese metrics have one series for each shard, including the class shards that the node serves.\n\n";
+    for (heading, metrics) in SHARD_METRICS {
+        page += &format!("### {heading}\n\n{}", metrics_table(metrics.iter().map(|(metric, _)| metric.into())));
+    }
+    page + "## Labels\n\n" + &labels_table()
+}
+
+/// Returns the metrics of both catalogs.
+pub(super) fn all_metrics() -> impl Iterator<Item = MetricRow> {
+    let per_shard = SHARD_METRICS.into_iter().flat_map(|(_, metrics)| metrics).map(|(metric, _)| metric.into());
+    catalog::sections().into_iter().flat_map(|(_, _, metrics)| metrics).chain(per_shard)
+}
+
+fn metrics_table(metrics: impl IntoIterator<Item = MetricRow>) -> String {
+    let rows = metrics.into_iter().map(|metric| {
+        [
+            format!("`{}`", metric.name),
+            metric.kind.as_str().to_owned(),
+            code_list(metric.labels),
+            metric.help.to_owned(),
+        ]
+    });
+    table(["Name", "Type", "Labels", "Description"], rows)
+}
+
+fn labels_table() -> String {
+    let labels = all_metrics().flat_map(|metric| metric.labels.into_iter().map(move |label| (metric.name, label)));
+    let mut rows: Vec<_> = labels.map(|(metric, label)| [format!("`{label}`"), label_values(metric, label)]).collect();
+    rows.sort();
+    rows.dedup();
+    table(["Label", "Values"], rows)
+}
+
+fn label_values(metric: &str, label: &str) -> String {
+    match (label, metric) {
+        ("category", _) => code_list(MemoryCategory::ALL.map(MemoryCategory::as_str)),
+        ("commit", _) => "The Git commit of the binary".to_owned(),
+        ("group", _) => "The number of a Raft group".to_owned(),
+        ("kind", "millrace_rate_limited_total" | "millrace_rate_limit_waits_total") => {
+            format!("For rate limits: {}", code_list(KINDS.map(|kind| kind.as_str())))
+        }
+        ("kind", _) => format!("For shard steps: {}", code_list(StepKind::ALL.map(|kind| kind.name()))),
+        ("node", _) => "The ID of the peer, as `millrace cluster status` shows it".to_owned(),
+        ("operation", _) => code_list(Operation::ALL.map(|operation| operation.label())),
+        ("route", _) => code_list(ROUTE_NAMES),
+        ("scope", _) => code_list(SCOPES.map(|scope| scope.as_str())),
+        ("setting", _) => {
+            "The setting that provides the certificate: `tls-cert`, `tls-self-signed` or `peer-cert`".to_owned()
+        }
+        ("shard", _) => {
+            "The shard's number, from 0, or the name of a class shard, such as `standard` or `express-1`".to_owned()
+        }
+        ("stage", "millrace_append_seconds") => format!("For appends: {}", code_list(STAGES)),
+        ("stage", _) => format!("For replication: {}", code_list(REPLICATION_STAGES.map(|(stage, _)| stage))),
+        ("status", _) => code_list(STATUSES),
+        ("version", _) => "The version of the binary".to_owned(),
+        _ => panic!("describe the values of the label `{label}` of {metric} here"),
+    }
+}

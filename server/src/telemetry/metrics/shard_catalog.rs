@@ -1,0 +1,322 @@
+//! The metrics that every shard has, each with the statistic that provides its value.
+
+use engine::event::Condition;
+use engine::shard::ShardStats;
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
+
+use super::catalog::Metric;
+
+/// A metric with the label `shard`, and the function that reads its value.
+pub(super) type ShardMetric = (Metric<1>, fn(&ShardStats) -> u64);
+
+const fn metric(name: &'static str, kind: MetricType, help: &'static str, get: fn(&ShardStats) -> u64) -> ShardMetric {
+    (Metric { name, kind, labels: ["shard"], help }, get)
+}
+
+/// The per-shard metrics, grouped under their headings in the metrics reference.
+pub(super) const SHARD_METRICS: [(&str, &[ShardMetric]); 6] = [
+    ("Appends and reads", TRAFFIC),
+    ("Log", LOG),
+    ("Index", INDEX),
+    ("Tier", TIER),
+    ("Replication and repair", REPLICATION),
+    ("Event loop", STEPS),
+];
+
+const TRAFFIC: &[ShardMetric] = &[
+    metric("millrace_shard_streams", Gauge, "Streams on the shard.", |s| s.streams_count),
+    metric("millrace_shard_readers", Gauge, "Readers waiting for new records at the tail of a stream.", |s| {
+        s.readers_count
+    }),
+    metric("millrace_shard_appends_total", Counter, "Append batches acknowledged.", |s| s.appends_total),
+    metric("millrace_shard_records_total", Counter, "Appended records acknowledged.", |s| s.records_total),
+    metric(
+        "millrace_shard_append_metered_bytes_total",
+        Counter,
+        "Metered size of the acknowledged records, in bytes.",
+        |s| s.append_metered_bytes_total,
+    ),
+    metric(
+        "millrace_shard_read_metered_bytes_total",
+        Counter,
+        "Metered size of the records returned to readers, in bytes.",
+        |s| s.read_metered_bytes_total,
+    ),
+    metric(
+        "millrace_shard_read_frames_scanned_total",
+        Counter,
+        "Log frames of any stream that reads have scanned, plus the searches for them. A measure of read work.",
+        |s| s.read_frames_scanned_total,
+    ),
+    metric(
+        "millrace_shard_pending_bytes",
+        Gauge,
+        "Appended data that is admitted but not yet durable, in bytes.",
+        |s| s.pending_bytes,
+    ),
+    metric(
+        "millrace_shard_deferred_requests",
+        Gauge,
+        "Requests waiting for space in the extent that is being filled.",
+        |s| s.deferred_count,
+    ),
+    metric(
+        "millrace_shard_rejected_full_total",
+        Counter,
+        "Requests rejected because the log or its index was full, or because readers-max was reached.",
+        |s| s.rejected_full_total,
+    ),
+];
+
+const LOG: &[ShardMetric] = &[
+    metric("millrace_shard_extents_total", Counter, "Extents (group commits) durably written to the log.", |s| {
+        s.extents_total
+    }),
+    metric(
+        "millrace_shard_extent_bytes_total",
+        Counter,
+        "Size of the extents durably written to the log, in bytes.",
+        |s| s.extent_bytes_total,
+    ),
+    metric(
+        "millrace_shard_log_reads_total",
+        Counter,
+        "Log reads that missed the tail cache and went to the disk.",
+        |s| s.log_reads_total,
+    ),
+    metric(
+        "millrace_shard_cache_bytes",
+        Gauge,
+        "Memory used by the cache of recently written records, in bytes.",
+        |s| s.cache_bytes,
+    ),
+    metric(
+        "millrace_shard_cleaner_moved_bytes_total",
+        Counter,
+        "Live data that the log cleaner relocated to reclaim segments, in bytes.",
+        |s| s.cleaner_moved_bytes_total,
+    ),
+    metric(
+        "millrace_shard_cleaner_failed_rows_total",
+        Counter,
+        "Index entries whose records the log cleaner failed to relocate.",
+        |s| s.cleaner_failed_rows_total,
+    ),
+    metric("millrace_shard_segments", Gauge, "Log segment files on disk.", |s| s.segments_count),
+    metric("millrace_shard_segments_free", Gauge, "Log segment files that hold no live data and can be reused.", |s| {
+        s.segments_free_count
+    }),
+    metric("millrace_shard_segments_max", Gauge, "Maximum number of log segment files.", |s| s.segments_max),
+    metric(
+        "millrace_shard_log_bytes_used",
+        Gauge,
+        "Log space that is in use or that the file system cannot provide, in bytes.",
+        |s| s.log_bytes_used,
+    ),
+    metric(
+        "millrace_shard_log_bytes_max",
+        Gauge,
+        "Maximum size of the log, in bytes. Appends are rejected a few MiB below it.",
+        |s| s.log_bytes_max,
+    ),
+    metric(
+        "millrace_shard_log_full",
+        Gauge,
+        "1 while appends are rejected because the log or its index is full, else 0.",
+        |s| s.log_full,
+    ),
+    metric(
+        "millrace_shard_trim_grace_aborts_total",
+        Counter,
+        "Trims whose 10 s grace period for active readers ended early because the log was short of space.",
+        |s| s.trim_grace_aborts_total,
+    ),
+    metric(
+        "millrace_shard_checkpoints_total",
+        Counter,
+        "Checkpoints written, about one for every 256 MiB of log.",
+        |s| s.checkpoints_total,
+    ),
+];
+
+const INDEX: &[ShardMetric] = &[
+    metric("millrace_shard_index_bytes", Gauge, "Memory used by the in-memory index of the log, in bytes.", |s| {
+        s.index_bytes
+    }),
+    metric(
+        "millrace_shard_index_bytes_max",
+        Gauge,
+        "Memory limit of the in-memory index, in bytes. At the limit, appends are rejected if index tables cannot be \
+         written.",
+        |s| s.index_bytes_max,
+    ),
+    metric(
+        "millrace_shard_index_full",
+        Gauge,
+        "1 while appends are rejected because the in-memory index is full, else 0.",
+        |s| s.index_full,
+    ),
+    metric(
+        "millrace_shard_tables",
+        Gauge,
+        "Index tables on disk, which hold the index entries flushed from memory.",
+        |s| s.tables_count,
+    ),
+    metric(
+        "millrace_shard_tables_corrupt",
+        Gauge,
+        "Corrupt index tables. The log segments that they cover cannot be reclaimed.",
+        |s| s.tables_corrupt_count,
+    ),
+    metric(
+        "millrace_shard_tables_bytes",
+        Gauge,
+        "Memory used by index tables, excluding cached blocks, in bytes.",
+        |s| s.tables_bytes,
+    ),
+    metric("millrace_shard_table_cache_bytes", Gauge, "Memory used by cached blocks of index tables, in bytes.", |s| {
+        s.table_cache_bytes
+    }),
+    metric("millrace_shard_table_reads_total", Counter, "Index table reads that went to the disk.", |s| {
+        s.table_reads_total
+    }),
+    metric(
+        "millrace_shard_table_merges_total",
+        Counter,
+        "Index tables created by merging other tables (compactions).",
+        |s| s.table_merges_total,
+    ),
+];
+
+const TIER: &[ShardMetric] = &[
+    metric(
+        "millrace_shard_bucket_unavailable",
+        Gauge,
+        "1 while this cluster node cannot write to the tier's bucket, else 0.",
+        |s| u64::from(s.health.contains(Condition::BucketUnavailable)),
+    ),
+    metric("millrace_shard_tier_chunks_total", Counter, "Chunks (objects of records) uploaded to the tier.", |s| {
+        s.tier_chunks_total
+    }),
+    metric("millrace_shard_tier_bytes_total", Counter, "Size of the objects uploaded to the tier, in bytes.", |s| {
+        s.tier_bytes_total
+    }),
+    metric(
+        "millrace_shard_tier_merged_total",
+        Counter,
+        "Small chunks in the tier that compaction merged into larger ones.",
+        |s| s.tier_merged_total,
+    ),
+    metric(
+        "millrace_shard_tier_write_through_total",
+        Counter,
+        "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).",
+        |s| s.tier_write_through_total,
+    ),
+    metric("millrace_shard_tier_deleted_total", Counter, "Objects deleted from the tier by garbage collection.", |s| {
+        s.tier_deleted_total
+    }),
+    metric("millrace_shard_tier_reads_total", Counter, "Reads of records that exist only in the tier.", |s| {
+        s.tier_reads_total
+    }),
+    metric(
+        "millrace_shard_tier_pending_upload_bytes",
+        Gauge,
+        "Log data that has not been uploaded to the tier yet, in bytes.",
+        |s| s.tier_pending_upload_bytes,
+    ),
+    metric(
+        "millrace_shard_tier_only_bytes",
+        Gauge,
+        "Size of the evicted segments whose records exist only in the tier, in bytes. The tier can be disabled while \
+         this is 0.",
+        |s| s.tier_only_bytes,
+    ),
+    metric(
+        "millrace_shard_tier_lag_seconds",
+        Gauge,
+        "Age of the oldest record that may not be in the tier yet, in seconds. A restore would lose the newer \
+         records (the current RPO).",
+        |s| s.tier_lag_seconds,
+    ),
+    metric(
+        "millrace_shard_tier_lost_rows_total",
+        Counter,
+        "Record ranges missing from the tier because they were corrupt on all replicas.",
+        |s| s.tier_lost_rows_total,
+    ),
+    metric(
+        "millrace_shard_tier_throttled_appends_total",
+        Counter,
+        "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).",
+        |s| s.tier_throttled_appends_total,
+    ),
+];
+
+const REPLICATION: &[ShardMetric] = &[
+    metric(
+        "millrace_shard_groups_leading",
+        Gauge,
+        "Raft groups of the shard that this node leads. A standalone node leads all groups.",
+        |s| s.groups.leading_count,
+    ),
+    metric(
+        "millrace_shard_replicas_unreachable",
+        Gauge,
+        "Unreachable replicas of groups that this node leads. Each means one copy fewer of newly acknowledged \
+         records.",
+        |s| s.groups.unreachable_count,
+    ),
+    metric(
+        "millrace_shard_replica_lag_entries",
+        Gauge,
+        "Largest lag of a reachable replica in the groups that this node leads, in entries not yet confirmed as \
+         durable.",
+        |s| s.groups.lag_entries_max,
+    ),
+    metric("millrace_shard_leaders_changed_total", Counter, "Times that a group's leader changed or was lost.", |s| {
+        s.leaders_changed_total
+    }),
+    metric(
+        "millrace_shard_snapshots_installed_total",
+        Counter,
+        "Snapshots installed from another node because this replica was behind the retained log.",
+        |s| s.snapshots_installed_total,
+    ),
+    metric("millrace_shard_corrupt_reads_total", Counter, "Reads that found corrupt records on the local disk.", |s| {
+        s.corrupt_reads_total
+    }),
+    metric(
+        "millrace_shard_peer_served_reads_total",
+        Counter,
+        "Reads of corrupt records that were served by another replica.",
+        |s| s.peer_served_reads_total,
+    ),
+    metric(
+        "millrace_shard_repaired_rows_total",
+        Counter,
+        "Corrupt record ranges rewritten with data from another replica (read repair).",
+        |s| s.repaired_rows_total,
+    ),
+    metric(
+        "millrace_shard_invalid_peer_messages_total",
+        Counter,
+        "Peer messages that were invalid and were ignored.",
+        |s| s.invalid_peer_messages_total,
+    ),
+];
+
+const STEPS: &[ShardMetric] = &[
+    metric(
+        "millrace_shard_steps_total",
+        Counter,
+        "Steps of the shard's event loop. The shard handles no other event during a step.",
+        |s| s.steps_total,
+    ),
+    metric("millrace_shard_steps_over_1ms_total", Counter, "Shard steps that took more than 1 ms of CPU time.", |s| {
+        s.longest_steps.over_1ms_total
+    }),
+    metric("millrace_shard_steps_over_5ms_total", Counter, "Shard steps that took more than 5 ms of CPU time.", |s| {
+        s.longest_steps.over_5ms_total
+    }),
+];
