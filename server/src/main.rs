@@ -83,7 +83,7 @@ fn main() -> ExitCode {
         }
     }
     match command {
-        Command::Serve(args) => match args.load().map_err(anyhow::Error::msg).and_then(sizing::apply) {
+        Command::Serve(args) => match args.load().and_then(sizing::apply) {
             Ok(loaded) => serve::serve(&loaded),
             Err(error) => serve::exit_with_error(serve::EXIT_SETTINGS, &error),
         },

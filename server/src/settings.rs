@@ -98,7 +98,7 @@ macro_rules! settings {
             matches: &ArgMatches,
             environment: &Environment,
             file: File,
-        ) -> Result<(Settings, Vec<ResolvedSetting>), String> {
+        ) -> anyhow::Result<(Settings, Vec<ResolvedSetting>)> {
             let mut resolved = Vec::new();
             $($(
                 // clap also reads the variable, but it supports only one name for each flag.
@@ -483,18 +483,18 @@ impl ServeArgs {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read, or a key or value is invalid.
-    pub(crate) fn load(self) -> Result<LoadedSettings, String> {
+    pub(crate) fn load(self) -> anyhow::Result<LoadedSettings> {
         self.load_with(&std::env::vars_os().collect())
     }
 
-    fn load_with(self, environment: &Environment) -> Result<LoadedSettings, String> {
+    fn load_with(self, environment: &Environment) -> anyhow::Result<LoadedSettings> {
         let file = match &self.extra.config {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
         let texts = file.texts();
         let (mut settings, resolved) = resolve(self.flags, &self.matches, environment, file)?;
-        settings.root_token.read(&settings.root_token_file).map_err(|error| format!("{error:#}"))?;
+        settings.root_token.read(&settings.root_token_file)?;
         let ActionFlags { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.listen.resolve("listen", will_serve)?;

@@ -250,8 +250,8 @@ fn with_peer_address(settings: &Settings, startup: &StartupListener) -> anyhow::
     let mut settings = settings.clone();
     if !settings.peer_listen.is_resolved() {
         startup.set_stage("resolving the host name in --peer-listen");
-        settings.peer_listen.resolve(true).map_err(anyhow::Error::msg)?;
-        settings.check().map_err(anyhow::Error::msg)?;
+        settings.peer_listen.resolve(true)?;
+        settings.check()?;
     }
     startup.set_stage("checking the tier");
     Ok(settings)
@@ -269,7 +269,7 @@ struct ValidatedInputs {
 
 impl ValidatedInputs {
     fn load(settings: &Settings) -> anyhow::Result<Self> {
-        settings.check().map_err(anyhow::Error::msg)?;
+        settings.check()?;
         let root_token_output = RootTokenOutput::from_settings(settings);
         root_token_output.check()?;
         let filter = log::parse_filter(&settings.log_filter)?;

@@ -2,6 +2,7 @@
 //!
 //! A message about one setting begins with `<setting> is `, so that the caller can add the value's source.
 
+use anyhow::bail;
 use model::claim::CLASS_SHARDS_MAX;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
@@ -14,15 +15,15 @@ impl Settings {
     /// # Errors
     ///
     /// A message for the operator about the first invalid or unsafe setting.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         if !self.listen.ip().is_loopback() && !self.insecure && !self.has_tls() {
-            return Err(format!(
+            bail!(
                 "refusing to listen on {} without TLS: it is not a loopback address, so records and access \
                  tokens could be read in transit. Set --tls-cert and --tls-key (or --tls-self-signed for \
                  testing), or listen on 127.0.0.1. On a trusted network, pass --insecure (with --auth required \
                  to keep access tokens)",
                 self.listen
-            ));
+            );
         }
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
@@ -30,59 +31,45 @@ impl Settings {
         self.check_join()?;
         self.check_tls()?;
         if !api::json::is_location(&self.location) {
-            return Err(format!(
-                "location is `{}`, but must be 1 to 64 letters, digits, colons, periods and hyphens",
-                self.location
-            ));
+            bail!("location is `{}`, but must be 1 to 64 letters, digits, colons, periods and hyphens", self.location);
         }
         if !self.zone.is_empty() && !api::json::is_location(&self.zone) {
-            return Err(format!(
-                "zone is `{}`, but must be at most 64 letters, digits, colons, periods and hyphens",
-                self.zone
-            ));
+            bail!("zone is `{}`, but must be at most 64 letters, digits, colons, periods and hyphens", self.zone);
         }
         if self.auth == AuthChoice::Off && self.root_token.is_some() {
-            return Err(
-                "a root token is set, but `auth` is off, so the token would have no effect. Remove one of them".into(),
-            );
+            bail!("a root token is set, but `auth` is off, so the token would have no effect. Remove one of them");
         }
         if self.data.as_os_str().is_empty() {
-            return Err("data is empty, but must be the path of the data directory".to_owned());
+            bail!("data is empty, but must be the path of the data directory");
         }
         if !(1..=TIER_FLUSH_SECS_MAX).contains(&self.tier_flush_secs) {
-            return Err(format!(
-                "tier-flush-secs is {}, but must be from 1 to {TIER_FLUSH_SECS_MAX}",
-                self.tier_flush_secs
-            ));
+            bail!("tier-flush-secs is {}, but must be from 1 to {TIER_FLUSH_SECS_MAX}", self.tier_flush_secs);
         }
         if !(TIER_CHUNK_BYTES_MIN..=TIER_CHUNK_BYTES_MAX).contains(&self.tier_chunk_bytes) {
-            return Err(format!(
+            bail!(
                 "tier-chunk-bytes is {}, but must be from {TIER_CHUNK_BYTES_MIN} to {TIER_CHUNK_BYTES_MAX}",
                 self.tier_chunk_bytes
-            ));
+            );
         }
         if self.tier.is_empty() && (self.storage_class == StorageClass::Standard || !self.tier_express.is_empty()) {
-            return Err("tier is empty, but the storage classes standard and express require it".to_owned());
+            bail!("tier is empty, but the storage classes standard and express require it");
         }
         if self.tier_express.is_empty() && self.storage_class == StorageClass::Express {
-            return Err("tier-express is empty, but the storage class express requires it".to_owned());
+            bail!("tier-express is empty, but the storage class express requires it");
         }
         if !(1..=CLASS_SHARDS_MAX).contains(&self.class_shards) {
-            return Err(format!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards));
+            bail!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards);
         }
         if self.tier_orphan_age_secs < ORPHAN_AGE_SECS_MIN {
-            return Err(format!(
+            bail!(
                 "tier-orphan-age-secs is {}, but must be at least {ORPHAN_AGE_SECS_MIN}, so that uploads in \
                  progress are not deleted",
                 self.tier_orphan_age_secs
-            ));
+            );
         }
         self.check_bounds()?;
         if self.worker_bytes_max < WORKER_BYTES_MIN {
-            return Err(format!(
-                "worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}",
-                self.worker_bytes_max
-            ));
+            bail!("worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}", self.worker_bytes_max);
         }
         Ok(())
     }
@@ -95,19 +82,18 @@ impl Settings {
         self.tls_self_signed || !self.tls_cert.as_os_str().is_empty()
     }
 
-    fn check_peer_listen(&self) -> Result<(), String> {
+    fn check_peer_listen(&self) -> anyhow::Result<()> {
         if self.requires_tokens() && self.root_token.get().is_none() {
-            return Err(
+            bail!(
                 "access tokens are required, so all nodes of the cluster need the same root token. Set it with \
              --root-token-file"
-                    .to_owned(),
             );
         }
         Ok(())
     }
 
-    fn check_join(&self) -> Result<(), String> {
-        let has_secret = JoinSecret::read(&self.join_secret_file).map_err(|error| format!("{error:#}"))?.is_some();
+    fn check_join(&self) -> anyhow::Result<()> {
+        let has_secret = JoinSecret::read(&self.join_secret_file)?.is_some();
         let requirement = match self.peer_listen.get() {
             _ if self.join.is_empty() => return Ok(()),
             _ if !matches!(self.join_addresses().len(), 3 | 5) => "must list three or five nodes, including this one",
@@ -118,22 +104,22 @@ impl Settings {
             }
             Some(_) => return Ok(()),
         };
-        Err(format!("join is `{}`, but {requirement}", self.join))
+        bail!("join is `{}`, but {requirement}", self.join)
     }
 
     /// Checks the engine's limits early. The engine itself would check them only after the port is bound.
-    fn check_bounds(&self) -> Result<(), String> {
+    fn check_bounds(&self) -> anyhow::Result<()> {
         for (name, value) in [("workers", self.workers), ("shards", self.shards)] {
             if value > THREADS_MAX {
-                return Err(format!("{name} is {value}, but must be at most {THREADS_MAX}"));
+                bail!("{name} is {value}, but must be at most {THREADS_MAX}");
             }
         }
         let segment_bytes = self.segment_bytes;
         if segment_bytes < SEGMENT_BYTES_MIN || !segment_bytes.0.is_multiple_of(4096) {
-            return Err(format!(
+            bail!(
                 "segment-bytes is {segment_bytes}, but must be a multiple of 4KiB and at least \
                  {SEGMENT_BYTES_MIN}"
-            ));
+            );
         }
         // The layout of an existing data directory overrides the settings.
         let is_new = recorded_shards_count(&self.data).is_none();
@@ -141,27 +127,27 @@ impl Settings {
         let shards = self.shards.max(1);
         let needed = SEGMENTS_MIN.saturating_mul(shards.into()).saturating_mul(segment_bytes.0);
         if is_new && self.log_bytes_max.0 > 0 && self.log_bytes_max.0 < needed {
-            return Err(format!(
+            bail!(
                 "log-bytes-max is {}, but must be at least {} for {} with {SEGMENTS_MIN} segments of \
                  {segment_bytes} each. Raise it, or use fewer shards or smaller segments",
                 self.log_bytes_max,
                 ByteSize(needed),
                 engine::driver::count(shards.into(), "shard")
-            ));
+            );
         }
         Ok(())
     }
 
-    fn check_tls(&self) -> Result<(), String> {
+    fn check_tls(&self) -> anyhow::Result<()> {
         let (has_cert, has_key) = (!self.tls_cert.as_os_str().is_empty(), !self.tls_key.as_os_str().is_empty());
         if has_cert != has_key {
-            return Err("tls-cert and tls-key must be set together".to_owned());
+            bail!("tls-cert and tls-key must be set together");
         }
         if self.tls_self_signed && has_cert {
-            return Err("tls-self-signed cannot be combined with tls-cert and tls-key. Use one or the other".to_owned());
+            bail!("tls-self-signed cannot be combined with tls-cert and tls-key. Use one or the other");
         }
         if !self.tls_client_ca.as_os_str().is_empty() && !self.has_tls() {
-            return Err("tls-client-ca requires TLS. Set tls-cert and tls-key".to_owned());
+            bail!("tls-client-ca requires TLS. Set tls-cert and tls-key");
         }
         Ok(())
     }

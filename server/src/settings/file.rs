@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow};
+
 use super::{File, LOG_FILTER_DEFAULT, OLD_KEYS};
 
 /// Reads and parses a settings file.
@@ -9,11 +11,11 @@ use super::{File, LOG_FILTER_DEFAULT, OLD_KEYS};
 /// # Errors
 ///
 /// A message for the operator, if the file cannot be read or has an invalid key or value. It includes the line number.
-pub(super) fn read_file(path: &Path) -> Result<File, String> {
+pub(super) fn read_file(path: &Path) -> anyhow::Result<File> {
     let text =
-        std::fs::read_to_string(path).map_err(|e| format!("cannot read the settings file {}: {e}", path.display()))?;
+        std::fs::read_to_string(path).with_context(|| format!("cannot read the settings file {}", path.display()))?;
     toml::from_str(&text)
-        .map_err(|e| format!("invalid settings file {}: {}", path.display(), describe_parse_error(&e, &text)))
+        .map_err(|e| anyhow!("invalid settings file {}: {}", path.display(), describe_parse_error(&e, &text)))
 }
 
 /// Describes a parse error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
@@ -62,7 +64,7 @@ impl SettingsFile {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is invalid.
-    pub(crate) fn reload(&self) -> Result<ReloadedSettings, String> {
+    pub(crate) fn reload(&self) -> anyhow::Result<ReloadedSettings> {
         let file = read_file(&self.path)?;
         let pairs = self.texts.iter().zip(file.texts());
         let changed =

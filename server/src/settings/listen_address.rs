@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::Deserialize;
 
@@ -30,9 +31,9 @@ enum RawListenAddress {
 }
 
 impl TryFrom<RawListenAddress> for ListenAddress {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(raw: RawListenAddress) -> Result<Self, String> {
+    fn try_from(raw: RawListenAddress) -> anyhow::Result<Self> {
         match raw {
             RawListenAddress::Port(port) => Ok(Self::loopback(port)),
             RawListenAddress::Text(text) => text.parse(),
@@ -55,13 +56,13 @@ impl ListenAddress {
     /// # Errors
     ///
     /// The name does not resolve. The message begins with `setting`.
-    pub(crate) fn resolve(&mut self, setting: &str, wait: bool) -> Result<(), String> {
+    pub(crate) fn resolve(&mut self, setting: &str, wait: bool) -> anyhow::Result<()> {
         let Some(name) = &self.name else { return Ok(()) };
         let (started, mut warned) = (Instant::now(), None::<Instant>);
         let address = loop {
             let error = match look_up(name, self.address.port(), wait) {
                 Ok(address) => break address,
-                Err(error) => format!("{setting} is `{self}`: {name} cannot be resolved: {error}"),
+                Err(error) => anyhow!("{setting} is `{self}`: {name} cannot be resolved: {error}"),
             };
             if !wait || started.elapsed() >= RESOLVE_WAIT_MAX {
                 return Err(error);
@@ -106,9 +107,9 @@ impl fmt::Display for ListenAddress {
 }
 
 impl FromStr for ListenAddress {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         let text = text.trim();
         if let Ok(address) = text.parse() {
             return Ok(Self { address, name: None });
@@ -117,11 +118,11 @@ impl FromStr for ListenAddress {
             return Ok(Self::loopback(port));
         }
         let usage = "expected ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
-        let (name, port) = text.rsplit_once(':').ok_or(usage)?;
-        let port = port.parse().map_err(|_| usage)?;
+        let (name, port) = text.rsplit_once(':').context(usage)?;
+        let port = port.parse().ok().context(usage)?;
         // A remaining colon indicates an IPv6 address without brackets.
         if name.contains(':') {
-            return Err(format!("{usage}; put an IPv6 address in brackets, as in [::1]:8080"));
+            bail!("{usage}; put an IPv6 address in brackets, as in [::1]:8080");
         }
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
         Ok(Self { address, name: (!name.is_empty()).then(|| name.to_owned()) })
@@ -154,15 +155,15 @@ impl PeerListen {
     /// # Errors
     ///
     /// See [`ListenAddress::resolve`].
-    pub(crate) fn resolve(&mut self, wait: bool) -> Result<(), String> {
+    pub(crate) fn resolve(&mut self, wait: bool) -> anyhow::Result<()> {
         self.0.iter_mut().try_for_each(|address| address.resolve("peer-listen", wait))
     }
 }
 
 impl FromStr for PeerListen {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         text.parse().map(|address| Self(Some(address)))
     }
 }
@@ -231,7 +232,7 @@ mod tests {
             ("a:b", "PORT"),
             ("127.0.0.1:99999", "PORT"),
         ] {
-            let error = text.parse::<ListenAddress>().expect_err(text);
+            let error = text.parse::<ListenAddress>().expect_err(text).to_string();
             assert!(error.contains(hint), "{text}: {error}");
         }
     }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
 
 use crate::auth::root_setting::{RootToken, RootTokenFile};
@@ -22,9 +23,9 @@ use crate::telemetry::log::LogFormat;
 /// # Errors
 ///
 /// A message with the name, the value unless it is secret, the source and the allowed values.
-pub(super) fn parse_setting<T: ParseSetting>(name: &str, raw: &OsStr, source: Source) -> Result<T, String> {
+pub(super) fn parse_setting<T: ParseSetting>(name: &str, raw: &OsStr, source: Source) -> anyhow::Result<T> {
     let shown = if T::IS_SECRET { "***".into() } else { raw.to_string_lossy() };
-    T::read(raw).map_err(|error| format!("{name} is `{shown}` ({source}): {error}"))
+    T::read(raw).with_context(|| format!("{name} is `{shown}` ({source})"))
 }
 
 /// A setting value that can be parsed from a flag or an environment variable.
@@ -37,7 +38,7 @@ pub(super) trait ParseSetting: Sized {
     /// # Errors
     ///
     /// A description of the allowed values, which the caller appends to the setting's name and value.
-    fn read(raw: &OsStr) -> Result<Self, String>;
+    fn read(raw: &OsStr) -> anyhow::Result<Self>;
 
     /// Returns the possible values of an enumeration, for the help text.
     fn choices() -> Vec<String> {
@@ -46,33 +47,33 @@ pub(super) trait ParseSetting: Sized {
 }
 
 impl ParseSetting for PathBuf {
-    fn read(raw: &OsStr) -> Result<Self, String> {
+    fn read(raw: &OsStr) -> anyhow::Result<Self> {
         Ok(raw.into())
     }
 }
 
 impl ParseSetting for String {
-    fn read(raw: &OsStr) -> Result<Self, String> {
+    fn read(raw: &OsStr) -> anyhow::Result<Self> {
         Ok(as_utf8(raw)?.to_owned())
     }
 }
 
 impl ParseSetting for bool {
-    fn read(raw: &OsStr) -> Result<Self, String> {
+    fn read(raw: &OsStr) -> anyhow::Result<Self> {
         let text = as_utf8(raw)?.trim().to_ascii_lowercase();
         match text.as_str() {
             "true" | "yes" | "on" | "1" => Ok(true),
             "false" | "no" | "off" | "0" => Ok(false),
-            _ => Err("it must be true, yes, on or 1, or else false, no, off or 0".to_owned()),
+            _ => bail!("it must be true, yes, on or 1, or else false, no, off or 0"),
         }
     }
 }
 
 macro_rules! whole_numbers {
     ($($type:ty)+) => { $(impl ParseSetting for $type {
-        fn read(raw: &OsStr) -> Result<Self, String> {
+        fn read(raw: &OsStr) -> anyhow::Result<Self> {
             let text = as_utf8(raw)?.trim();
-            text.parse().map_err(|_| format!("it must be a whole number from 0 to {}", Self::MAX))
+            text.parse().map_err(|_| anyhow!("it must be a whole number from 0 to {}", Self::MAX))
         }
     })+ };
 }
@@ -81,12 +82,12 @@ whole_numbers!(u8 u16 u64 usize);
 /// Implements parsing for enums. Braces after a type hold a removed value and the error message for that value.
 macro_rules! choices {
     ($($type:ty $({ $removed:literal => $advice:literal })?),+) => { $(impl ParseSetting for $type {
-        fn read(raw: &OsStr) -> Result<Self, String> {
+        fn read(raw: &OsStr) -> anyhow::Result<Self> {
             let text = as_utf8(raw)?.trim();
             $(if text.eq_ignore_ascii_case($removed) {
-                return Err($advice.to_owned());
+                bail!($advice);
             })?
-            ValueEnum::from_str(text, true).map_err(|_| format!("it must be one of {}", Self::choices().join(", ")))
+            ValueEnum::from_str(text, true).map_err(|_| anyhow!("it must be one of {}", Self::choices().join(", ")))
         }
 
         fn choices() -> Vec<String> {
@@ -102,7 +103,7 @@ choices!(DriverChoice {
 
 macro_rules! parse_with_from_str {
     ($($type:ty)+) => { $(impl ParseSetting for $type {
-        fn read(raw: &OsStr) -> Result<Self, String> {
+        fn read(raw: &OsStr) -> anyhow::Result<Self> {
             parse(as_utf8(raw)?)
         }
     })+ };
@@ -112,15 +113,15 @@ parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits AllowedOrigins
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;
 
-    fn read(raw: &OsStr) -> Result<Self, String> {
+    fn read(raw: &OsStr) -> anyhow::Result<Self> {
         parse(as_utf8(raw)?)
     }
 }
 
-fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|error: T::Err| error.to_string())
+fn parse<T: FromStr<Err: Display>>(text: &str) -> anyhow::Result<T> {
+    text.parse().map_err(|error: T::Err| anyhow!("{error:#}"))
 }
 
-fn as_utf8(raw: &OsStr) -> Result<&str, String> {
-    raw.to_str().ok_or_else(|| "it must be text in UTF-8".to_owned())
+fn as_utf8(raw: &OsStr) -> anyhow::Result<&str> {
+    raw.to_str().context("it must be text in UTF-8")
 }

@@ -4,18 +4,21 @@ use clap::{Command, FromArgMatches};
 
 use super::*;
 
-fn load(args: &[&str]) -> Result<LoadedSettings, String> {
+fn load(args: &[&str]) -> anyhow::Result<LoadedSettings> {
     load_with(args, &[])
 }
 
-fn load_with(args: &[&str], variables: &[(&str, &str)]) -> Result<LoadedSettings, String> {
+fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<LoadedSettings> {
     let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
-    let matches = command.try_get_matches_from(args).map_err(|e| e.to_string())?;
-    ServeArgs::from_arg_matches(&matches)
-        .map_err(|e| e.to_string())?
-        .load_with(&environment)
-        .and_then(|loaded| crate::cli::sizing::apply(loaded).map_err(|error| format!("{error:#}")))
+    let matches = command.try_get_matches_from(args)?;
+    ServeArgs::from_arg_matches(&matches)?.load_with(&environment).and_then(crate::cli::sizing::apply)
+}
+
+/// Returns the message of an error as the operator sees it.
+#[track_caller]
+fn error_text<T: std::fmt::Debug>(result: anyhow::Result<T>) -> String {
+    format!("{:#}", result.expect_err("invalid settings"))
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {
@@ -50,14 +53,14 @@ fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
         load_with(&args, &[("MILLRACE_WORKERS", value)]).expect("valid").settings.workers
     };
     assert_eq!([workers(&["--workers", "3"], "2"), workers(&[], "2"), workers(&[], "")], [3, 2, 1]);
-    assert!(load_with(&[], &[("MILLRACE_ROOT_TOKEN", "")]).expect_err("empty").contains("given but empty"));
+    assert!(error_text(load_with(&[], &[("MILLRACE_ROOT_TOKEN", "")])).contains("set but empty"));
 }
 
 #[test]
 fn old_names_are_hidden_aliases() {
     let help = ServeArgs::augment_args(Command::new("serve")).render_long_help().to_string();
     let (_dir, unknown_key) = file("unknown = 1\n");
-    let known_keys = load(&["--config", &unknown_key]).expect_err("an unknown key");
+    let known_keys = error_text(load(&["--config", &unknown_key]));
     for (old, new, toml) in [
         ("fronts", "workers", "3"),
         ("front-bytes-max", "worker-bytes-max", "\"48MiB\""),
@@ -91,15 +94,15 @@ fn new_variable_overrides_the_old_one_with_a_warning() {
 
 #[test]
 fn both_names_as_flags_or_as_keys_are_rejected() {
-    assert!(load(&["--fronts", "2", "--workers", "3"]).expect_err("both flags").contains("multiple times"));
+    assert!(error_text(load(&["--fronts", "2", "--workers", "3"])).contains("multiple times"));
     let (_dir, path) = file("fronts = 2\nworkers = 3\n");
-    assert!(load(&["--config", &path]).expect_err("both keys").contains("duplicate field `workers`"));
+    assert!(error_text(load(&["--config", &path])).contains("duplicate field `workers`"));
 }
 
 #[test]
 fn unknown_key_error_lists_the_known_keys() {
     let (_dir, path) = file("lisen = \"127.0.0.1:9000\"\n");
-    let error = load(&["--config", &path]).expect_err("an unknown key");
+    let error = error_text(load(&["--config", &path]));
     assert!(error.contains("lisen") && error.contains("`listen`") && error.contains("`log-bytes-max`"), "{error}");
 }
 
@@ -114,7 +117,7 @@ fn parse_error_gives_the_line_number_without_leaking_secrets() {
         ("workers = \"many\"", "\"many\""),
     ] {
         let (_dir, path) = file(&format!("shards = 1\n{mistake}\n"));
-        let error = load(&["--config", &path]).expect_err(mistake);
+        let error = error_text(load(&["--config", &path]));
         assert!(error.contains("line 2") || error.contains("line 3"), "{error}");
         assert!(error.contains(expected) && !error.contains("s3cret") && !error.contains("33333"), "{error}");
     }
@@ -131,7 +134,7 @@ fn switches_may_be_given_bare_or_with_a_value() {
 fn plain_http_beyond_loopback_requires_insecure() {
     assert!(load(&["--listen", "[::1]:1"]).expect("valid").settings.check().is_ok());
     let open = load(&["--listen", "0.0.0.0:8080"]).expect("valid").settings;
-    assert!(open.check().expect_err("open to all").contains("--insecure"));
+    assert!(error_text(open.check()).contains("--insecure"));
     assert!(load(&["--listen", "0.0.0.0:8080", "--insecure"]).expect("valid").settings.check().is_ok());
 }
 
@@ -147,10 +150,10 @@ fn a_root_token_makes_tokens_required_and_is_never_shown() {
     let (_dir, path) = file(&format!("{secret}\n"));
     assert_eq!(load(&["--root-token-file", &path]).expect("valid").settings.root_token.get(), Some(secret));
     for bad in ["short", "has a blank in its middle", "***"] {
-        let error = load(&["--root-token", bad]).expect_err("not a root token");
+        let error = error_text(load(&["--root-token", bad]));
         assert!(error.contains("16 to 512") && !error.contains(bad), "{error}");
         let (_dir, path) = file(bad);
-        let error = load(&["--root-token-file", &path]).expect_err("not a root token");
+        let error = error_text(load(&["--root-token-file", &path]));
         assert!(error.contains("16 to 512") && !error.contains(bad), "{error}");
     }
     let (_dir, empty) = file(" \n");
@@ -158,10 +161,10 @@ fn a_root_token_makes_tokens_required_and_is_never_shown() {
     for given in
         [["--root-token", ""], ["--root-token-file", ""], ["--root-token-file", &empty], ["--config", &settings]]
     {
-        assert!(load(&given).expect_err("it is given").contains("given but empty"), "{given:?}");
+        assert!(error_text(load(&given)).contains("set but empty"), "{given:?}");
     }
-    assert!(load(&["--root-token-file", "/nowhere/at-all"]).expect_err("no file").contains("/nowhere/at-all"));
-    assert!(load(&["--root-token", secret, "--root-token-file", &path]).expect_err("both").contains("one of them"));
+    assert!(error_text(load(&["--root-token-file", "/nowhere/at-all"])).contains("/nowhere/at-all"));
+    assert!(error_text(load(&["--root-token", secret, "--root-token-file", &path])).contains("one of them"));
 }
 
 #[test]
@@ -184,7 +187,7 @@ fn token_requirement_follows_the_address_and_auth_mode() {
         assert_eq!(load(args).expect("valid").settings.serves_metrics_without_auth(), expected, "{args:?}");
     }
     let both = load(&["--auth", "off", "--root-token", "a-root-token-of-the-tests"]).expect("valid").settings;
-    assert!(both.check().expect_err("contradiction").contains("auth"));
+    assert!(error_text(both.check()).contains("auth"));
 }
 
 #[test]
@@ -205,7 +208,7 @@ fn parse_error_names_the_setting_its_source_and_the_allowed_values() {
         (["--cache-bytes-max", "lots"], ["cache-bytes-max is `lots`", "GiB"]),
         (["--listen", "nowhere"], ["listen is `nowhere`", "PORT"]),
     ] {
-        let error = load(&args).expect_err("no such value");
+        let error = error_text(load(&args));
         assert!(expected.iter().all(|part| error.contains(part)), "{error}");
     }
     assert!(load(&["--data", ""]).expect("rejected only by the check").settings.check().is_err());
@@ -216,7 +219,7 @@ fn booleans_and_choices_are_case_insensitive() {
     for (text, expected) in [("YES", true), ("On", true), ("1", true), ("true", true), ("no", false), ("OFF", false)] {
         assert_eq!(load(&[&format!("--insecure={text}")]).expect("valid").settings.insecure, expected, "{text}");
     }
-    assert!(load(&["--insecure=maybe"]).expect_err("neither").contains("yes"));
+    assert!(error_text(load(&["--insecure=maybe"])).contains("yes"));
     assert_eq!(load(&["--auth", "Required"]).expect("valid").settings.auth, AuthChoice::Required);
 }
 
@@ -267,7 +270,7 @@ fn validation_error_names_the_source() {
         (["--config", &path], ["location is `rack 7`", "letters", "file"]),
     ] {
         let loaded = load(&[&args[..], &["--data", &data]].concat()).expect("parses");
-        let message = loaded.with_source(loaded.settings.check().expect_err("invalid value"));
+        let message = loaded.with_source(error_text(loaded.settings.check()));
         assert!(expected.iter().all(|part| message.contains(part)), "{message}");
     }
 }

@@ -37,7 +37,7 @@ impl Reloader {
 }
 
 fn reload_settings(file: &SettingsFile) -> anyhow::Result<String> {
-    let reloaded = file.reload().map_err(anyhow::Error::msg)?;
+    let reloaded = file.reload()?;
     let mut summary = match reloaded.log_filter {
         Some(text) => {
             log::set_filter(log::parse_filter(&text)?)?;

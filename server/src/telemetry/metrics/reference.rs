@@ -33,7 +33,7 @@ pub(crate) fn render() -> String {
     let mut page = "# Metrics\n\n".to_owned();
     page += &paragraph(
         "Each node serves its own metrics at `/metrics`, in the OpenMetrics text format, which Prometheus reads. \
-         [The monitoring guide](../guides/monitor.md) shows how to collect them and set up alerts.",
+         To collect them and set up alerts, see [Monitoring](../guides/monitor.md).",
     );
     let bounds: Vec<f64> = bucket_bounds().collect();
     page += &paragraph(&format!(
