@@ -230,7 +230,8 @@ settings! {
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
     /// Disk space in the data directory, in addition to the log, for caching records that are read from the tier
     /// repeatedly, in bytes or with a unit. 0 disables the disk cache
-    tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max", "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
+    tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max",
+        "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
     /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit, and at
     /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if
     /// --memory-bytes-max requires it

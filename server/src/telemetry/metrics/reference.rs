@@ -45,7 +45,8 @@ pub(crate) fn render() -> String {
     for (heading, introduction, metrics) in catalog::sections() {
         page += &format!("## {heading}\n\n{}{}", paragraph(introduction), metrics_table(metrics));
     }
-    page += "## Shards\n\nThese metrics have one series for each shard, including the class shards that the node serves.\n\n";
+    page += "## Shards\n\n";
+    page += "These metrics have one series for each shard, including the class shards that the node serves.\n\n";
     for (heading, metrics) in SHARD_METRICS {
         page += &format!("### {heading}\n\n{}", metrics_table(metrics.iter().map(|(metric, _)| metric.into())));
     }
