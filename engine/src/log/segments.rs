@@ -508,10 +508,17 @@ impl SegmentManager {
         }
     }
 
-    /// Returns whether the log is below its limit but the last attempt to create a segment failed.
+    /// Returns whether the log is below its limit but cannot create a segment at present.
     #[must_use]
     pub fn cannot_create(&self) -> bool {
-        self.create_failure.is_some() && self.segments_count() < self.segments_max
+        self.is_creation_blocked() && self.segments_count() < self.segments_max
+    }
+
+    /// Returns whether the last attempt to create a segment failed, or a recycled file is being retried. That file has
+    /// taken the next segment number, so no other segment can be created before it.
+    fn is_creation_blocked(&self) -> bool {
+        let is_retrying = self.recycle_failure.is_some_and(|failure| failure != PrepareFailure::Broken);
+        self.create_failure.is_some() || is_retrying
     }
 
     /// Returns the time of the next attempt after a failure.
@@ -542,7 +549,8 @@ impl SegmentManager {
         let is_preparing_counted =
             self.preparing.is_some_and(|p| if p.recycled.is_some() { !recycling_fails } else { !creation_fails });
         let recyclable = if recycling_fails { 0 } else { self.free.len() as u64 };
-        let creatable = if creation_fails { 0 } else { self.segments_max.saturating_sub(self.segments_count()) };
+        let creatable =
+            if self.is_creation_blocked() { 0 } else { self.segments_max.saturating_sub(self.segments_count()) };
         let segments = self.ready.len() as u64 + u64::from(is_preparing_counted) + recyclable + creatable;
         in_current + segments * self.geometry.segment_bytes
     }

@@ -179,6 +179,22 @@ fn a_failed_recycled_segment_is_retried_unless_it_is_broken() {
 }
 
 #[test]
+fn uncreated_segments_are_not_free_space_while_a_recycled_segment_is_retried() {
+    let mut space = written_to(20, 3);
+    let end = GEOMETRY.start(SegmentNo(3));
+    for at_us in [0, RETRY_US] {
+        assert_eq!(space.prepare(at_us), recycled_from(4, 1));
+        space.on_prepare_failed(SegmentNo(4), PrepareFailure::Transient, at_us);
+        assert_eq!(space.free_bytes(end), SEGMENT, "only the current segment can be written");
+        assert!(space.cannot_create());
+    }
+    assert_eq!(space.prepare(2 * RETRY_US), recycled_from(4, 1));
+    assert_eq!(space.free_bytes(end), SEGMENT, "the attempt may fail again");
+    space.on_prepared(SegmentNo(4));
+    assert_eq!(space.free_bytes(end), 20 * SEGMENT);
+}
+
+#[test]
 fn the_ready_target_grows_once_per_wait_except_for_the_first_segment() {
     let mut space = space(20, []);
     for _ in 0..9 {
