@@ -158,7 +158,8 @@ def segments_count(node):
 
 def warnings_with(node, text):
     """Returns the server's warnings that contain `text`, except those of fault injection itself."""
-    lines = node.log_path.read_text(errors="replace").splitlines()
+    # The temporary directory is named after the test, and that name may contain `text`.
+    lines = node.log_path.read_text(errors="replace").replace(str(node.data.parent), "").splitlines()
     return [
         line
         for line in lines
