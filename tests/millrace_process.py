@@ -75,7 +75,7 @@ def memory_bound(server):
     )
     assert matches, server.log_end()
     mib, kib = map(int, matches[-1])
-    return (mib << 20) + (kib << 10) * int(server.metric("millrace_connections_total"))
+    return (mib << 20) + (kib << 10) * int(server.metric("millrace_connections_accepted_total"))
 
 
 def metric_names(page):

@@ -84,9 +84,8 @@ catalog! {
     ["Client connections", "Values are sums over all workers."]
     CONNECTIONS: Gauge "millrace_connections" []
         "Open client connections.";
-    // OpenMetrics would name the family of this counter `millrace_connections`, which is taken.
-    CONNECTIONS_TOTAL: Unknown "millrace_connections_total" []
-        "Client connections accepted since start-up. Use it as a counter.";
+    CONNECTIONS_TOTAL: Counter "millrace_connections_accepted_total" []
+        "Client connections accepted since start-up.";
     CONNECTIONS_REJECTED_TOTAL: Counter "millrace_connections_rejected_total" []
         "Client connections rejected because the worker had reached connections-max.";
     CONNECTIONS_STALLED_TOTAL: Counter "millrace_connections_stalled_total" []

@@ -55,7 +55,7 @@ fn page_sums_the_metrics_of_all_workers() {
         r#"millrace_request_seconds_sum{route="health"} 0.00004"#,
         r#"millrace_request_seconds_count{route="health"} 2"#,
         "millrace_connections 0",
-        "millrace_connections_total 3",
+        "millrace_connections_accepted_total 3",
     ];
     assert_has_lines(&page, &lines);
     assert!(!page.contains(r#"route="read""#) && page.ends_with("\n# EOF\n"), "{page}");
