@@ -22,7 +22,7 @@ tests:
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="429"}', values: "0+30x400"}
       - {series: 'millrace_connections_rejected_total{job="millrace",instance="a"}', values: "3x400"}
       - {series: 'millrace_connections_stalled_total{job="millrace",instance="a"}', values: "0+1x400"}
-      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="a",stage="device",le="0.010240"}', values: "0+60x400"}
+      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="a",stage="device",le="0.01024"}', values: "0+60x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="a",stage="device",le="+Inf"}', values: "0+60x400"}
       - {series: 'process_open_fds{job="millrace",instance="a"}', values: "100x400"}
       - {series: 'process_max_fds{job="millrace",instance="a"}', values: "1024x400"}
@@ -50,13 +50,13 @@ tests:
       - {series: 'millrace_connections_rejected_total{job="millrace",instance="refuses"}', values: "0+1x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="limits",route="append",status="429"}', values: "0+120x400"}
       - {series: 'millrace_connections_stalled_total{job="millrace",instance="cuts"}', values: "0+120x400"}
-      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="0.163840"}', values: "0x400"}
-      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="0.327680"}', values: "0+60x400"}
+      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="0.16384"}', values: "0x400"}
+      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="0.32768"}', values: "0+60x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="device",le="+Inf"}', values: "0+60x400"}
-      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="total",le="0.655360"}', values: "0x400"}
+      - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="total",le="0.65536"}', values: "0x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="total",le="1.310720"}', values: "0+60x400"}
       - {series: 'millrace_append_seconds_bucket{job="millrace",instance="slow",stage="total",le="+Inf"}', values: "0+60x400"}
-      - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="0.655360"}', values: "0x400"}
+      - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="0.65536"}', values: "0x400"}
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="1.310720"}', values: "0+60x400"}
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="+Inf"}', values: "0+60x400"}
       - {series: 'millrace_shard_corrupt_reads_total{job="millrace",instance="corrupt",shard="0"}', values: "0x380 1x20"}
