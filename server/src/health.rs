@@ -76,7 +76,9 @@ impl Health {
         let mut lines = log_usage::conditions(&self.shards());
         lines.extend(self.tier.conditions());
         let unavailable = self.unavailable_classes().into_iter();
-        lines.extend(unavailable.map(|class| format!("storage class {class} is unavailable: check its buckets")));
+        lines.extend(unavailable.map(|class| {
+            format!("storage class {class} is unavailable: appends to its streams fail. Check its buckets")
+        }));
         lines.extend(clock::skew_condition());
         lines.extend(self.certificates.conditions());
         lines

@@ -159,7 +159,8 @@ def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
         finally:
             released.set()
     restored = lab.restore("restored", "--no-verify")
-    assert restored.returncode == 0 and "busy ends at 2; the unfinished upload" in restored.stdout, restored
+    assert restored.returncode == 0, restored
+    assert "busy has next sequence number 2; the unfinished upload" in restored.stdout, restored
     with lab.server("restored") as server:
         assert reopen(server, stream).tail()["seq_num"] == 2
         assert_records(reopen(server, stream), [0, 0])

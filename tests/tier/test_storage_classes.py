@@ -242,7 +242,7 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
     rebuild = ["rebuild", tier, "--class", storage_class, "--express", zones, "--skip-seq-nums", "100"]
     assert "--accept-data-loss" in tool(*rebuild).stderr
     rebuilt = tool(*rebuild, "--accept-data-loss")
-    assert rebuilt.returncode == 0 and f"{stream.name} ends at 20" in rebuilt.stdout, rebuilt
+    assert rebuilt.returncode == 0 and f"{stream.name} has next sequence number 20" in rebuilt.stdout, rebuilt
     stream = reopen(stream, server.start())
     append(stream, range(120, 140))
     assert stream.basin.create_stream().append("new").status == 200

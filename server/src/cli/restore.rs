@@ -48,7 +48,7 @@ pub(crate) struct RestoreArgs {
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]
     segment_bytes: Option<ByteSize>,
-    /// Restore even if a server wrote to the tier very recently. That server must never be started again
+    /// Restore even if a server wrote to the tier in the last 5 minutes. That server must never be started again
     #[arg(long)]
     force: bool,
     /// Number of sequence numbers that each stream skips after its restored records. To avoid reusing numbers that

@@ -223,7 +223,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     if clean {
         tracing::info!("stopped; all accepted writes are durable");
     } else {
-        tracing::error!("stopped before all accepted writes were durable");
+        tracing::error!("stopped before all accepted writes were durable; only unacknowledged writes may be lost");
     }
     log::flush();
     if process::is_restart_requested() {
@@ -664,7 +664,8 @@ fn drain(node: &Node, control: &ShutdownControl) -> bool {
     if !clean {
         tracing::warn!(
             timeout_secs = DRAIN_TIMEOUT.as_secs(),
-            "timed out waiting for accepted writes to become durable"
+            "timed out waiting for accepted writes to become durable; acknowledged writes are durable, and only \
+             unacknowledged writes may be lost"
         );
     }
     control.sender.send_replace(ShutdownPhase::Closing);

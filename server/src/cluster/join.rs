@@ -62,8 +62,8 @@ impl AutoJoin {
         if first.id != me || first.cluster.is_some() {
             return match first.cluster {
                 Some(cluster) if cluster.member(me.into()).is_none() => Err(anyhow!(
-                    "cluster {} already exists without this node. Admit the node with `millrace cluster \
-                     replace` or `add`",
+                    "cluster {} already exists without this node. Run `millrace cluster replace` if it takes the \
+                     place of a lost node, or `millrace cluster add` if it is an additional node",
                     cluster.cluster
                 )),
                 Some(_) | None => Ok(()),

@@ -67,12 +67,12 @@ async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Ti
 
 fn report(streams: &[RestoredStream]) -> String {
     let lines = streams.iter().map(|RestoredStream { name, tail, lost, abandoned_end, .. }| {
-        let cause = if abandoned_end.is_some() { " (unfinished upload)" } else { "" };
+        let cause = if abandoned_end.is_some() { " (unfinished upload: later records were not restored)" } else { "" };
         match lost {
-            0 => format!("  {name} ends at {}{cause}\n", tail.seq_num),
+            0 => format!("  {name} has next sequence number {}{cause}\n", tail.seq_num),
             _ => {
                 format!(
-                    "  {name} ends at {}{cause}, and is missing {} before that\n",
+                    "  {name} has next sequence number {}{cause}, and is missing {} before that\n",
                     tail.seq_num,
                     count(*lost, "record")
                 )

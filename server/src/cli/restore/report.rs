@@ -57,10 +57,18 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
         );
     }
     for stream in with_losses.iter().filter(|_| list_streams) {
-        println!("  {} is missing {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
+        println!(
+            "  {} is missing {} before sequence number {}",
+            stream.name,
+            count(stream.lost, "record"),
+            stream.tail.seq_num
+        );
     }
     for stream in truncated.iter().filter(|_| list_streams) {
-        println!("  {} ends at {}, but its tail had reached {}", stream.name, stream.tail.seq_num, stream.catalog_tail);
+        println!(
+            "  {} has next sequence number {}, but its tail had reached {}",
+            stream.name, stream.tail.seq_num, stream.catalog_tail
+        );
     }
     let unfinished: Vec<_> = streams.iter().filter_map(|stream| Some((stream, stream.abandoned_end?))).collect();
     if !unfinished.is_empty() {
@@ -70,6 +78,9 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
         );
     }
     for (stream, end) in unfinished.iter().filter(|_| list_streams) {
-        println!("  {} ends at {}; the unfinished upload reaches {end}", stream.name, stream.tail.seq_num);
+        println!(
+            "  {} has next sequence number {}; the unfinished upload reaches {end} and was not restored",
+            stream.name, stream.tail.seq_num
+        );
     }
 }

@@ -115,7 +115,7 @@ pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::
             Some(leader) => {
                 send_admin_request(leader, &me, &HandshakeRequest::TransferLeadership { group, to: to.id }).await
             }
-            None => Err(anyhow!("group {group} currently has no leader")),
+            None => Err(anyhow!("group {group} currently has no leader. Run this command again after the election")),
         };
         if leader == Some(to.id) && result.is_ok() {
             return Ok(format!(

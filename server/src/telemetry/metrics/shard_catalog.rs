@@ -33,13 +33,15 @@ const TRAFFIC: &[ShardMetric] = &[
     metric(
         "millrace_shard_append_metered_bytes_total",
         Counter,
-        "Metered size of the acknowledged records, in bytes.",
+        "Metered size of the acknowledged records, in bytes. A record counts as 8 bytes, plus 2 per header, \
+         plus its header names, header values and body.",
         |s| s.append_metered_bytes_total,
     ),
     metric(
         "millrace_shard_read_metered_bytes_total",
         Counter,
-        "Metered size of the records returned to readers, in bytes.",
+        "Metered size of the records returned to readers, in bytes. A record counts as 8 bytes, plus 2 per header, \
+         plus its header names, header values and body.",
         |s| s.read_metered_bytes_total,
     ),
     metric(
