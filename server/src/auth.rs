@@ -95,7 +95,7 @@ impl Authenticator {
 
     /// Returns the policy for removing the last token that has full permissions.
     #[must_use]
-    pub(crate) fn last_administrator(&self) -> LastAdministrator {
+    pub(crate) fn last_administrator_policy(&self) -> LastAdministrator {
         if self.0.is_required && self.0.root.is_none() {
             LastAdministrator::Protected
         } else {
@@ -178,7 +178,7 @@ impl Access {
     pub(crate) fn is_up_to_date(&self) -> bool {
         match self {
             Self::Open => true,
-            Self::Token(token) => token.is_fresh(),
+            Self::Token(token) => token.is_up_to_date(),
         }
     }
 
@@ -218,7 +218,7 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`; the message names the operation.
-    pub(crate) fn permit(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
+    pub(crate) fn authorize(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !token.scope.permits(operation, on) => Err(permission_denied(operation)),
             Self::Open | Self::Token(_) => Ok(()),

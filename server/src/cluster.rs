@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{Leaders, NodeConfig, init_directory, regroup_directory};
+use engine::driver::{Leaders, NodeConfig, init_directory, set_groups_count};
 use replication::{ReplicaConfig, ReplicaId};
 
 pub(crate) use self::admin::tier_check::compare_tiers_periodically as watch_tiers;
@@ -129,7 +129,7 @@ impl ClusterMode {
         };
         let groups_count = membership.origin.map_or(directory.placement.groups_count, |origin| origin.groups_count);
         if is_unused && groups_count != directory.placement.groups_count {
-            directory = regroup_directory(config, groups_count)?;
+            directory = set_groups_count(config, groups_count)?;
             config.groups_count = Some(directory.placement.groups_count);
         }
         let Some(member) = membership.member(me) else {

@@ -17,7 +17,7 @@ use std::time::Instant;
 
 use model::{BasinName, StreamName, TokenId};
 use per_key::KeyedLimiter;
-use setting::NameLimits;
+use setting::ScopeLimits;
 
 pub(crate) use crate::telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
 use crate::telemetry::metrics::WorkerMetrics;
@@ -58,7 +58,7 @@ pub(crate) struct SessionPermit {
 impl SharedLimits {
     /// Creates the state from the token, basin and stream limits. Returns `None` if nothing is limited.
     #[must_use]
-    pub(crate) fn new(limits: [&NameLimits; SCOPES.len()]) -> Option<Arc<Self>> {
+    pub(crate) fn new(limits: [&ScopeLimits; SCOPES.len()]) -> Option<Arc<Self>> {
         let limiters = limits.map(KeyedLimiter::new);
         limiters
             .iter()

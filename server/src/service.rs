@@ -54,11 +54,11 @@ impl Services {
     ///
     /// # Errors
     /// Fails if a group has no leader or this node lags too far behind.
-    pub(crate) async fn catch_up(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
+    pub(crate) async fn read_barrier(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
         if !self.shard_client.has_peers() {
             return Ok(());
         }
-        let futures = groups.map(|group| Box::pin(self.catch_up_with(group))).collect();
+        let futures = groups.map(|group| Box::pin(self.group_read_barrier(group))).collect();
         join_all(futures).await.into_iter().collect()
     }
 
@@ -69,16 +69,16 @@ impl Services {
     /// ([`TonicServices::propagate_metadata`]).
     ///
     /// # Errors
-    /// See [`TonicServices::catch_up`].
+    /// See [`TonicServices::read_barrier`].
     pub(crate) async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
         match name {
             Some(name)
-                if self.authenticator.tokens().is_fresh()
+                if self.authenticator.tokens().is_up_to_date()
                     && self.router.basins().get(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
             {
                 Ok(())
             }
-            Some(_) | None => self.catch_up([GroupId::METADATA].into_iter()).await,
+            Some(_) | None => self.read_barrier([GroupId::METADATA].into_iter()).await,
         }
     }
 
@@ -110,7 +110,7 @@ impl Services {
         }
     }
 
-    async fn catch_up_with(&self, group: GroupId) -> Result<(), Failure> {
+    async fn group_read_barrier(&self, group: GroupId) -> Result<(), Failure> {
         let requested_at = Instant::now();
         let index = self.applied_index(group).await?;
         let applied = self
@@ -145,7 +145,7 @@ impl Services {
         if !tokio::time::timeout(LAG_MAX, all_applied).await.unwrap_or(false) {
             tokio::time::sleep_until(since + LAG_MAX).await;
         }
-        self.catch_up_with(group).await
+        self.group_read_barrier(group).await
     }
 
     /// Returns the applied index of the group's leader.

@@ -30,7 +30,7 @@ use self::print::{Source, ToToml, UNSET};
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::http::origin::AllowedOrigins;
 use crate::peers::compression::PeerCompression;
-use crate::rate_limit::setting::NameLimits;
+use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, PeerListen};
 use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
@@ -284,15 +284,15 @@ settings! {
     /// Rate limits for each access token, across all workers: a comma-separated list of appends-per-second=N,
     /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
     /// throttled instead
-    token_limits: NameLimits = NameLimits::off(), "token-limits", "MILLRACE_TOKEN_LIMITS";
+    token_limits: ScopeLimits = ScopeLimits::off(), "token-limits", "MILLRACE_TOKEN_LIMITS";
     /// Rate limits for each basin, across all workers: a comma-separated list of appends-per-second=N,
     /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
     /// throttled instead
-    basin_limits: NameLimits = NameLimits::off(), "basin-limits", "MILLRACE_BASIN_LIMITS";
+    basin_limits: ScopeLimits = ScopeLimits::off(), "basin-limits", "MILLRACE_BASIN_LIMITS";
     /// Rate limits for each stream, across all workers: a comma-separated list of appends-per-second=N,
     /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
     /// throttled instead
-    stream_limits: NameLimits = NameLimits::off(), "stream-limits", "MILLRACE_STREAM_LIMITS";
+    stream_limits: ScopeLimits = ScopeLimits::off(), "stream-limits", "MILLRACE_STREAM_LIMITS";
     ["Log"]
     /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
     /// as `millrace=debug,warn`

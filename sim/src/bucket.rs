@@ -53,7 +53,7 @@ struct Zone {
 pub(crate) const PACKING: ChunkOptions = ChunkOptions { chunk_bytes: 2 << 20, compression: Compression::Zstd };
 
 /// Returns the error of a request that the simulated bucket rejects.
-pub(crate) fn slow_down() -> TierError {
+pub(crate) fn slow_down_error() -> TierError {
     TierError::Unavailable("503 slow down (simulated)".to_owned())
 }
 
@@ -91,7 +91,7 @@ impl Bucket {
                 .for_each(|chunk| chunks.put(job.group, job.id, chunk));
             notes.extend(stored.into_iter().map(|(name, note)| ((job.group, name), note)));
         }
-        if written.is_acked { Ok(()) } else { Err(slow_down()) }
+        if written.is_acked { Ok(()) } else { Err(slow_down_error()) }
     }
 
     /// Lists a group's chunks in all buckets, including chunks that no replica references.

@@ -24,7 +24,7 @@ use model::placement::Placement;
 use model::{BasinId, GroupId, Routes, ShardId, TokenId};
 use replication::{PeerFilter, ReplicaConfig, ReplicaId};
 
-use crate::bucket::{Bucket, slow_down};
+use crate::bucket::{Bucket, slow_down_error};
 use crate::cluster::clients::{CLIENTS, RequestContext, STREAMS, StreamOutcomes};
 use crate::cluster::disk_full::LogFiller;
 use crate::cluster::durable_log::DurableLog;
@@ -603,7 +603,7 @@ impl Cluster {
             durable_log.on_extent_durable(*lsn, bytes);
         }
         if is_filling_logs && let DiskJob::Tier(TierJob::Upload(cut)) = &work {
-            return Some(Event::Tier(TierDone::Uploaded(cut.group, Err(slow_down()))));
+            return Some(Event::Tier(TierDone::Uploaded(cut.group, Err(slow_down_error()))));
         }
         disk.completion_event((work, read), &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)))
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use engine::event::{Effect, Event, LogReadId, ReadFailure, TierDone, TierJob, VerifiedFrames};
 use tiering::TierError;
 
-use crate::bucket::{Bucket, slow_down};
+use crate::bucket::{Bucket, slow_down_error};
 use crate::disk::{Disk, DiskJob, list_chunk_streams, merge_chunks};
 use crate::zones::FaultSeverity;
 
@@ -96,10 +96,10 @@ impl Disk {
             }
             TierJob::Read(id, wanted) => {
                 tier.counts.reads += 1;
-                let refused = || Err(slow_down());
+                let rejected = || Err(slow_down_error());
                 TierDone::Read(
                     id,
-                    if fails { refused() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, wanted) },
+                    if fails { rejected() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, wanted) },
                 )
             }
             TierJob::ListStreams(group, chunk, after) => {
@@ -127,5 +127,5 @@ impl Disk {
 
 /// Replaces a result with a bucket error if `fails` is set. The operation may still have taken effect.
 fn fail_if<T>(fails: bool, result: Result<T, TierError>) -> Result<T, TierError> {
-    if fails { Err(slow_down()) } else { result }
+    if fails { Err(slow_down_error()) } else { result }
 }

@@ -174,7 +174,7 @@ fn extend_row(row: &Row, frame: &Row) -> Option<Row> {
 impl Chunk {
     /// Returns the byte range of the object that [`Chunk::open`] needs.
     #[must_use]
-    pub const fn tail(&self) -> Range<u64> {
+    pub const fn trailer_range(&self) -> Range<u64> {
         self.bytes.saturating_sub(self.tail_bytes as u64)..self.bytes
     }
 

@@ -138,7 +138,7 @@ pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 
 impl ChunkSource for MemoryChunkStore {
     async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
-        let tail = self.get_range(group, chunk.id, chunk.tail())?;
+        let tail = self.get_range(group, chunk.id, chunk.trailer_range())?;
         chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
     }
 

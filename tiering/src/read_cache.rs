@@ -337,7 +337,7 @@ fn new_cache<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
 impl ChunkSource for ReadCache {
     async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
         let open = async {
-            let tail = self.read_range(group, chunk, chunk.tail()).await?;
+            let tail = self.read_range(group, chunk, chunk.trailer_range()).await?;
             chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
         };
         self.open_chunks.get_or_insert_async(&(group, chunk.id), open).await

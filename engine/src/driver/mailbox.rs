@@ -285,12 +285,12 @@ impl WorkerPort {
         }
     }
 
-    /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most [`DRAIN_MAX`] per
+    /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most [`REPLIES_PER_POLL_MAX`] per
     /// shard so that the worker stays responsive.
     pub fn drain(&mut self, mut on_reply: impl FnMut(u64, Reply)) -> usize {
         let mut count = 0;
         for lane in &mut self.lanes {
-            for _ in 0..DRAIN_MAX {
+            for _ in 0..REPLIES_PER_POLL_MAX {
                 let Some(response) = lane.lane.responses.pop() else { break };
                 count += 1;
                 if let Some((token, reply)) = lane.on_response(response) {
@@ -433,7 +433,7 @@ impl PortLane {
 }
 
 /// Maximum number of responses that a worker takes from one shard at a time.
-pub const DRAIN_MAX: usize = 1024;
+pub const REPLIES_PER_POLL_MAX: usize = 1024;
 /// Capacity of a shard's queue of messages between groups.
 const MESSAGES_MAX: usize = 65_536;
 /// Capacity of a shard's completion queue. It holds the results of all jobs that the housekeeper accepts.

@@ -87,19 +87,19 @@ impl fmt::Display for NodeReport {
             f,
             "data directory: {} ({}, {}, up to {} of {} MiB per shard)",
             self.dir.display(),
-            count(self.placement.shards_count.into(), "shard"),
-            count(self.placement.groups_count.into(), "group"),
-            count(self.segments_max, "segment"),
+            pluralize(self.placement.shards_count.into(), "shard"),
+            pluralize(self.placement.groups_count.into(), "group"),
+            pluralize(self.segments_max, "segment"),
             mib(self.segment_bytes),
         )?;
         for (shard, recovered) in self.recovered.iter().enumerate() {
             writeln!(
                 f,
                 "shard {shard}: recovered {}, replayed {} ({} KiB), discarded {}",
-                count(recovered.streams_count, "stream"),
-                count(recovered.extents_count, "extent"),
+                pluralize(recovered.streams_count, "stream"),
+                pluralize(recovered.extents_count, "extent"),
                 recovered.replayed_bytes >> 10,
-                count(recovered.torn_count, "torn extent"),
+                pluralize(recovered.torn_count, "torn extent"),
             )?;
             if let Some(detail) = &recovered.checkpoint_corruption {
                 writeln!(f, "warning: {detail}")?;
@@ -122,6 +122,6 @@ impl fmt::Display for NodeReport {
 
 /// Formats a count with a singular or plural noun, such as `1 shard` or `2 shards`.
 #[must_use]
-pub fn count(n: u64, noun: &str) -> String {
+pub fn pluralize(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }

@@ -63,7 +63,7 @@ impl Grant {
 
     /// Returns whether this node would know if another node had revoked the token.
     #[must_use]
-    pub fn is_fresh(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         self.freshness.is_valid()
     }
 
@@ -136,7 +136,7 @@ impl TokenDirectory {
     /// Returns whether the lease is valid, so that this node would know of changes on other nodes. Also marks the lease
     /// as worth renewing.
     #[must_use]
-    pub fn is_fresh(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         // All workers read the flag on every request, so avoid unnecessary writes.
         if !self.freshness.is_wanted.load(Ordering::Relaxed) {
             self.freshness.is_wanted.store(true, Ordering::Relaxed);
@@ -295,14 +295,14 @@ mod tests {
         let directory = TokenDirectory::default();
         put(&directory, "a", 1);
         let held = directory.get_by_secret(&SecretHash([1; 32])).expect("issued");
-        assert!(held.is_fresh());
+        assert!(held.is_up_to_date());
         directory.require_lease();
-        assert!(!held.is_fresh());
+        assert!(!held.is_up_to_date());
         directory.renew_lease(Instant::now());
-        assert!(held.is_fresh());
+        assert!(held.is_up_to_date());
         directory.require_lease();
         directory.renew_lease(Instant::now().checked_sub(TOKEN_LEASE_DURATION).unwrap_or_else(Instant::now));
-        assert!(!held.is_fresh(), "the lease has expired");
+        assert!(!held.is_up_to_date(), "the lease has expired");
     }
 
     #[test]

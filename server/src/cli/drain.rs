@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use engine::driver::{DirectoryUser, directory_user, is_owner};
+use engine::driver::{DirectoryUser, directory_user, holds_directory_lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -100,7 +100,7 @@ fn send_sigterm(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
     let server = pidfd_open(pid, PidfdFlags::empty())?;
     // Check after opening the pidfd, which from then on refers to this one process.
     let is_server = match args.pid {
-        Some(_) => is_owner(process, None)?,
+        Some(_) => holds_directory_lock(process, None)?,
         None => directory_user(&args.data)? == DirectoryUser::Process(process),
     };
     if is_server {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use engine::driver::{Inspection, StartError, count, inspect_directory};
+use engine::driver::{Inspection, StartError, inspect_directory, pluralize};
 use engine::shard::{SegmentReport, ShardReport};
 
 use crate::cli::serve::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
@@ -56,8 +56,8 @@ fn print_summary(inspection: &Inspection) {
     println!(
         "data directory {:032x}: {}, {}, segments of {} MiB",
         recorded.directory_id,
-        count(recorded.placement.shards_count.into(), "shard"),
-        count(recorded.placement.groups_count.into(), "group"),
+        pluralize(recorded.placement.shards_count.into(), "shard"),
+        pluralize(recorded.placement.groups_count.into(), "group"),
         recorded.segment_bytes >> 20
     );
 }
@@ -75,11 +75,11 @@ fn print_shard(report: &ShardReport, args: &InspectArgs) -> bool {
         Ok(recovered) => {
             println!(
                 "  recovery would replay {} ({} KiB), truncate {}, and find {} and {}",
-                count(recovered.extents_count, "extent"),
+                pluralize(recovered.extents_count, "extent"),
                 recovered.replayed_bytes >> 10,
-                count(recovered.torn_count, "torn extent"),
-                count(report.basins.len() as u64, "basin"),
-                count(report.streams.len() as u64, "stream")
+                pluralize(recovered.torn_count, "torn extent"),
+                pluralize(report.basins.len() as u64, "basin"),
+                pluralize(report.streams.len() as u64, "stream")
             );
             true
         }
@@ -97,10 +97,10 @@ fn print_segment(report: &SegmentReport, list_extents: bool) {
         (None, _) => "header is corrupt or belongs to another log".to_owned(),
         (Some(format), 0) => format!("format {format}, checksums valid"),
         (Some(format), corrupt_count) => {
-            format!("format {format}, {} CORRUPT or torn", count(corrupt_count as u64, "extent"))
+            format!("format {format}, {} CORRUPT or torn", pluralize(corrupt_count as u64, "extent"))
         }
     };
-    let extents = count(report.extents.len() as u64, "extent");
+    let extents = pluralize(report.extents.len() as u64, "extent");
     println!("  {:016x}.seg  {extents}, {} KiB, {state}", report.segment.0, bytes >> 10);
     if !list_extents {
         return;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use clap::value_parser;
-use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_directory};
+use engine::driver::{NodeConfig, StartError, check_has_no_log, pluralize, restore_directory};
 use engine::format::catalog;
 use engine::shard::{SKIPPED_MAX, TieredGroup};
 use model::GroupId;
@@ -130,8 +130,8 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     }
     println!(
         "restored {} and {} from the tier into {}",
-        count(streams.len() as u64, "stream"),
-        count(chunks.len() as u64, "chunk"),
+        pluralize(streams.len() as u64, "stream"),
+        pluralize(chunks.len() as u64, "chunk"),
         args.data.display()
     );
     report::print_recovery_point(&streams, &catalog_ages);
@@ -139,7 +139,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     if args.skip_seq_nums > 0 {
         println!(
             "each stream skips {} after its last known record",
-            count(args.skip_seq_nums.into(), "sequence number")
+            pluralize(args.skip_seq_nums.into(), "sequence number")
         );
     }
     let shards_count = GroupId::shards_count(classes.clone());
@@ -178,7 +178,9 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
                 Err(anyhow!("the restore is incomplete: no chunk contains some records that a catalog lists"))
             }
             0 => Ok(()),
-            _ => Err(anyhow!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
+            _ => {
+                Err(anyhow!("the restore is incomplete: {} missing or corrupt", pluralize(lost_count as u64, "object")))
+            }
         }
     });
     match verified {
@@ -204,7 +206,10 @@ async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, 
     match for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await? {
         (_, 0) => println!("all records verified"),
         (_, lost) => {
-            bail!("verification failed for {}; reads of the affected records will fail", count(lost as u64, "chunk"));
+            bail!(
+                "verification failed for {}; reads of the affected records will fail",
+                pluralize(lost as u64, "chunk")
+            );
         }
     }
     Ok(())

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_shards_are_refused_only_before_the_directory_exists() {
+    fn too_many_shards_are_rejected_only_before_the_directory_exists() {
         let arguments = ["--tier", "file:/tier", "--shards", "8"];
         let new = Machine { memory_bytes: 2 * GIB, ..LARGE };
         assert!(check_minimum(&plan(&arguments, new).settings, &new).is_err());
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_fit_the_memory_limit_or_the_start_is_refused() {
+    fn defaults_fit_the_memory_limit_or_the_start_is_rejected() {
         let (cluster, tier) = (["--peer-listen", "127.0.0.1:1"], ["--tier", "file:/tier"]);
         for (arguments, smallest_mib) in [(&[][..], 256), (&cluster[..], 256), (&tier[..], 2048)] {
             for memory_mib in (6..16).map(|power| 1 << power) {

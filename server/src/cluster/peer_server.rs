@@ -43,7 +43,7 @@ use crate::version;
 /// One worker's server for incoming peer connections.
 pub(crate) struct PeerServer {
     pub(super) peers: Peers,
-    store: ShardClient,
+    shard_client: ShardClient,
     router: Router,
     unauthenticated: UnauthenticatedConnections,
     pub(super) health: Health,
@@ -60,16 +60,16 @@ struct OpenRequests {
 }
 
 impl PeerServer {
-    /// Creates a server that passes requests to the shards through `store`.
+    /// Creates a server that passes requests to the shards through `shard_client`.
     #[must_use]
     pub(crate) fn new(
         peers: Peers,
-        store: ShardClient,
+        shard_client: ShardClient,
         router: Router,
         health: Health,
         usage: LocalUsageClient,
     ) -> Self {
-        Self { peers, store, router, unauthenticated: UnauthenticatedConnections::default(), health, usage }
+        Self { peers, shard_client, router, unauthenticated: UnauthenticatedConnections::default(), health, usage }
     }
 
     /// Returns whether this node leads all groups and every other replica is at most [`CAUGHT_UP_LAG_ENTRIES`] behind.
@@ -211,7 +211,8 @@ impl PeerServer {
                     {
                         return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
                     }
-                    let (time, class_shards) = (Some(ClockReading::now()), Some(self.store.class_shards_count()));
+                    let (time, class_shards) =
+                        (Some(ClockReading::now()), Some(self.shard_client.class_shards_count()));
                     send_handshake(&mut stream, &HandshakeResponse::Connected { protocol, time, class_shards }).await?;
                     self.unauthenticated.unregister(connection_id);
                     return match lane {
@@ -240,7 +241,7 @@ impl PeerServer {
     ) -> anyhow::Result<()> {
         self.require_member(caller)?;
         for (shard, command) in commands {
-            let result = self.store.send_local(None, shard, Op::Leadership(command));
+            let result = self.shard_client.send_local(None, shard, Op::Leadership(command));
             let reply = result.map_err(|_| anyhow!("the node is overloaded; run the command again"))?.await;
             if !matches!(reply, Reply::Done) {
                 bail!(
@@ -346,7 +347,7 @@ impl PeerServer {
             let parts =
                 envelope.split_by_shard(|group| self.router.try_shard(group)).ok_or_else(undecodable_message)?;
             for (shard, mut envelope) in parts {
-                while let Err(undelivered) = self.store.deliver(shard, from, envelope) {
+                while let Err(undelivered) = self.shard_client.deliver(shard, from, envelope) {
                     envelope = undelivered;
                     tokio::time::sleep(QUEUE_FULL_DELAY).await;
                 }
@@ -368,7 +369,9 @@ impl PeerServer {
                 match PeerFrame::decode(&bytes) {
                     Ok(PeerFrame::Request(_, Op::EndSession(session))) => {
                         let ended = open.sessions.borrow_mut().remove(&session);
-                        ended.into_iter().for_each(|(shard, session)| self.store.end_local_session(shard, session));
+                        ended
+                            .into_iter()
+                            .for_each(|(shard, session)| self.shard_client.end_local_session(shard, session));
                     }
                     Ok(PeerFrame::Request(token, op)) => {
                         self.dispatch_request((from, protocol), (token, op), &responses, &open).await?
@@ -390,7 +393,7 @@ impl PeerServer {
         responses.set_connected(false);
         open.follows.take().into_values().for_each(|follow| follow.abort());
         let sessions = open.sessions.take().into_values();
-        sessions.for_each(|(shard, session)| self.store.end_local_session(shard, session));
+        sessions.for_each(|(shard, session)| self.shard_client.end_local_session(shard, session));
         ended
     }
 
@@ -405,10 +408,10 @@ impl PeerServer {
         let shard = group.and_then(|group| self.router.try_shard(group)).ok_or_else(undecodable_message)?;
         if let Op::Append(Append { session: Some(session), .. }) = &mut op {
             let mut sessions = open.sessions.borrow_mut();
-            *session = sessions.entry(*session).or_insert_with(|| (shard, self.store.new_session())).1;
+            *session = sessions.entry(*session).or_insert_with(|| (shard, self.shard_client.new_session())).1;
         }
         let is_follow = matches!(op, Op::Follow(_));
-        let pending = self.store.send_local_when_ready(Some(from), shard, op).await;
+        let pending = self.shard_client.send_local_when_ready(Some(from), shard, op).await;
         let (responses, open_requests) = (Rc::clone(responses), Rc::clone(open));
         let task = tokio::task::spawn_local(async move {
             let mut reply = pending.await;

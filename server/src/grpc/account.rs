@@ -19,7 +19,7 @@ use crate::service::request_token;
 impl GrpcCall<'_> {
     pub(super) fn list_basins(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListBasinsRequest = decode(message)?;
-        self.access.permit(Operation::ListBasins, AccessTarget::default())?;
+        self.access.authorize(Operation::ListBasins, AccessTarget::default())?;
         let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_basin)?;
         self.meter_account(Operation::ListBasins);
         let (basins, has_more) = self.caller().list_basins(page);
@@ -30,7 +30,7 @@ impl GrpcCall<'_> {
     pub(super) async fn create_basin(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let CreateBasinRequest { basin, config, scope: _ } = decode_strict("CreateBasinRequest", message)?;
         // Check the permission first: a client that may not create basins gets no validation errors.
-        self.access.permit(Operation::CreateBasin, AccessTarget::default())?;
+        self.access.authorize(Operation::CreateBasin, AccessTarget::default())?;
         let config = config::basin_config(config.as_ref())?;
         let spec = CreateBasin { basin: basin_name(&basin)?, config, location: None };
         self.meter_account(Operation::CreateBasin);
@@ -64,7 +64,7 @@ impl GrpcCall<'_> {
 
     pub(super) async fn issue_token(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: IssueAccessTokenRequest = decode_strict("IssueAccessTokenRequest", message)?;
-        self.access.permit(Operation::IssueAccessToken, AccessTarget::default())?;
+        self.access.authorize(Operation::IssueAccessToken, AccessTarget::default())?;
         let info = request.info.ok_or_else(|| ApiError::new(Code::Invalid, "info is missing"))?;
         let spec = token::issue_access_token(info)?;
         self.meter_account(Operation::IssueAccessToken);
@@ -85,7 +85,7 @@ impl GrpcCall<'_> {
 
     pub(super) fn list_tokens(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListAccessTokensRequest = decode(message)?;
-        self.access.permit(Operation::ListAccessTokens, AccessTarget::default())?;
+        self.access.authorize(Operation::ListAccessTokens, AccessTarget::default())?;
         let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_token)?;
         self.meter_account(Operation::ListAccessTokens);
         let (tokens, has_more) = self.caller().list_tokens(&page);
@@ -95,7 +95,7 @@ impl GrpcCall<'_> {
 
     fn authorize_account_basin(&self, operation: Operation, name: &str) -> Result<BasinName, ApiError> {
         let basin = basin_name(name)?;
-        self.access.permit(operation, AccessTarget { basin: Some(&basin), ..AccessTarget::default() })?;
+        self.access.authorize(operation, AccessTarget { basin: Some(&basin), ..AccessTarget::default() })?;
         self.meter_account(operation);
         Ok(basin)
     }

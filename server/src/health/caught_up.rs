@@ -50,7 +50,12 @@ impl CaughtUpCheck {
     ///
     /// # Errors
     /// [`NotCaughtUp`] with the first condition that is not met.
-    pub(crate) async fn check(&self, store: &ShardClient, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
+    pub(crate) async fn check(
+        &self,
+        client: &ShardClient,
+        router: &Router,
+        health: &Health,
+    ) -> Result<(), NotCaughtUp> {
         let requested_at = Instant::now();
         let mut latest = self.latest.lock().await;
         if let Some((started_at, result)) = *latest {
@@ -60,20 +65,20 @@ impl CaughtUpCheck {
             sleep_until(started_at + CHECK_INTERVAL_MIN).await;
         }
         let started_at = Instant::now();
-        let result = check_groups(store, router, health).await;
+        let result = check_groups(client, router, health).await;
         *latest = Some((started_at, result));
         result
     }
 }
 
-async fn check_groups(store: &ShardClient, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
+async fn check_groups(client: &ShardClient, router: &Router, health: &Health) -> Result<(), NotCaughtUp> {
     health.readiness.check().map_err(NotCaughtUp::NotReady)?;
     let non_voting_count = health.non_voting_count();
     if non_voting_count > 0 {
         return Err(NotCaughtUp::NonVoting(non_voting_count));
     }
     let groups = health.readiness.groups().into_iter();
-    let checks = groups.map(|group| Box::pin(timeout(LAG_MAX, is_replicated(store, router, group))));
+    let checks = groups.map(|group| Box::pin(timeout(LAG_MAX, is_replicated(client, router, group))));
     let results = join_all(checks.collect()).await;
     match results.iter().filter(|result| !matches!(result, Ok(true))).count() {
         0 => Ok(()),
@@ -82,11 +87,11 @@ async fn check_groups(store: &ShardClient, router: &Router, health: &Health) -> 
 }
 
 /// Waits until every node has applied the entries of `group` that are committed now.
-async fn is_replicated(store: &ShardClient, router: &Router, group: GroupId) -> bool {
+async fn is_replicated(client: &ShardClient, router: &Router, group: GroupId) -> bool {
     // A replica that receives entries but cannot send acknowledgements applies them too, and is of no use to a quorum.
-    let Some(index) = commit_index(store, router, group, true).await else { return false };
-    let Some(peers) = store.broadcast(&Op::AwaitApplied { group, index }) else { return false };
-    has_applied(store, router, group, index).await
+    let Some(index) = commit_index(client, router, group, true).await else { return false };
+    let Some(peers) = client.broadcast(&Op::AwaitApplied { group, index }) else { return false };
+    has_applied(client, router, group, index).await
         && join_all(peers).await.iter().all(|reply| matches!(reply, Reply::Done))
 }
 

@@ -66,8 +66,8 @@ impl Readiness {
     }
 
     /// Probes all groups until the worker stops. One worker of each node runs this.
-    pub(crate) async fn probe_groups(&self, store: &ShardClient, router: &Router, peers: &Peers) {
-        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(store, router, peers, group)));
+    pub(crate) async fn probe_groups(&self, client: &ShardClient, router: &Router, peers: &Peers) {
+        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(client, router, peers, group)));
         join_all(probes.collect()).await;
     }
 
@@ -76,13 +76,13 @@ impl Readiness {
         self.lock().keys().copied().collect()
     }
 
-    async fn probe_group(&self, store: &ShardClient, router: &Router, peers: &Peers, group: GroupId) {
+    async fn probe_group(&self, client: &ShardClient, router: &Router, peers: &Peers, group: GroupId) {
         // Skipping missed ticks keeps all groups on one schedule, so that their probes are sent together.
         let mut ticks = interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            while !timeout(ELECTION_TIME_MAX, is_available(store, router, peers, group)).await.unwrap_or(false) {
+            while !timeout(ELECTION_TIME_MAX, is_available(client, router, peers, group)).await.unwrap_or(false) {
                 sleep(RETRY_INTERVAL).await;
             }
             self.record_success(group);
@@ -99,29 +99,34 @@ impl Readiness {
 }
 
 /// Probes the leader of `group` once. Returns its commit index, or `None` if the [`Op::Probe`] fails.
-pub(super) async fn commit_index(store: &ShardClient, router: &Router, group: GroupId, needs_all: bool) -> Option<u64> {
+pub(super) async fn commit_index(
+    client: &ShardClient,
+    router: &Router,
+    group: GroupId,
+    needs_all: bool,
+) -> Option<u64> {
     let reply =
-        store.authorized(&Access::INTERNAL).submit(router.shard(group), Op::Probe { group, needs_all }).ok()?.await;
+        client.authorized(&Access::INTERNAL).submit(router.shard(group), Op::Probe { group, needs_all }).ok()?.await;
     if let Reply::Applied(index) = reply { Some(index) } else { None }
 }
 
 /// Waits until the local replica of `group` has applied entry `index`. Returns false if the shard gives up.
-pub(super) async fn has_applied(store: &ShardClient, router: &Router, group: GroupId, index: u64) -> bool {
-    let Ok(pending) = store.send_local(None, router.shard(group), Op::AwaitApplied { group, index }) else {
+pub(super) async fn has_applied(client: &ShardClient, router: &Router, group: GroupId, index: u64) -> bool {
+    let Ok(pending) = client.send_local(None, router.shard(group), Op::AwaitApplied { group, index }) else {
         return false;
     };
     matches!(pending.await, Reply::Done)
 }
 
-async fn is_available(store: &ShardClient, router: &Router, peers: &Peers, group: GroupId) -> bool {
+async fn is_available(client: &ShardClient, router: &Router, peers: &Peers, group: GroupId) -> bool {
     // The probe uses the connections of this worker, but clients reach every worker.
     if peers.leaders.leader_of(group).is_some_and(|leader| peers.connectivity.unreachable().contains(&NodeId(leader.0)))
     {
         return false;
     }
-    let Some(index) = commit_index(store, router, group, false).await else { return false };
+    let Some(index) = commit_index(client, router, group, false).await else { return false };
     // Every request looks up its basin and access token in the local replica of the metadata group.
-    group != GroupId::METADATA || has_applied(store, router, group, index).await
+    group != GroupId::METADATA || has_applied(client, router, group, index).await
 }
 
 /// Time between probes of an available group.

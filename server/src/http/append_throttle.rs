@@ -62,7 +62,7 @@ mod tests {
 
     use super::*;
     use crate::rate_limit::SharedLimits;
-    use crate::rate_limit::setting::NameLimits;
+    use crate::rate_limit::setting::ScopeLimits;
     use crate::telemetry::metrics::WorkerMetrics;
     use crate::telemetry::metrics::collect;
     use crate::telemetry::metrics::page::Exporter;
@@ -71,7 +71,7 @@ mod tests {
         let stream = stream.parse().expect("limits");
         let metrics: Arc<WorkerMetrics> = Arc::default();
         let rate_limiter = RateLimiter::new(
-            SharedLimits::new([&NameLimits::off(), &NameLimits::off(), &stream]),
+            SharedLimits::new([&ScopeLimits::off(), &ScopeLimits::off(), &stream]),
             Arc::clone(&metrics),
         );
         let basin = model::BasinName::try_from("a-basin-of-ours").expect("a name");

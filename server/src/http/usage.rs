@@ -26,7 +26,10 @@ pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str
             // Omit basins outside the token's scope.
             let is_visible = |basin: &BasinName| {
                 access
-                    .permit(Operation::AccountMetrics, AccessTarget { basin: Some(basin), ..AccessTarget::default() })
+                    .authorize(
+                        Operation::AccountMetrics,
+                        AccessTarget { basin: Some(basin), ..AccessTarget::default() },
+                    )
                     .is_ok()
             };
             let values = basins.iter().filter(|basin| is_visible(basin)).map(ToString::to_string).collect();

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::bucket::{Rate, TokenBucket};
-use super::setting::NameLimits;
+use super::setting::ScopeLimits;
 use super::{LimitKind, RetryMode};
 
 /// The limiter of one scope, divided into lock stripes.
@@ -51,7 +51,7 @@ pub(crate) struct KeyUsage {
 impl KeyedLimiter {
     /// Creates an empty limiter. Returns `None` if nothing is limited.
     #[must_use]
-    pub(crate) fn new(limits: &NameLimits) -> Option<Self> {
+    pub(crate) fn new(limits: &ScopeLimits) -> Option<Self> {
         let rates = Rates { appends: limits.appends(), bytes: limits.bytes() };
         let stripes = std::array::from_fn(|_| Mutex::default());
         (!limits.is_off()).then(|| Self { rates, sessions_max: limits.sessions(), stripes })

@@ -11,7 +11,7 @@ use crate::size::{ByteSize, InvalidSize};
 /// The limits that apply to each token, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct NameLimits {
+pub(crate) struct ScopeLimits {
     /// Batches per second; 0: no limit.
     appends_per_second: u64,
     /// Metered bytes of batches per second; 0: no limit.
@@ -43,7 +43,7 @@ pub(crate) enum InvalidLimits {
     BurstWithoutRate,
 }
 
-impl NameLimits {
+impl ScopeLimits {
     /// Returns a value with all limits off.
     #[must_use]
     pub(crate) const fn off() -> Self {
@@ -97,7 +97,7 @@ fn check_max(key: &str, number: u64, max: u64) -> Result<u64, InvalidLimits> {
     if number > max { Err(InvalidLimits::TooLarge { key: key.to_owned(), number, max }) } else { Ok(number) }
 }
 
-impl FromStr for NameLimits {
+impl FromStr for ScopeLimits {
     type Err = InvalidLimits;
 
     fn from_str(text: &str) -> Result<Self, InvalidLimits> {
@@ -124,7 +124,7 @@ impl FromStr for NameLimits {
     }
 }
 
-impl TryFrom<String> for NameLimits {
+impl TryFrom<String> for ScopeLimits {
     type Error = InvalidLimits;
 
     fn try_from(text: String) -> Result<Self, InvalidLimits> {
@@ -133,7 +133,7 @@ impl TryFrom<String> for NameLimits {
 }
 
 /// Formats the limits in the syntax that `FromStr` accepts. The output is empty if nothing is limited.
-impl fmt::Display for NameLimits {
+impl fmt::Display for ScopeLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
         if self.appends_per_second > 0 {
@@ -174,7 +174,7 @@ mod tests {
             ("sessions=5, burst-ms=1000,appends-per-second=1", "appends-per-second=1, sessions=5"),
             ("bytes-per-second=1000,burst-ms=50", "bytes-per-second=1KB, burst-ms=50"),
         ] {
-            let limits: NameLimits = text.parse().expect(text);
+            let limits: ScopeLimits = text.parse().expect(text);
             assert_eq!(limits.to_string(), formatted);
             assert_eq!(formatted.parse(), Ok(limits), "{text}");
             assert_eq!(limits.is_off(), formatted.is_empty(), "{text}");
@@ -195,7 +195,7 @@ mod tests {
             ("appends-per-second=1,burst-ms=0", "at least 1"),
             ("sessions=1,burst-ms=5", "set appends-per-second or bytes-per-second"),
         ] {
-            let error = text.parse::<NameLimits>().expect_err(text).to_string();
+            let error = text.parse::<ScopeLimits>().expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

@@ -9,7 +9,7 @@ use super::*;
 const SECOND: u64 = 1_000_000_000;
 
 fn shared(limits: [&str; 3]) -> Arc<SharedLimits> {
-    let limits = limits.map(|text| text.parse::<NameLimits>().expect("limits"));
+    let limits = limits.map(|text| text.parse::<ScopeLimits>().expect("limits"));
     SharedLimits::new(limits.each_ref()).expect("something is limited")
 }
 
@@ -21,7 +21,7 @@ fn limit_keys(shared: &Arc<SharedLimits>, token: Option<&str>, basin: &str, stre
 
 #[test]
 fn without_limits_nothing_is_shared() {
-    let off = NameLimits::off();
+    let off = ScopeLimits::off();
     assert!(SharedLimits::new([&off, &off, &off]).is_none());
     let limits = RateLimiter::new(None, Arc::default());
     assert!(

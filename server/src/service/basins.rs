@@ -45,7 +45,7 @@ impl Caller<'_> {
         token: Option<&[u8]>,
     ) -> Result<(BasinInfo, Provision), ApiError> {
         self.access
-            .permit(Operation::CreateBasin, AccessTarget { basin: Some(&spec.basin), ..AccessTarget::default() })?;
+            .authorize(Operation::CreateBasin, AccessTarget { basin: Some(&spec.basin), ..AccessTarget::default() })?;
         self.check_location(spec.location.as_deref())?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
         self.basin_request(Op::CreateBasin { basin: spec.basin, config: spec.config, request_key }).await

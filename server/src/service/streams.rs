@@ -33,7 +33,7 @@ impl Caller<'_> {
                 (page, Some(name))
             }
         };
-        self.services.catch_up(self.services.router.data_groups()).await?;
+        self.services.read_barrier(self.services.router.data_groups()).await?;
         let (mut streams, mut next) = (Vec::new(), Some(start_after));
         // Claims without a stream can leave a page short, so continue until it is full.
         while let Some(after) = next.take_if(|_| streams.len() < limit) {
@@ -51,17 +51,17 @@ impl Caller<'_> {
         Ok((streams.into_iter().filter_map(|stream| self.listed_stream(stream)).collect(), has_more))
     }
 
-    /// Creates the stream named in a request body. Idempotent for the same `token` and configuration.
+    /// Creates the stream named in a request body. Idempotent for the same `request_token` and configuration.
     pub(crate) async fn create_stream(
         &self,
         basin: &BasinInfo,
         (name, config): (StreamName, StreamConfig),
-        token: Option<&[u8]>,
+        request_token: Option<&[u8]>,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         let on = AccessTarget { basin: Some(&basin.name), stream: Some(&name), token: None };
-        self.access.permit(Operation::CreateStream, on)?;
+        self.access.authorize(Operation::CreateStream, on)?;
         check_not_deleting(basin)?;
-        let request_key = token.map(|token| request_key(token, &json::stream_config(&config)));
+        let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
         let spec = stream_spec(basin, &config);
         let (shard, target) = self.services.router.target(basin, name);
         self.expect_stream(self.shard_client().request(shard, Op::CreateStream { target, spec, request_key }).await?)

@@ -34,8 +34,10 @@ impl Caller<'_> {
         if spec.expires_at_ms.is_some_and(|at| at <= now_ms) {
             return Err(ApiError::new(Code::Invalid, "expires_at must be in the future"));
         }
-        self.access
-            .permit(Operation::IssueAccessToken, AccessTarget { token: Some(&spec.id), ..AccessTarget::default() })?;
+        self.access.authorize(
+            Operation::IssueAccessToken,
+            AccessTarget { token: Some(&spec.id), ..AccessTarget::default() },
+        )?;
         let expires_at_ms = match self.access {
             Access::Open => spec.expires_at_ms,
             Access::Token(issuer) => {
@@ -73,8 +75,8 @@ impl Caller<'_> {
     /// The errors that the S2 API defines.
     pub(crate) async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
         self.access
-            .permit(Operation::RevokeAccessToken, AccessTarget { token: Some(&id), ..AccessTarget::default() })?;
-        let last_administrator = self.services.authenticator.last_administrator();
+            .authorize(Operation::RevokeAccessToken, AccessTarget { token: Some(&id), ..AccessTarget::default() })?;
+        let last_administrator = self.services.authenticator.last_administrator_policy();
         self.shard_client()
             .request(self.services.router.metadata_shard(), Op::RevokeToken { id, last_administrator })
             .await?;

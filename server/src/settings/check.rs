@@ -132,7 +132,7 @@ impl Settings {
                  {segment_bytes} each. Raise it, or use fewer shards or smaller segments",
                 self.log_bytes_max,
                 ByteSize(needed),
-                engine::driver::count(shards.into(), "shard")
+                engine::driver::pluralize(shards.into(), "shard")
             );
         }
         Ok(())

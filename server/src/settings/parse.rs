@@ -11,7 +11,7 @@ use clap::ValueEnum;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::http::origin::AllowedOrigins;
 use crate::peers::compression::PeerCompression;
-use crate::rate_limit::setting::NameLimits;
+use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, PeerListen};
 use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
@@ -108,7 +108,7 @@ macro_rules! parse_with_from_str {
         }
     })+ };
 }
-parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits AllowedOrigins RootTokenFile);
+parse_with_from_str!(ListenAddress PeerListen ByteSize ScopeLimits AllowedOrigins RootTokenFile);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;

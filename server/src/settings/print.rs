@@ -7,7 +7,7 @@ use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::root_setting::{RootToken, RootTokenFile};
 use crate::http::origin::AllowedOrigins;
 use crate::peers::compression::PeerCompression;
-use crate::rate_limit::setting::NameLimits;
+use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, PeerListen};
 use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
@@ -82,7 +82,7 @@ to_toml_quoted! {
     ListenAddress => |a| a.to_string();
     ByteSize => |b| b.to_string();
     PathBuf => |p| p.display().to_string();
-    NameLimits => |l| l.to_string();
+    ScopeLimits => |l| l.to_string();
     AllowedOrigins => |o| o.to_string();
     DriverChoice => |d| format!("{d:?}").to_lowercase();
     StorageClass => |class| format!("{class:?}").to_lowercase();

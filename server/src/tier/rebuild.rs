@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{FileChange, count, restore_class};
+use engine::driver::{FileChange, pluralize, restore_class};
 use engine::format::catalog;
 use engine::shard::RestoredStream;
 use model::GroupId;
@@ -52,7 +52,7 @@ pub(crate) async fn rebuild(
         return Ok(());
     }
     losses.iter().for_each(|loss| eprintln!("{loss}"));
-    Err(anyhow!("the rebuild is incomplete: {} missing or corrupt", count(losses.len() as u64, "object")))
+    Err(anyhow!("the rebuild is incomplete: {} missing or corrupt", pluralize(losses.len() as u64, "object")))
 }
 
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {
@@ -74,12 +74,12 @@ fn report(streams: &[RestoredStream]) -> String {
                 format!(
                     "  {name} has next sequence number {}{cause}, and is missing {} before that\n",
                     tail.seq_num,
-                    count(*lost, "record")
+                    pluralize(*lost, "record")
                 )
             }
         }
     });
-    let streams_count = count(streams.len() as u64, "stream");
+    let streams_count = pluralize(streams.len() as u64, "stream");
     format!("rebuilt the journal with {streams_count}; any acknowledged records beyond these tails are lost\n")
         + &lines.collect::<String>()
 }

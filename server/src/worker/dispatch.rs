@@ -309,7 +309,8 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
     };
     let on = AccessTarget { basin: names.basin.as_ref(), stream: names.stream.as_ref(), token: None };
     access.permit_any(operation::required_operations(route, &parts.method), on)?;
-    operation::additional_operation(route, &parts.method).map_or(Ok(()), |operation| access.permit(operation, on))?;
+    operation::additional_operation(route, &parts.method)
+        .map_or(Ok(()), |operation| access.authorize(operation, on))?;
     Ok(names)
 }
 

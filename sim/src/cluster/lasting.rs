@@ -22,7 +22,7 @@ use model::{GroupId, Routes, ShardId};
 use super::clients::StreamOutcomes;
 use super::seeds::ClusterRunResult;
 use super::{Cluster, ClusterEvent, PendingClusterRequest, SeedRange, to_usize};
-use crate::bucket::slow_down;
+use crate::bucket::slow_down_error;
 use crate::disk::DiskJob;
 use crate::payload::RecordSpec;
 use crate::run::catch;
@@ -122,15 +122,15 @@ impl Cluster {
                 if if job.class == MeteredClass::Express { access.express } else { access.tier } {
                     return false;
                 }
-                TierDone::WrittenThrough(job.group, job.id, Err(slow_down()))
+                TierDone::WrittenThrough(job.group, job.id, Err(slow_down_error()))
             }
             _ if access.tier => return false,
-            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(slow_down())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(slow_down())),
-            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down())),
-            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(slow_down())),
-            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(slow_down())),
-            TierJob::Merge(_) => TierDone::Merged(Err(slow_down())),
+            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(slow_down_error())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(slow_down_error())),
+            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down_error())),
+            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(slow_down_error())),
+            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(slow_down_error())),
+            TierJob::Merge(_) => TierDone::Merged(Err(slow_down_error())),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
         };
         self.schedule(delay_us, node, ClusterEvent::Event(Box::new(Event::Tier(done))));

@@ -388,7 +388,7 @@ fn restrict_to_shared_features(op: &mut Op) {
     let Some((_, outcome)) = &mut op.finished else { return };
     match outcome {
         Outcome::Appended(ack) => ack.tail = None,
-        Outcome::Rejected(refusal) => *refusal = Rejection::Other("whatever".to_owned()),
+        Outcome::Rejected(rejection) => *rejection = Rejection::Other("whatever".to_owned()),
         Outcome::Read(result) => {
             let is_whole = result.tail == Some(result.records.len() as u64);
             if !is_whole {

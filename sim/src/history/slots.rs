@@ -50,7 +50,7 @@ impl<'a> RecordSlots<'a> {
             if let (Call::Append(append), Some(ack)) = (op.call(), op.ack()) {
                 if ack.end.checked_sub(ack.start) != Some(append.len()) || ack.tail.is_some_and(|tail| tail < ack.end) {
                     let message = format!("the ack does not match a batch of {} records", append.len());
-                    return Err(HistoryViolation::new(HistoryRule::AckFits, message, [op]));
+                    return Err(HistoryViolation::new(HistoryRule::AckMatchesBatch, message, [op]));
                 }
                 slots.place(op, append, ack.start, op)?;
             }
@@ -190,7 +190,7 @@ impl<'a> RecordSlots<'a> {
                 let sender = history.op(sent.op);
                 let Some(append) = sender.possible_append() else {
                     let message = format!("record {seq_num} was read as {body}, whose append was rejected");
-                    return Err(HistoryViolation::new(HistoryRule::RefusedIsAbsent, message, [sender, reader]));
+                    return Err(HistoryViolation::new(HistoryRule::RejectedIsAbsent, message, [sender, reader]));
                 };
                 if sender.started > finished {
                     let message = format!("record {seq_num} was read as {body}, which was sent only later");
@@ -216,7 +216,7 @@ impl<'a> RecordSlots<'a> {
                     return Ok(());
                 }
                 let message = format!("record {seq_num} was read as {body}, which was rejected or sent only later");
-                Err(HistoryViolation::new(HistoryRule::RefusedIsAbsent, message, senders.chain([reader])))
+                Err(HistoryViolation::new(HistoryRule::RejectedIsAbsent, message, senders.chain([reader])))
             }
         }
     }
@@ -233,7 +233,7 @@ impl<'a> RecordSlots<'a> {
         let first = known + u64::from(index_in_batch);
         let other = self.slots[index(first)].seen_by.unwrap_or(sender.id);
         let message = format!("the same record has sequence numbers {first} and {seq_num}");
-        HistoryViolation::new(HistoryRule::NotDoubled, message, [sender, self.history.op(other), reader])
+        HistoryViolation::new(HistoryRule::NoDuplicates, message, [sender, self.history.op(other), reader])
     }
 
     fn check_timestamps(&self) -> Checked {
@@ -249,7 +249,7 @@ impl<'a> RecordSlots<'a> {
                 let message =
                     format!("record {earlier} has timestamp {higher}, but the later record {seq_num} has {timestamp}");
                 let readers = [self.history.op(other), self.history.op(reader)];
-                return Err(HistoryViolation::new(HistoryRule::TimestampsRise, message, readers));
+                return Err(HistoryViolation::new(HistoryRule::TimestampsNeverDecrease, message, readers));
             }
             before = Some((seq_num, timestamp, reader));
         }

@@ -146,7 +146,7 @@ impl<'a> TimeSweep<'a> {
     /// Checks a length that `op` observed against the lower bound at its start and the possible lengths at its end.
     fn check_length(&mut self, op: &'a Op, length: ObservedLength) -> Checked {
         let is_rejection = matches!(op.outcome(), Some(Outcome::Rejected(_)));
-        let rule = |rule| if is_rejection { HistoryRule::RefusalIsTrue } else { rule };
+        let rule = |rule| if is_rejection { HistoryRule::RejectionIsJustified } else { rule };
         let low = self.start_bounds[op.id.index()];
         let reached = match length {
             ObservedLength::AtLeast(length) => {
@@ -247,7 +247,7 @@ impl<'a> TimeSweep<'a> {
                 Some(_) | None => {
                     let message =
                         format!("rejected because the tail is {actual}, which does not violate the append's condition");
-                    Err(HistoryViolation::new(HistoryRule::RefusalIsTrue, message, [op]))
+                    Err(HistoryViolation::new(HistoryRule::RejectionIsJustified, message, [op]))
                 }
             },
             Rejection::FencingTokenMismatch { actual } => match append.fencing_token.as_ref() {
@@ -256,7 +256,7 @@ impl<'a> TimeSweep<'a> {
                     let message = format!(
                         "rejected because the token is {actual:?}, which does not violate the append's condition"
                     );
-                    Err(HistoryViolation::new(HistoryRule::RefusalIsTrue, message, [op]))
+                    Err(HistoryViolation::new(HistoryRule::RejectionIsJustified, message, [op]))
                 }
             },
         }
@@ -278,7 +278,7 @@ impl<'a> TimeSweep<'a> {
             let message =
                 format!("rejected because the token is {token:?}, which was never active during the operation");
             return Err(HistoryViolation::new(
-                HistoryRule::RefusalIsTrue,
+                HistoryRule::RejectionIsJustified,
                 message,
                 known.into_iter().chain(observer).chain([op]),
             ));

@@ -136,11 +136,11 @@ fn sequential_appends_reads_and_tails_are_valid() {
 
 #[test]
 fn ack_covers_exactly_the_sent_records() {
-    assert_violation(HistoryRule::AckFits, 1, |h| {
+    assert_violation(HistoryRule::AckMatchesBatch, 1, |h| {
         let op = h.begin(batch("ab"));
         h.0.finish(op, Outcome::Appended(Ack { start: 0, end: 1, tail: None }));
     });
-    assert_violation(HistoryRule::AckFits, 1, |h| {
+    assert_violation(HistoryRule::AckMatchesBatch, 1, |h| {
         let op = h.begin(batch("ab"));
         h.0.finish(op, Outcome::Appended(Ack { start: 0, end: 2, tail: Some(1) }));
     });
@@ -185,18 +185,18 @@ fn reads_return_no_phantom_records() {
 
 #[test]
 fn a_record_appears_once() {
-    assert_violation(HistoryRule::NotDoubled, 2, |h| {
+    assert_violation(HistoryRule::NoDuplicates, 2, |h| {
         h.indefinite(batch("xx"));
         h.appended("a", 0);
         h.read(0, "aa");
     });
     // Appended twice and acknowledged once: the duplicate is a better explanation than the excess length.
-    assert_violation(HistoryRule::NotDoubled, 2, |h| {
+    assert_violation(HistoryRule::NoDuplicates, 2, |h| {
         h.appended("a", 1);
         h.appended("b", 2);
         h.read(0, "aab");
     });
-    assert_violation(HistoryRule::NotDoubled, 3, |h| {
+    assert_violation(HistoryRule::NoDuplicates, 3, |h| {
         h.indefinite(batch("pq"));
         h.indefinite(batch("a"));
         h.read(0, "a");
@@ -228,7 +228,7 @@ fn a_batch_is_whole_or_absent() {
 
 #[test]
 fn rejected_append_is_never_read() {
-    assert_violation(HistoryRule::RefusedIsAbsent, 2, |h| {
+    assert_violation(HistoryRule::RejectedIsAbsent, 2, |h| {
         let op = h.begin(batch("a"));
         h.reject(op, Rejection::Other("429".to_owned()));
         h.indefinite(batch("b"));
@@ -394,7 +394,7 @@ fn a_read_skips_only_what_was_trimmed() {
 
 #[test]
 fn timestamps_do_not_decrease() {
-    assert_violation(HistoryRule::TimestampsRise, 2, |h| {
+    assert_violation(HistoryRule::TimestampsNeverDecrease, 2, |h| {
         h.appended("ab", 0);
         let op = h.begin_read(0);
         h.finish_read(op, vec![ObservedRecord { seq_num: 0, timestamp: 5, body: body('a') }], None);
@@ -480,13 +480,13 @@ fn seq_num_mismatch_reports_a_real_tail() {
     });
     for (expected, actual) in [(1, 1), (0, 0), (1, 0), (0, 2)] {
         let operations = if (expected, actual) == (1, 0) { 2 } else { 1 };
-        assert_violation(HistoryRule::RefusalIsTrue, operations, |h| {
+        assert_violation(HistoryRule::RejectionIsJustified, operations, |h| {
             h.appended("a", 0);
             let op = h.begin(at(expected, "bc"));
             h.mismatch(op, actual);
         });
     }
-    assert_violation(HistoryRule::RefusalIsTrue, 1, |h| {
+    assert_violation(HistoryRule::RejectionIsJustified, 1, |h| {
         h.appended("a", 0);
         let op = h.begin(batch("b"));
         h.mismatch(op, 1);
@@ -515,19 +515,19 @@ fn token_mismatch_reports_a_real_token() {
         h.fenced(op, "two");
     });
     // A token that was replaced before the append began.
-    assert_violation(HistoryRule::RefusalIsTrue, 2, |h| {
+    assert_violation(HistoryRule::RejectionIsJustified, 2, |h| {
         fenced_by(h, "two", 'f', 0);
         fenced_by(h, "three", 'g', 1);
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "two");
     });
     // A token that was set only later.
-    assert_violation(HistoryRule::RefusalIsTrue, 1, |h| {
+    assert_violation(HistoryRule::RejectionIsJustified, 1, |h| {
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "two");
         fenced_by(h, "two", 'f', 0);
     });
-    assert_violation(HistoryRule::RefusalIsTrue, 1, |h| {
+    assert_violation(HistoryRule::RejectionIsJustified, 1, |h| {
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "one");
     });
@@ -554,7 +554,7 @@ fn commands_with_equal_bodies_are_not_phantoms() {
         h.read(0, "f");
         h.read(0, "ff");
     });
-    assert_violation(HistoryRule::RefusedIsAbsent, 3, |h| {
+    assert_violation(HistoryRule::RejectedIsAbsent, 3, |h| {
         for _ in 0..2 {
             let op = h.begin(sets("", 'f'));
             h.reject(op, Rejection::Other("429".to_owned()));

@@ -8,7 +8,7 @@ use super::{Append, Call, Op, Outcome, ReadResult, Rejection};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HistoryRule {
     /// An ack covers exactly the records that were sent, and its tail is not below them.
-    AckFits,
+    AckMatchesBatch,
     /// A sequence number belongs to one append.
     Disjoint,
     /// A sequence number always refers to the same record, for every client.
@@ -16,11 +16,11 @@ pub enum HistoryRule {
     /// Every record was sent by some client.
     NoPhantom,
     /// A record appears once.
-    NotDoubled,
+    NoDuplicates,
     /// A batch is stored completely or not at all.
     Atomic,
     /// A definitely rejected append leaves no record.
-    RefusedIsAbsent,
+    RejectedIsAbsent,
     /// An append that starts after another's ack is stored after it.
     RealTimeOrder,
     /// A tail is not below the length known when its request started.
@@ -30,13 +30,13 @@ pub enum HistoryRule {
     /// A read returns all untrimmed records from its start, in order.
     ReadWithoutGaps,
     /// Timestamps do not decrease along the stream.
-    TimestampsRise,
+    TimestampsNeverDecrease,
     /// A batch with `match_seq_num` starts at that sequence number.
     MatchSeqNumHolds,
     /// A batch with a fencing token was appended while that token was active.
     FencingHolds,
     /// A condition reported as failed was false at some instant of the operation.
-    RefusalIsTrue,
+    RejectionIsJustified,
 }
 
 impl HistoryRule {
@@ -44,21 +44,21 @@ impl HistoryRule {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::AckFits => "ack-fits",
+            Self::AckMatchesBatch => "ack-matches-batch",
             Self::Disjoint => "disjoint",
             Self::SameContent => "same-content",
             Self::NoPhantom => "no-phantom",
-            Self::NotDoubled => "not-doubled",
+            Self::NoDuplicates => "no-duplicates",
             Self::Atomic => "atomic",
-            Self::RefusedIsAbsent => "refused-is-absent",
+            Self::RejectedIsAbsent => "rejected-is-absent",
             Self::RealTimeOrder => "real-time-order",
             Self::TailNotBelow => "tail-not-below",
             Self::TailNotAbove => "tail-not-above",
             Self::ReadWithoutGaps => "read-without-gaps",
-            Self::TimestampsRise => "timestamps-rise",
+            Self::TimestampsNeverDecrease => "timestamps-never-decrease",
             Self::MatchSeqNumHolds => "match-seq-num-holds",
             Self::FencingHolds => "fencing-holds",
-            Self::RefusalIsTrue => "refusal-is-true",
+            Self::RejectionIsJustified => "rejection-is-justified",
         }
     }
 }

@@ -10,7 +10,7 @@ use model::GroupId;
 use tiering::lineage::restores_between;
 use tiering::{ChunkId, ChunkOptions, Compression, TierError, chunk_name};
 
-use crate::bucket::{Bucket, slow_down};
+use crate::bucket::{Bucket, slow_down_error};
 use crate::disk::{Disk, DiskJob, DiskJobId};
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
@@ -245,7 +245,7 @@ impl RestoreNode {
     /// Completes or fails one upload. Returns the result of its job if it was the last one.
     fn finish_upload(&mut self, upload: Upload) -> Option<Event> {
         let (group, position) = (upload.group, upload.position);
-        let result = if self.rng.one_in(12) { Err(slow_down()) } else { Ok(upload.stored) };
+        let result = if self.rng.one_in(12) { Err(slow_down_error()) } else { Ok(upload.stored) };
         // A request that fails may still have created the object.
         if result.is_ok() || self.rng.one_in(3) {
             self.put(upload);

@@ -8,7 +8,7 @@ use model::ShardId;
 
 use super::effects::can_affect;
 use super::{NodeEvent, Repeat, SingleNodeSim};
-use crate::bucket::slow_down;
+use crate::bucket::slow_down_error;
 use crate::coverage::Fault;
 use crate::disk::{Disk, DiskJob, DiskJobId, merge_chunks};
 use crate::node::{BitRot, TablesPhase};
@@ -161,18 +161,20 @@ impl SingleNodeSim {
                     // The object was stored, but the response was lost.
                     let _ = merge_chunks(&mut self.nodes[node].shards[at].disk.tier.chunks, &merge);
                 }
-                Event::Tier(TierDone::Merged(Err(slow_down())))
+                Event::Tier(TierDone::Merged(Err(slow_down_error())))
             }
             DiskJob::Tier(TierJob::Upload(upload)) => {
                 if upload.repair.is_none() {
                     self.nodes[node].shards[at].disk.store_some(&upload, &mut self.rng);
                 }
-                Event::Tier(TierDone::Uploaded(upload.group, Err(slow_down())))
+                Event::Tier(TierDone::Uploaded(upload.group, Err(slow_down_error())))
             }
-            DiskJob::Tier(TierJob::Read(id, _)) => Event::Tier(TierDone::Read(id, Err(slow_down()))),
-            DiskJob::Tier(TierJob::ListStreams(..)) => Event::Tier(TierDone::StreamsListed(Err(slow_down()))),
-            DiskJob::Tier(TierJob::ListGcCandidates(_)) => Event::Tier(TierDone::GcCandidatesListed(Err(slow_down()))),
-            DiskJob::Tier(TierJob::Catalog(_)) => Event::Tier(TierDone::CatalogWritten(Err(slow_down()))),
+            DiskJob::Tier(TierJob::Read(id, _)) => Event::Tier(TierDone::Read(id, Err(slow_down_error()))),
+            DiskJob::Tier(TierJob::ListStreams(..)) => Event::Tier(TierDone::StreamsListed(Err(slow_down_error()))),
+            DiskJob::Tier(TierJob::ListGcCandidates(_)) => {
+                Event::Tier(TierDone::GcCandidatesListed(Err(slow_down_error())))
+            }
+            DiskJob::Tier(TierJob::Catalog(_)) => Event::Tier(TierDone::CatalogWritten(Err(slow_down_error()))),
             DiskJob::Tier(TierJob::WriteThrough(job)) => {
                 let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Severe);
                 Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))

@@ -23,7 +23,7 @@ use crate::driver::datadir::lock::{DirectoryLock, LOCK, wait_for_writers};
 use crate::driver::io::probe::file_system_warning;
 use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, create_private_dir, create_private_file};
 use crate::driver::start_error::StartError;
-use crate::driver::startup_report::count;
+use crate::driver::startup_report::pluralize;
 use crate::format::FORMAT;
 
 /// An open data directory. No other process can open it until this value is dropped.
@@ -176,7 +176,7 @@ impl DataDirectory {
                  disk space or raise --log-bytes-max, or create a new data directory with lower --shards or \
                  --segment-bytes",
                 log_bytes_max >> 20,
-                count(shards_count, "shard"),
+                pluralize(shards_count, "shard"),
             )));
         }
         Ok(segments_max)
@@ -262,7 +262,7 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 /// # Errors
 ///
 /// See [`StartError`].
-pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
+pub fn set_groups_count(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
     let directory = DataDirectory::open(config)?;
     let shards_count =
         config.shards.unwrap_or_else(|| fit_shards(directory.superblock.placement.shards_count, groups_count));
@@ -282,7 +282,7 @@ fn check_placement(Placement { groups_count, shards_count }: Placement) -> Resul
     if groups_count >= u32::from(shards_count) {
         return Ok(());
     }
-    let groups = count(groups_count.into(), "group");
+    let groups = pluralize(groups_count.into(), "group");
     Err(StartError::Settings(format!("--shards must not exceed the number of groups, and the cluster has {groups}")))
 }
 
@@ -390,12 +390,12 @@ fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut V
         let reason = format!(
             "it was created with {}, but --shards is {requested}. The number of shards cannot be changed: set \
              --shards to {shards_count} or omit it",
-            count(shards_count.into(), "shard")
+            pluralize(shards_count.into(), "shard")
         );
         return Err(StartError::Directory { dir: config.dir.clone(), reason });
     }
     if self::groups_count(config, shards_count) != groups_count {
-        let groups = count(groups_count.into(), "group");
+        let groups = pluralize(groups_count.into(), "group");
         warnings
             .push(format!("the data directory was created with {groups}; the configured number of groups is ignored"));
     }
@@ -528,8 +528,8 @@ mod tests {
         let shards_count = |config: &NodeConfig| init_directory(config).unwrap().0.placement.shards_count;
         assert_eq!(shards_count(&large), 30);
         assert_eq!(shards_count(&NodeConfig { shards_default: 2, ..large.clone() }), 30);
-        assert!(regroup_directory(&NodeConfig { shards: Some(30), ..large.clone() }, 8).is_err());
-        regroup_directory(&large, 8).unwrap();
+        assert!(set_groups_count(&NodeConfig { shards: Some(30), ..large.clone() }, 8).is_err());
+        set_groups_count(&large, 8).unwrap();
         assert_eq!(shards_count(&large), 8);
         assert_eq!(fs::read_dir(large.dir.join("log")).unwrap().count(), 8);
     }

@@ -144,7 +144,8 @@ pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
             Err(error) => return Err(error),
         };
         if flock(&file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK) {
-            let verified_pid = pid.filter(|process| is_owner(*process, Some(dir)).is_ok_and(|is_owner| is_owner));
+            let verified_pid =
+                pid.filter(|process| holds_directory_lock(*process, Some(dir)).is_ok_and(|holds_lock| holds_lock));
             return Ok(holder(&file).or(verified_pid).map_or(DirectoryUser::UnknownProcess, DirectoryUser::Process));
         }
     }
@@ -156,7 +157,7 @@ pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
 /// # Errors
 ///
 /// If the process does not exist, or permission to inspect it is denied.
-pub fn is_owner(process: u32, dir: Option<&Path>) -> io::Result<bool> {
+pub fn holds_directory_lock(process: u32, dir: Option<&Path>) -> io::Result<bool> {
     let identity = |path: PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let wanted = dir.map(|dir| [identity(dir.join(LOCK)), identity(dir.to_owned())]);
     for entry in fs::read_dir(format!("/proc/{process}/fd"))? {
@@ -219,7 +220,7 @@ mod tests {
         fs::write(dir.path().join(SUPERBLOCK), b"").unwrap();
         let owner = DirectoryLock::acquire(dir.path()).unwrap();
         let pid = std::process::id();
-        assert!(is_owner(pid, Some(dir.path())).unwrap());
+        assert!(holds_directory_lock(pid, Some(dir.path())).unwrap());
         for removed in [false, true] {
             if removed {
                 fs::remove_file(dir.path().join(LOCK)).unwrap();

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use api::json::rfc3339;
-use engine::driver::count;
+use engine::driver::pluralize;
 use engine::shard::RestoredStream;
 
 /// Prints the time up to which records and metadata are restored. `catalog_ages` starts with the metadata group.
@@ -33,8 +33,8 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
     } else {
         println!(
             "{} had not reached the tier: they are missing at the end of {}",
-            count(lost, "record"),
-            count(truncated.len() as u64, "stream")
+            pluralize(lost, "record"),
+            pluralize(truncated.len() as u64, "stream")
         );
     }
     let absent: u64 = streams.iter().map(|stream| stream.absent).sum();
@@ -43,8 +43,8 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
         println!(
             "no records were restored for {}, which had up to {}: the records had expired or had not reached \
              the tier",
-            count(affected_count as u64, "stream"),
-            count(absent, "record")
+            pluralize(affected_count as u64, "stream"),
+            pluralize(absent, "record")
         );
     }
     let with_losses: Vec<_> = streams.iter().filter(|stream| stream.lost > 0).collect();
@@ -52,15 +52,15 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
         let lost: u64 = with_losses.iter().map(|stream| stream.lost).sum();
         println!(
             "LOST: {} in {}, because objects are missing or corrupt. Reads of those records will fail",
-            count(lost, "record"),
-            count(with_losses.len() as u64, "stream")
+            pluralize(lost, "record"),
+            pluralize(with_losses.len() as u64, "stream")
         );
     }
     for stream in with_losses.iter().filter(|_| list_streams) {
         println!(
             "  {} is missing {} before sequence number {}",
             stream.name,
-            count(stream.lost, "record"),
+            pluralize(stream.lost, "record"),
             stream.tail.seq_num
         );
     }
@@ -74,7 +74,7 @@ pub(super) fn print_streams(streams: &[RestoredStream], list_streams: bool) {
     if !unfinished.is_empty() {
         println!(
             "{} ended at an unfinished upload: later records in the tier follow a gap and are not restored",
-            count(unfinished.len() as u64, "stream")
+            pluralize(unfinished.len() as u64, "stream")
         );
     }
     for (stream, end) in unfinished.iter().filter(|_| list_streams) {

@@ -81,11 +81,11 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator that names the resource that failed, and the reason.
-    pub(crate) async fn apply(self, store: AuthorizedClient<'_>, router: &Router) -> anyhow::Result<InitSummary> {
+    pub(crate) async fn apply(self, client: AuthorizedClient<'_>, router: &Router) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
-            if let Err((resource, error)) = apply_basin(store, router, basin, &mut summary).await {
+            if let Err((resource, error)) = apply_basin(client, router, basin, &mut summary).await {
                 bail!("cannot create or update {resource} from the init file {}: {error}", summary.path.display());
             }
         }
@@ -97,17 +97,17 @@ impl InitFile {
 type ApplyError = (String, Failure);
 
 async fn apply_basin(
-    store: AuthorizedClient<'_>,
+    client: AuthorizedClient<'_>,
     router: &Router,
     basin: BasinResource,
     summary: &mut InitSummary,
 ) -> Result<(), ApplyError> {
     let BasinResource { name, config, streams } = basin;
-    let ensured = with_retries(|| ensure_basin(store, router, name.clone(), config.clone())).await;
+    let ensured = with_retries(|| ensure_basin(client, router, name.clone(), config.clone())).await;
     let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
     summary.count(provision);
     for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
-        let requests = batch.iter().map(|stream| Box::pin(apply_stream(store, router, &basin, stream))).collect();
+        let requests = batch.iter().map(|stream| Box::pin(apply_stream(client, router, &basin, stream))).collect();
         for provision in join_all(requests).await {
             summary.count(provision?);
         }
@@ -116,13 +116,13 @@ async fn apply_basin(
 }
 
 async fn apply_stream(
-    store: AuthorizedClient<'_>,
+    client: AuthorizedClient<'_>,
     router: &Router,
     basin: &BasinInfo,
     stream: &StreamResource,
 ) -> Result<Provision, ApplyError> {
     let StreamResource { name, config } = stream;
-    match with_retries(|| ensure_stream(store, router, basin, name.clone(), config)).await {
+    match with_retries(|| ensure_stream(client, router, basin, name.clone(), config)).await {
         Ok((_, provision)) => Ok(provision),
         Err(error) => Err((format!("stream `{name}` of basin `{}`", basin.name), error)),
     }

@@ -54,12 +54,12 @@ impl StartupBarrier {
     pub(crate) fn for_workers(
         count: usize,
         tasks: StartupTasks,
-        startup: StartupListener,
+        listener: StartupListener,
     ) -> (Vec<Self>, mpsc::Receiver<StartupResult>) {
         let (ready, others) = watch::channel(false);
-        let (prepared, result_receiver) = mpsc::channel();
+        let (result_sender, result_receiver) = mpsc::channel();
         let others = (1..count).map(|_| Self::Other(others.clone()));
-        (std::iter::once(Self::First(ready, prepared, tasks, startup)).chain(others).collect(), result_receiver)
+        (std::iter::once(Self::First(ready, result_sender, tasks, listener)).chain(others).collect(), result_receiver)
     }
 
     /// Returns whether this barrier belongs to worker 0.
@@ -72,17 +72,17 @@ impl StartupBarrier {
     }
 
     /// Waits until connections may be accepted. Returns false if the start-up failed and the process is exiting.
-    pub(crate) async fn wait(self, store: &ShardClient, authenticator: &Authenticator, router: &Router) -> bool {
+    pub(crate) async fn wait(self, client: &ShardClient, authenticator: &Authenticator, router: &Router) -> bool {
         match self {
-            Self::First(ready, prepared, tasks, startup) => {
-                let result = run_tasks(store, authenticator, router, tasks).await;
-                startup.stop().await;
+            Self::First(ready, result_sender, tasks, listener) => {
+                let result = run_tasks(client, authenticator, router, tasks).await;
+                listener.stop().await;
                 let is_ready = result.is_ok();
                 if is_ready {
                     ready.send_replace(true);
                 }
                 // The send fails only if the main thread is already shutting down.
-                let _ = prepared.send(result);
+                let _ = result_sender.send(result);
                 is_ready
             }
             Self::Other(mut ready) => ready.wait_for(|is_ready| *is_ready).await.is_ok(),
@@ -93,11 +93,11 @@ impl StartupBarrier {
 /// Waits for the result of the start-up tasks. Returns `None` if a shutdown is requested first.
 pub(crate) fn wait_for_startup(
     shutdown: &mpsc::Receiver<()>,
-    prepared: &mpsc::Receiver<StartupResult>,
+    result_receiver: &mpsc::Receiver<StartupResult>,
 ) -> Option<StartupResult> {
     loop {
-        match prepared.recv_timeout(SHUTDOWN_POLL_INTERVAL) {
-            Ok(prepared) => return Some(prepared),
+        match result_receiver.recv_timeout(SHUTDOWN_POLL_INTERVAL) {
+            Ok(result) => return Some(result),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
                 return Some(Err(anyhow!("worker 0 exited before start-up was complete")));
             }
@@ -108,17 +108,17 @@ pub(crate) fn wait_for_startup(
 }
 
 async fn run_tasks(
-    store: &ShardClient,
+    client: &ShardClient,
     authenticator: &Authenticator,
     router: &Router,
     tasks: StartupTasks,
 ) -> StartupResult {
     // The root token comes first, because its first reply guarantees that the log's contents have been published.
-    let store = store.authorized(&Access::INTERNAL);
-    let root = root_token::reconcile(store, router, authenticator, &tasks.root_token_output).await?;
+    let client = client.authorized(&Access::INTERNAL);
+    let root = root_token::reconcile(client, router, authenticator, &tasks.root_token_output).await?;
     root_token::remove_stale_file(authenticator, &root, &tasks.previous_root_token_file);
     let init_summary = match tasks.init {
-        Some(init) => Some(init.apply(store, router).await?),
+        Some(init) => Some(init.apply(client, router).await?),
         None => None,
     };
     Ok(StartupOutcome { root, init_summary })

@@ -60,7 +60,7 @@ pub(crate) enum RootTokenOutcome {
 ///
 /// A message for the operator, if a new token cannot be stored durably.
 pub(crate) async fn reconcile(
-    store: AuthorizedClient<'_>,
+    client: AuthorizedClient<'_>,
     router: &Router,
     authenticator: &Authenticator,
     output: &RootTokenOutput,
@@ -68,13 +68,13 @@ pub(crate) async fn reconcile(
     // The shard replies only after it has published all basins and tokens in its log.
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
     let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
-    store
+    client
         .request(router.metadata_shard(), barrier)
         .await
         .map_err(|failure| anyhow!("cannot load the access tokens from shard 0: {failure}"))?;
     let now_ms = now_ms();
     if let Some(root) = authenticator.root() {
-        return Ok(revoke(store, router, authenticator, root).await);
+        return Ok(revoke(client, router, authenticator, root).await);
     }
     let has_root = authenticator.tokens().any(|token| token.is_administrator() && !token.is_expired(now_ms));
     if has_root || !authenticator.is_required() {
@@ -84,7 +84,7 @@ pub(crate) async fn reconcile(
     let token = Arc::new(root_token(secret.hash(), now_ms));
     // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
     let saved = output.save(secret)?;
-    match store.request(router.metadata_shard(), Op::IssueToken { token, issuer: None }).await {
+    match client.request(router.metadata_shard(), Op::IssueToken { token, issuer: None }).await {
         Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
         Err(error) => {
             saved.discard();
@@ -105,7 +105,7 @@ pub(crate) fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenO
 }
 
 async fn revoke(
-    store: AuthorizedClient<'_>,
+    client: AuthorizedClient<'_>,
     router: &Router,
     authenticator: &Authenticator,
     root: &AccessToken,
@@ -116,7 +116,7 @@ async fn revoke(
         Some(_) | None => return RootTokenOutcome::Unchanged,
     }
     let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::Revocable };
-    match store.request(router.metadata_shard(), op).await {
+    match client.request(router.metadata_shard(), op).await {
         Ok(_) => {
             tracing::warn!("revoked the generated root token, because the settings specify another");
             RootTokenOutcome::Revoked
