@@ -285,8 +285,8 @@ impl WorkerPort {
         }
     }
 
-    /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most [`REPLIES_PER_POLL_MAX`] per
-    /// shard so that the worker stays responsive.
+    /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most
+    /// [`REPLIES_PER_POLL_MAX`] per shard so that the worker stays responsive.
     pub fn drain(&mut self, mut on_reply: impl FnMut(u64, Reply)) -> usize {
         let mut count = 0;
         for lane in &mut self.lanes {
