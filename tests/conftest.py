@@ -1,8 +1,8 @@
 """Shared pytest configuration: the server under test, common fixtures and support for `async def` tests.
 
 `S2_TARGET=http://host:port` selects a running server. Otherwise a `millrace` is started for the run (`MILLRACE_BIN`,
-`MILLRACE_DRIVER`). `S2_TARGET_KIND=peer` declares that the server is another S2 implementation. Tests marked `ours` are
-then skipped, because they check guarantees beyond the S2 API.
+`MILLRACE_DRIVER`). `S2_TARGET_KIND=peer` declares that the server is another S2 implementation. Tests marked
+`millrace_only` are then skipped, because they check guarantees beyond the S2 API.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ def pytest_collection_modifyitems(config, items):
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
         items[:] = [item for item in items if not item.get_closest_marker("full")]
     for item in items:
-        if os.environ.get("S2_TARGET_KIND") == "peer" and item.get_closest_marker("ours"):
+        if os.environ.get("S2_TARGET_KIND") == "peer" and item.get_closest_marker("millrace_only"):
             item.add_marker(pytest.mark.skip(reason="holds only for Millrace"))
         if config.getoption("rounds"):
             item.add_marker(pytest.mark.timeout(0))

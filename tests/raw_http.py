@@ -322,26 +322,26 @@ def number(field, value):
     return varint(field << 3) + varint(value)
 
 
-def block(field, data):
+def proto_bytes_field(field, data):
     return varint(field << 3 | 2) + varint(len(data)) + data
 
 
 def append_record(body=b"", headers=(), timestamp=None):
     out = b"" if timestamp is None else number(1, timestamp)
     for name, value in headers:
-        out += block(2, block(1, name) + block(2, value))
-    return out + block(3, body)
+        out += proto_bytes_field(2, proto_bytes_field(1, name) + proto_bytes_field(2, value))
+    return out + proto_bytes_field(3, body)
 
 
 def append_input(records, match_seq_num=None, fencing_token=None):
     """`records` are bodies, or messages made by `append_record` and wrapped in `Encoded`."""
     out = b""
     for record in records:
-        out += block(1, record.data if isinstance(record, Encoded) else append_record(record))
+        out += proto_bytes_field(1, record.data if isinstance(record, Encoded) else append_record(record))
     if match_seq_num is not None:
         out += number(2, match_seq_num)
     if fencing_token is not None:
-        out += block(3, fencing_token.encode())
+        out += proto_bytes_field(3, fencing_token.encode())
     return out
 
 

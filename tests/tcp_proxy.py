@@ -22,7 +22,7 @@ class PeerProxy:
         # Added in each direction, without limiting the bytes in flight.
         self.delay_seconds = delay_seconds
         # Called with the connecting node. While it returns True, that node's connections are closed.
-        self.refuses = lambda source: False
+        self.rejects = lambda source: False
         # Called with the connecting node and the `time.monotonic()` at which it connected. Once it returns True, the
         # connection stays open but carries no more data.
         self.drops = lambda source, connected_at: False
@@ -49,7 +49,7 @@ class PeerProxy:
     def _connect(self, client, address):
         source, connected_at = self._node_with_port(address[1]), time.monotonic()
         try:
-            if self.refuses(source):
+            if self.rejects(source):
                 raise ConnectionRefusedError
             upstream = socket.create_connection(self._upstream)
         except OSError:
@@ -59,7 +59,7 @@ class PeerProxy:
 
         def receive(sender, pending):
             with contextlib.suppress(OSError):
-                while (data := sender.recv(1 << 18)) and not self.refuses(source):
+                while (data := sender.recv(1 << 18)) and not self.rejects(source):
                     if self.drops(source, connected_at):
                         is_dropped.set()
                     if not is_dropped.is_set():

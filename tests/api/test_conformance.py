@@ -199,7 +199,7 @@ def test_row_16_integers_are_u64_in_json_too(stream):
     assert stream.read(seq_num=(1 << 64) - 1).status == 416
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_row_17_a_client_that_trusts_only_a_root_file_gets_h2_over_tls(tmp_path):
     """The retired gRPC clients require TLS with a trusted root, ALPN `h2`, and HTTP/2 directly after the handshake."""
     root = make_certificate(tmp_path, "root")
@@ -237,7 +237,7 @@ def test_row_19_no_frame_advises_a_reconnect_in_normal_service(stream):
         assert [flag for flag, _ in raw_http.frames(session.read_rest())] == [0] * 20
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_row_19_draining_server_advises_a_reconnect_and_returns_server_draining(tmp_path):
     server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"), ["--workers", "1"])
     with server:

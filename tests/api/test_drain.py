@@ -21,7 +21,7 @@ import millrace_process
 import raw_http
 from raw_http import Session, append_input
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 RECONNECT = 0x10
 WINDOW_MAX = 8

@@ -19,7 +19,7 @@ import millrace_process
 import raw_http
 from raw_http import Session
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 # These pairs are fixed, because clients trust a code only when it comes with its own status.
 STATUSES = {

@@ -16,7 +16,7 @@ import raw_grpc
 import raw_http
 from grpc_client import ReflectionClient, detail, plain
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 Code = grpc.StatusCode
 KEY = base64.b64encode(bytes(range(32))).decode()

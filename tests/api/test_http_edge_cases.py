@@ -13,7 +13,7 @@ import h2_client
 import raw_grpc
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 
 def send_raw(target, data, timeout=10):
@@ -265,21 +265,21 @@ def call(stream, method, message, timeout):
 
 @pytest.mark.parametrize("timeout", ["0n", "0H", "1n"])
 def test_call_past_its_deadline_has_no_effect(stream, timeout):
-    record = raw_http.block(2, raw_http.block(2, b"x"))
-    append = raw_http.block(1, raw_http.block(1, stream.name.encode()) + record)
+    record = raw_http.proto_bytes_field(2, raw_http.proto_bytes_field(2, b"x"))
+    append = raw_http.proto_bytes_field(1, raw_http.proto_bytes_field(1, stream.name.encode()) + record)
     assert call(stream, "StreamService/Append", append, "5S").status == 0
     before = stream.tail()["seq_num"]
     for _ in range(5):
         response = call(stream, "StreamService/Append", append, timeout)
         assert response.status == 4 and "the operation was not applied" in response.message
     name = raw_http.unique("too-late")
-    assert call(stream, "BasinService/CreateStream", raw_http.block(1, name.encode()), timeout).status == 4
+    assert call(stream, "BasinService/CreateStream", raw_http.proto_bytes_field(1, name.encode()), timeout).status == 4
     assert stream.tail()["seq_num"] == before == 1
     assert stream.basin.send("GET", "/streams/" + name).status == 404
 
 
 @pytest.mark.full
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_oversized_http2_headers_get_431_and_do_not_affect_other_streams(stream):
     with h2_client.Client(stream.target) as client:
         for header_bytes, expected_status in [(60_000, 404), (66_000, 431), (120_000, 431), (200_000, 431)]:
@@ -291,7 +291,7 @@ def test_oversized_http2_headers_get_431_and_do_not_affect_other_streams(stream)
         assert client.request("GET", "/health") == 200
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_slow_response_is_not_cut_off_by_the_expect_timeout(stream):
     lease = {"holder": "first", "duration_ms": 60_000}
     assert stream.send("POST", "/lease", lease).status == 200

@@ -9,7 +9,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 SPEC = {
     "basins": [

@@ -9,7 +9,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 
 def acquire(stream, holder, duration_ms=5000, **fields):

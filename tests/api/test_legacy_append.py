@@ -8,7 +8,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 # The default content type of `curl --data`.
 CURL = {"content-type": "application/x-www-form-urlencoded"}
 

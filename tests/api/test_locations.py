@@ -5,7 +5,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 LOCAL = {"name": "local", "is_private": True, "storage_classes": ["native"], "default_storage_class": "native"}
 
 

@@ -8,7 +8,7 @@ import pytest
 import raw_http
 from millrace_process import metric_names
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 ALERTS = pathlib.Path(__file__).resolve().parents[2] / "deploy" / "alerts.yml"
 

@@ -15,7 +15,7 @@ import openapi
 import raw_http
 from raw_http import append_input, frame
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 ROOT = "the-root-token-of-the-limits"
 SCOPES = ("token", "basin", "stream")

@@ -15,7 +15,7 @@ import millrace_process
 
 # TLS does not depend on the I/O driver, so these tests run with only one.
 pytestmark = [
-    pytest.mark.ours,
+    pytest.mark.millrace_only,
     pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"),
 ]
 

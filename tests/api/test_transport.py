@@ -35,7 +35,7 @@ def test_an_unknown_route_is_404_and_a_wrong_method_405(account, target):
     assert response.status == 405
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_404_and_405_have_json_bodies(account, target):
     """The Rust SDK decodes the body of every failure as JSON."""
     for response in [raw_http.request(target, "GET", "/v1/nothing"), account.send("DELETE", "/basins")]:
@@ -87,7 +87,7 @@ def test_cors_preflight_and_responses(target):
     assert response.headers["access-control-allow-origin"] in ("http://localhost:3000", "*")
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_browsers_may_read_the_provision_result(target):
     response = raw_http.request(target, "GET", "/v1/basins", {"origin": "http://localhost:3000"})
     exposed = response.headers["access-control-expose-headers"].lower()
@@ -129,7 +129,7 @@ def test_a_chunked_unary_body(stream):
         assert conversation.read_head() == 200
 
 
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_oversized_body_is_rejected_before_it_is_read(stream):
     """Sends only the headers, so any response shows that the server checked the declared length first."""
     for size in [64 << 20, 1 << 40]:
@@ -210,7 +210,7 @@ def slow_clients(target):
 
 @pytest.mark.xdist_group("slow-clients")
 @pytest.mark.full
-@pytest.mark.ours
+@pytest.mark.millrace_only
 @pytest.mark.parametrize("name", SLOW_CLIENTS)
 def test_a_client_that_stalls_loses_its_connection(slow_clients, name):
     assert slow_clients[name] is not None, f"still connected after {SLOW_CLIENT_SECONDS_MAX} s"

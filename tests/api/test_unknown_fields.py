@@ -5,7 +5,7 @@ import pytest
 import raw_grpc
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 INVALID_ARGUMENT = 3
 

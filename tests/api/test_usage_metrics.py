@@ -8,7 +8,7 @@ import pytest
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = pytest.mark.millrace_only
 
 DAY = 86_400
 RECORDS = [{"body": "twelve bytes"}] * 3

@@ -64,7 +64,7 @@ def test_published_go_suite(target):
 
 
 @pytest.mark.full
-@pytest.mark.ours
+@pytest.mark.millrace_only
 def test_go_grpc_sdk(tmp_path):
     """This SDK requires TLS, so the suite starts its own server."""
     go_test("grpc", {"MILLRACE_BIN": binary(), "TMPDIR": str(tmp_path)}, "-vet=all", ".")
@@ -104,7 +104,7 @@ class TestRust:
     def test_published_suite(self, published_suite, target):
         published_suite(target)
 
-    @pytest.mark.ours
+    @pytest.mark.millrace_only
     def test_published_suite_with_the_standard_class(self, published_suite, tmp_path, driver):
         server = Millrace(tmp_path / "data", driver)
         with server:
@@ -115,7 +115,7 @@ class TestRust:
             # A stream cannot leave a storage class that has its own shard.
             published_suite(server.target, "reconfigure_stream_storage_class_express")
 
-    @pytest.mark.ours
+    @pytest.mark.millrace_only
     def test_published_suite_through_a_node_that_leads_no_group(self, published_suite, tmp_path, driver):
         with Cluster(tmp_path, driver, ["--segment-bytes", "16MiB"]) as cluster:
             node = cluster.nodes[0]

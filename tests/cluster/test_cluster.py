@@ -245,7 +245,7 @@ def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
         pipeline.stop()
         assert pipeline.end is None, pipeline.end
         assert pipeline.acks == list(range(len(pipeline.acks)))
-    assert writer.refused == []
+    assert writer.rejected == []
     writer.verify(others[0])
 
 
@@ -275,7 +275,7 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
 
 
-def test_a_revoked_token_is_refused_by_every_node_at_once(tmp_path):
+def test_a_revoked_token_is_rejected_by_every_node_at_once(tmp_path):
     root = ["--auth", "required", "--root-token", "a-root-token-for-tests"]
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS + root) as cluster:
 
@@ -398,7 +398,7 @@ class Writer:
 
     def __init__(self, basin, prefix=""):
         self.name, self.streams = basin.name, [basin.create_stream(name=prefix + name) for name in STREAMS]
-        self.refused = []
+        self.rejected = []
         self.acked = {stream.name: [] for stream in self.streams}
         self.longest, self.count, self.stopped = 0.0, 0, threading.Event()
 
@@ -415,7 +415,7 @@ class Writer:
                 self.longest = max(self.longest, time.monotonic() - started_at)
                 return self.acked[stream.name].append((response.json()["start"]["seq_num"], body))
             assert response.status in (500, 502, 503), response
-            self.refused.append(response)
+            self.rejected.append(response)
             time.sleep(0.02)
         raise AssertionError("no node accepted the append")
 
@@ -520,8 +520,8 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
         ):
             third.arguments = other
             cluster.spawn_new(third)
-            refused = cluster.command("init", *peers)
-            assert refused.returncode == 2 and reported in refused.stderr, refused
+            rejected = cluster.command("init", *peers)
+            assert rejected.returncode == 2 and reported in rejected.stderr, rejected
             third.kill()
             third.log_path.unlink()
         third.arguments = arguments
@@ -539,7 +539,7 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
         cluster.__exit__()
 
 
-def test_a_copy_of_a_directory_is_refused_while_its_node_runs(cluster):
+def test_a_copy_of_a_directory_is_rejected_while_its_node_runs(cluster):
     original, copy = cluster.nodes[0], cluster.node(4)
     shutil.copytree(original.data, copy.data)
     with pytest.raises(RuntimeError, match="is already running"):

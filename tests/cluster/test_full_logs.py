@@ -43,8 +43,8 @@ def test_deletion_frees_space_in_full_logs(cluster):
         writer.append()
     streams = [basin.create_stream(name=f"large-{number}") for number in range(4)]
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        refusals = list(pool.map(fill, streams))
-    assert {(refusal.status, refusal.code) for refusal in refusals} == {(502, "hot_server")}
+        rejections = list(pool.map(fill, streams))
+    assert {(rejection.status, rejection.code) for rejection in rejections} == {(502, "hot_server")}
     assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, (
         "two nodes should continue without the smallest"
     )

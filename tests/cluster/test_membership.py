@@ -224,7 +224,7 @@ def test_a_join_code_is_never_parsed_as_a_flag(cluster, tmp_path):
     succeed(cluster, "init", printed, *(node.peer for node in cluster.nodes[1:]))
 
 
-def test_nodes_that_lost_all_disks_refuse_their_old_tier_until_it_is_restored(cluster, tmp_path):
+def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cluster, tmp_path):
     first, tier = cluster.nodes[0], f"file:{tmp_path / 'tier'}"
     peers = [node.peer for node in cluster.nodes]
     for node in cluster.nodes:

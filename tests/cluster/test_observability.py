@@ -82,7 +82,7 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
     with PeerProxy(cluster, second) as to_second, PeerProxy(cluster, third) as to_third, cluster:
         ids = node_ids(cluster)
         # Connections from the other nodes still reach it.
-        to_second.refuses = to_third.refuses = lambda source: source is isolated
+        to_second.rejects = to_third.rejects = lambda source: source is isolated
         wait_until(lambda: get(isolated, "/readyz")[0] == 503, "the isolated node is not ready")
         cluster.wait([second, third])
         wait_until(lambda: is_serving_grpc(second) and not is_serving_grpc(isolated), "gRPC health agrees")
@@ -92,7 +92,7 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
         links = re.findall(r"broken link: node (\w+) cannot connect to node (\w+)", status.stdout)
         assert status.returncode == 1 and set(links) == {(ids[0], ids[1]), (ids[0], ids[2])}, status.stdout
 
-        to_second.refuses = to_third.refuses = lambda source: False
+        to_second.rejects = to_third.rejects = lambda source: False
         wait_until(lambda: get(isolated, "/caughtupz")[0] == 200, "the node catches up", interval=0.2)
         for peer in ids[1:]:
             wait_until(lambda: f"peer connection restored peer={peer} down_ms=" in log(isolated), "a log line")

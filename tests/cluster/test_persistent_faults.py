@@ -91,10 +91,10 @@ def test_appends_continue_while_one_link_is_broken(cluster):
         cluster.start()
         streams = create_streams(third)
         wait_until_balanced(cluster)
-        to_first.refuses = lambda source: source is second
-        to_second.refuses = lambda source: source is first
+        to_first.rejects = lambda source: source is second
+        to_second.rejects = lambda source: source is first
         # Without load, only the broken link can move the groups.
         wait_until(lambda: len(groups_led(cluster)[third]) == 31, "the connected node leads all groups", 60, 0.5)
         write_two_logs(streams)
-        to_first.refuses = to_second.refuses = lambda source: False
+        to_first.rejects = to_second.rejects = lambda source: False
         wait_until_balanced(cluster)

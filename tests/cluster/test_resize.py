@@ -51,8 +51,8 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
     writer = Writer(basin_client)
     for _ in range(200):
         writer.append()
-    refused = cluster.command("replace", "--data", first.data, lost.peer, lost.peer)
-    assert refused.returncode == 2 and "already belongs to a cluster" in refused.stderr, refused
+    rejected = cluster.command("replace", "--data", first.data, lost.peer, lost.peer)
+    assert rejected.returncode == 2 and "already belongs to a cluster" in rejected.stderr, rejected
     lost.kill()
     successor = cluster.node(4)
     cluster.spawn_new(successor)
@@ -193,8 +193,8 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
         for _ in range(200):
             writer.append()
         data, lost = cluster.nodes[0].data, cluster.nodes[3:]
-        refused = cluster.command("remove", "--data", data, lost[0].peer, "--also-lost", lost[1].peer)
-        assert refused.returncode == 2 and "is still running. Stop it permanently" in refused.stderr, refused
+        rejected = cluster.command("remove", "--data", data, lost[0].peer, "--also-lost", lost[1].peer)
+        assert rejected.returncode == 2 and "is still running. Stop it permanently" in rejected.stderr, rejected
         for node in lost:
             node.kill()
         successor = cluster.node(6)

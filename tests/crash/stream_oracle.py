@@ -14,7 +14,7 @@ class Violation(Exception):
 class Batch:
     """One append: the `sizes` of its records, and its outcome."""
 
-    UNKNOWN, ACKED, REFUSED = "unknown", "acked", "refused"
+    UNKNOWN, ACKED, REJECTED = "unknown", "acked", "rejected"
 
     def __init__(self, batch_id, sizes, command=None):
         self.batch_id = batch_id
@@ -78,10 +78,10 @@ class StreamOracle:
             if batch.command and batch.command[0] == "trim":
                 self.trim_acked = max(self.trim_acked, batch.command[1])
 
-    def refused(self, batch):
+    def rejected(self, batch):
         """Records a definite error. The batch must never become readable."""
         with self.lock:
-            batch.state = Batch.REFUSED
+            batch.state = Batch.REJECTED
 
     def seen(self, record):
         """Records that a tailing reader received `record`, which is therefore committed."""
@@ -142,11 +142,11 @@ class StreamOracle:
         batch = self.batches.get(batch_id)
         where = f"{self.name}: {record['seq_num']} ({batch_id}.{index})"
         if batch_id in self.absent:
-            raise Violation(f"{where}: was refused, or absent after an earlier restart")
+            raise Violation(f"{where}: was rejected, or absent after an earlier restart")
         if batch is None or index not in range(len(batch.sizes)):
             raise Violation(f"{where}: no client wrote this record")
-        if batch.state == Batch.REFUSED:
-            raise Violation(f"{where}: was refused with a definite error")
+        if batch.state == Batch.REJECTED:
+            raise Violation(f"{where}: was rejected with a definite error")
         if (batch_id, index) in positions:
             raise Violation(f"{where}: is also at {positions[batch_id, index]}")
         if batch.command is None and record["body"] != body(batch_id, index, batch.sizes[index]):

@@ -27,7 +27,7 @@ def oracle():
     for batch in (a, b, c):
         oracle.begin(batch)
     oracle.acked(a, {"start": position(0), "end": position(2), "tail": position(2)})
-    oracle.refused(c)
+    oracle.rejected(c)
     return oracle
 
 

@@ -16,8 +16,12 @@ from stream_oracle import Batch
 CONNECTION_ERRORS = (OSError, EOFError, http.client.HTTPException)
 
 
+class StopClient(Exception):
+    """Ends a client for this round, because the server failed a request and the client cannot continue."""
+
+
 class Writer(threading.Thread):
-    """Calls `work` until it raises a connection error or a violation, or until `stop` is set."""
+    """Calls `work` until it raises `StopClient`, a connection error or a violation, or until `stop` is set."""
 
     def __init__(self, basin, oracles, name, rng, stop):
         super().__init__(name=name, daemon=True)
@@ -35,7 +39,7 @@ class Writer(threading.Thread):
                 self.work()
         except TimeoutError as problem:  # A dead server breaks the connection, so a timeout means that it hangs.
             self.problem = problem
-        except CONNECTION_ERRORS:
+        except (StopClient, *CONNECTION_ERRORS):
             pass
         except Exception as problem:  # The main thread raises it again.
             self.problem = problem
@@ -60,7 +64,7 @@ class Writer(threading.Thread):
             self.acked += 1
             return None
         if response.status < 500:
-            oracle.refused(batch)
+            oracle.rejected(batch)
         return response
 
     def connect(self):
@@ -84,9 +88,9 @@ class Unary(Writer):
         super().run()
 
     def work(self):
-        refused = self.post(self.connection, self.rng.choice(self.oracles), self.new_batch())
-        if refused and refused.status not in (429, 500, 502, 503, 504):
-            raise stream_oracle.Violation(f"{self.name}: an unconditional append failed with {refused}")
+        rejected = self.post(self.connection, self.rng.choice(self.oracles), self.new_batch())
+        if rejected and rejected.status not in (429, 500, 502, 503, 504):
+            raise stream_oracle.Violation(f"{self.name}: an unconditional append failed with {rejected}")
 
 
 class Session(Writer):
@@ -119,7 +123,7 @@ class Session(Writer):
             status, body = raw_http.terminal(payload)
             if status < 500 or body.get("code") == "server_draining":
                 for batch in unacked:
-                    oracle.refused(batch)
+                    oracle.rejected(batch)
             return False
         oracle.acked(unacked.popleft(), raw_http.append_ack(payload))
         self.acked += 1
@@ -138,29 +142,33 @@ class Match(Writer):
         oracle, batch = self.oracles[0], self.new_batch()
         if self.rng.random() < 0.05:
             wrong = self.next_seq_num + self.rng.choice([1, 5, 1000])
-            refused = self.post(self.connection, oracle, batch, match_seq_num=wrong)
-            if refused is None or refused.status == 412 and refused.json() != {"seq_num_mismatch": self.next_seq_num}:
+            rejected = self.post(self.connection, oracle, batch, match_seq_num=wrong)
+            if (
+                rejected is None
+                or rejected.status == 412
+                and rejected.json() != {"seq_num_mismatch": self.next_seq_num}
+            ):
                 raise stream_oracle.Violation(
-                    f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}"
+                    f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {rejected}"
                 )
-            if refused.status >= 500:
-                raise EOFError
+            if rejected.status >= 500:
+                raise StopClient
             return
         trimmable = oracle.verified_tail - oracle.trim_tried
         if trimmable > 0 and self.rng.random() < 0.05:
             point = oracle.trim_tried + self.rng.randint(1, trimmable)
             batch = Batch(f"trim-{point}", [0], ("trim", point))
-        refused = self.post(self.connection, oracle, batch, match_seq_num=self.next_seq_num)
-        if refused is None:
+        rejected = self.post(self.connection, oracle, batch, match_seq_num=self.next_seq_num)
+        if rejected is None:
             if batch.ack["start"]["seq_num"] != self.next_seq_num:
                 raise stream_oracle.Violation(f"{self.name}: wanted {self.next_seq_num}, got {batch.ack}")
             self.next_seq_num = batch.ack["end"]["seq_num"]
-        elif refused.status >= 500:
+        elif rejected.status >= 500:
             # The outcome is unknown, and so is the next sequence number. Stop until the next round.
-            raise EOFError
+            raise StopClient
         else:
             raise stream_oracle.Violation(
-                f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}"
+                f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {rejected}"
             )
 
 
@@ -179,15 +187,15 @@ class Fence(Writer):
             batch = Batch(f"{self.name}-{self.count}"[:36], [0], ("fence", f"{self.name}-{self.count}"[:36]))
         else:
             batch = self.new_batch()
-        refused = self.post(self.connection, oracle, batch, fencing_token=self.token)
-        if refused is None:
+        rejected = self.post(self.connection, oracle, batch, fencing_token=self.token)
+        if rejected is None:
             if batch.command:
                 self.token = batch.command[1]
-        elif refused.status >= 500:
-            raise EOFError
+        elif rejected.status >= 500:
+            raise StopClient
         else:
             raise stream_oracle.Violation(
-                f"{self.name}: {self.token!r} is the active token, but the append returned {refused}"
+                f"{self.name}: {self.token!r} is the active token, but the append returned {rejected}"
             )
 
 
@@ -217,11 +225,11 @@ class Follow(Writer):
         start = max(oracle.verified_tail, 0)
         with raw_http.Session.read(self.basin.stream(oracle.name), timeout=60, seq_num=start, wait=1) as session:
             if session.read_head() != 200:
-                raise EOFError
+                raise StopClient
             while not self.stop.is_set() and (frame := session.read_frame()) is not None:
                 flag, payload = frame
                 if flag & raw_http.TERMINAL:
-                    raise EOFError
+                    raise StopClient
                 for record in raw_http.read_batch(payload)["records"]:
                     oracle.seen(record)
 

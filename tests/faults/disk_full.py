@@ -136,20 +136,20 @@ def checkpoint(directory, driver, plan):
 def intermittent_failures(directory, driver):
     """Fails background file operations at random. Appends may be rejected, but acknowledged records survive."""
     plan = "prepare:eio:p=50:seed=3,checkpoint:eio:p=10:seed=4,rename:eio:p=50:seed=5"
-    refused = 0
+    rejected = 0
     with server(directory, driver, plan, ["--log-bytes-max", "112MiB"]) as node:
         log = NumberedStream(node)
         deadline = time.monotonic() + 120
         while log.count < 500:
             expect(time.monotonic() < deadline, f"{log.count} appends in two minutes")
             if not log.append():
-                refused += 1
+                rejected += 1
                 time.sleep(0.1)
             if log.count % 20 == 0:
                 log.trim()
         expect(node.terminate() == 0, "the server did not stop cleanly")
     log.verify_after_restart(server(directory, driver, ""))
-    return f"{log.count} appends through an 80 MiB log, {refused} rejected"
+    return f"{log.count} appends through an 80 MiB log, {rejected} rejected"
 
 
 def segments_count(node):
@@ -177,8 +177,8 @@ def retry_while_full(make):
     while True:
         try:
             return make()
-        except AssertionError as refused:
-            if not is_full(refused.args[0]) or time.monotonic() > deadline:
+        except AssertionError as rejected:
+            if not is_full(rejected.args[0]) or time.monotonic() > deadline:
                 raise
             time.sleep(0.1)
 

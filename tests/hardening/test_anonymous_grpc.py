@@ -21,7 +21,7 @@ HEADERS = {"content-type": "application/grpc", "te": "trailers"}
 def watch(client, path=HEALTH_WATCH, headers=()):
     """Opens a long-lived call and waits for its response headers."""
     stream_id = client.open("POST", path, {**HEADERS, **dict(headers)}, ends=False)
-    client.send_some(stream_id, raw_grpc.framed(b"" if path == HEALTH_WATCH else raw_http.block(7, b"")))
+    client.send_some(stream_id, raw_grpc.framed(b"" if path == HEALTH_WATCH else raw_http.proto_bytes_field(7, b"")))
     if path == HEALTH_WATCH:
         client.connection.end_stream(stream_id)
         client.flush()

@@ -149,21 +149,21 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
             ("lease", "POST", "/streams/leased/lease", {"holder": "victim", "duration_ms": 60000}),
         ]
     }
-    block = raw_http.block
+    field = raw_http.proto_bytes_field
     calls = {
         name: PartialCall(server, token, path, message, "the-basin", keep)
         for name, path, message, keep in [
-            ("append", "StreamService/Append", block(1, block(1, b"call") + block(2, block(3, b"late"))), 2),
+            ("append", "StreamService/Append", field(1, field(1, b"call") + field(2, field(3, b"late"))), 2),
             (
                 "session",
                 "StreamService/AppendSession",
-                block(1, block(1, b"session") + block(2, block(3, b"late"))),
+                field(1, field(1, b"session") + field(2, field(3, b"late"))),
                 1000,
             ),
-            ("create basin", "AccountService/CreateBasin", block(1, b"called-too-late"), 2),
-            ("delete basin", "AccountService/DeleteBasin", block(1, b"the-basin"), 2),
-            ("delete stream", "BasinService/DeleteStream", block(1, b"rest"), 2),
-            ("list basins", "AccountService/ListBasins", block(1, b"the"), 2),
+            ("create basin", "AccountService/CreateBasin", field(1, b"called-too-late"), 2),
+            ("delete basin", "AccountService/DeleteBasin", field(1, b"the-basin"), 2),
+            ("delete stream", "BasinService/DeleteStream", field(1, b"rest"), 2),
+            ("list basins", "AccountService/ListBasins", field(1, b"the"), 2),
         ]
     }
     time.sleep(0.2)

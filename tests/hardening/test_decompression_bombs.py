@@ -13,7 +13,7 @@ import zstandard
 import raw_grpc
 import raw_http
 from probe import Probe
-from raw_http import block
+from raw_http import proto_bytes_field
 
 SECONDS = 2
 CONNECTIONS = 8
@@ -25,9 +25,13 @@ EMPTY_HEADERS = b'{"records":[{"headers":[' + b'["",""],' * 1_000_000 + b'["",""
 NAMED_HEADERS = b'{"records":[{"headers":[' + b'{"name":""},' * 650_000 + b"{}]}]}"
 EMPTY_MESSAGES = bytes([0x0A, 0]) * 1_000_000
 SCATTERED = bytes([0x0A, 8, 0x12, 2, 0x0A, 0, 0x1A, 0, 0x12, 0]) * 200_000
-GRPC_RECORDS = block(1, block(1, b"s") + bytes([0x12, 0]) * 1_000_000)
-GRPC_SCATTERED = block(1, block(1, b"s") + bytes([0x12, 7, 0x0A, 0, 0x12, 1, 120, 0x0A, 0]) * 200_000)
-GRPC_HEADERS = block(1, block(1, b"s") + block(2, bytes([0x0A, 0, 0x12, 0]) + bytes([0x0A, 0]) * 1_000_000))
+GRPC_RECORDS = proto_bytes_field(1, proto_bytes_field(1, b"s") + bytes([0x12, 0]) * 1_000_000)
+GRPC_SCATTERED = proto_bytes_field(
+    1, proto_bytes_field(1, b"s") + bytes([0x12, 7, 0x0A, 0, 0x12, 1, 120, 0x0A, 0]) * 200_000
+)
+GRPC_HEADERS = proto_bytes_field(
+    1, proto_bytes_field(1, b"s") + proto_bytes_field(2, bytes([0x0A, 0, 0x12, 0]) + bytes([0x0A, 0]) * 1_000_000)
+)
 
 JSON = {"content-type": "application/json"}
 PROTO = {"content-type": "application/protobuf"}
@@ -85,9 +89,9 @@ ATTACKS = {
     "gRPC headers": call(APPEND, GRPC_HEADERS, 3),
     "gRPC operations": call(
         "/s2.v1alpha.AccountService/IssueAccessToken",
-        block(
+        proto_bytes_field(
             1,
-            block(1, b"t") + block(4, repeated(b"", bytes([0x28, 1]))),
+            proto_bytes_field(1, b"t") + proto_bytes_field(4, repeated(b"", bytes([0x28, 1]))),
         ),
         3,
     ),

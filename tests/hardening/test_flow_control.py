@@ -17,8 +17,12 @@ def batch(kind, stream):
     body = b"k" * BATCH_BYTES
     if kind == "s2s":
         return raw_http.frame(raw_http.append_input([body]))
-    record = raw_http.block(2, body)
-    return raw_grpc.framed(raw_http.block(1, raw_http.block(1, stream.name.encode()) + raw_http.block(2, record)))
+    record = raw_http.proto_bytes_field(2, body)
+    return raw_grpc.framed(
+        raw_http.proto_bytes_field(
+            1, raw_http.proto_bytes_field(1, stream.name.encode()) + raw_http.proto_bytes_field(2, record)
+        )
+    )
 
 
 def fill_windows(client, kind, streams):

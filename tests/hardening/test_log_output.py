@@ -165,13 +165,13 @@ def test_json_log_has_one_object_per_line(tmp_path):
         # A startup error is also logged as JSON.
         pathlib.Path(tmp_path / "blocked").write_text("no directory")
         command[-1] = str(tmp_path / "blocked")
-        refused = subprocess.run([*command, *server.arguments], capture_output=True, timeout=30)
-        assert refused.returncode == 73
+        rejected = subprocess.run([*command, *server.arguments], capture_output=True, timeout=30)
+        assert rejected.returncode == 73
     finally:
         server.kill()
     events = [
         json.loads(line)
-        for line in (tmp_path / "stderr").read_text().splitlines() + refused.stderr.decode().splitlines()
+        for line in (tmp_path / "stderr").read_text().splitlines() + rejected.stderr.decode().splitlines()
     ]
     assert all({"timestamp", "level", "message", "target", "threadName"} <= set(event) for event in events)
     start = next(event for event in events if event["message"] == "millrace starting")

@@ -135,13 +135,13 @@ def test_directory_stays_locked_without_its_lock_file(serve):
 def test_a_drain_signals_servers_only(serve):
     unrelated_process = subprocess.Popen(["sleep", "60"])
     try:
-        refused = subprocess.run(
+        rejected = subprocess.run(
             [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)],
             capture_output=True,
             text=True,
             timeout=60,
         )
-        assert refused.returncode != 0 and "is not a Millrace server" in refused.stderr, refused
+        assert rejected.returncode != 0 and "is not a Millrace server" in rejected.stderr, rejected
         assert unrelated_process.poll() is None
     finally:
         unrelated_process.kill()

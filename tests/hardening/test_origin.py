@@ -99,7 +99,9 @@ def test_origin_policy_applies_to_grpc_and_http2(open_server):
         return raw_grpc.call(server.target, path, raw_grpc.framed(message), given.items()).status
 
     permission_denied = 7
-    record = raw_http.block(1, raw_http.block(1, b"s") + raw_http.block(2, raw_http.block(2, b"x")))
+    record = raw_http.proto_bytes_field(
+        1, raw_http.proto_bytes_field(1, b"s") + raw_http.proto_bytes_field(2, raw_http.proto_bytes_field(2, b"x"))
+    )
     for headers in ({"origin": FOREIGN}, {"authority": "evil.example"}):
         assert call("/s2.v1alpha.StreamService/Append", record, **headers) == permission_denied
         assert call("/grpc.health.v1.Health/Check", **headers) == permission_denied

@@ -101,8 +101,8 @@ def test_later_second_signal_stops_immediately_and_is_logged(serve):
 def test_drain_by_pid_signals_only_a_server(serve):
     sleeper = subprocess.Popen(["sleep", "60"])
     try:
-        refused = run("drain", "--pid", str(sleeper.pid))
-        assert refused.returncode == 2 and "is not a Millrace server" in refused.stderr
+        rejected = run("drain", "--pid", str(sleeper.pid))
+        assert rejected.returncode == 2 and "is not a Millrace server" in rejected.stderr
         assert sleeper.poll() is None
     finally:
         sleeper.kill()
@@ -186,17 +186,17 @@ def test_environment_variable_accepts_common_forms(variable, value, name, expect
     ],
 )
 def test_invalid_value_is_rejected_with_its_name_and_source(tmp_path, arguments, environment, named):
-    refused = run("serve", "--data", str(tmp_path / "data"), *arguments, environment=environment)
-    assert refused.returncode == 2
-    assert all(part in refused.stderr for part in named), refused.stderr
+    rejected = run("serve", "--data", str(tmp_path / "data"), *arguments, environment=environment)
+    assert rejected.returncode == 2
+    assert all(part in rejected.stderr for part in named), rejected.stderr
     assert not (tmp_path / "data").exists()
 
 
 def test_invalid_value_in_the_file_is_rejected_with_its_line(tmp_path):
     file = tmp_path / "millrace.toml"
     file.write_text('log-filter = "info"\nworkers = "many"\n')
-    refused = run("serve", "--config", str(file))
-    assert refused.returncode == 2 and str(file) in refused.stderr and "line 2" in refused.stderr
+    rejected = run("serve", "--config", str(file))
+    assert rejected.returncode == 2 and str(file) in rejected.stderr and "line 2" in rejected.stderr
 
 
 def test_unknown_variable_causes_a_warning_with_a_suggestion(tmp_path):
@@ -261,8 +261,8 @@ def test_failed_start_leaves_no_files(tmp_path):
         (["--listen", "127.0.0.1:0", "--init-file", str(tmp_path / "none.json")], 2),
         (["--listen", "127.0.0.1:0", "--auth", "required", "--root-token-out", str(tmp_path / "no/where")], 2),
     ]:
-        refused = run("serve", "--data", str(tmp_path / "data"), *arguments)
-        assert refused.returncode == status, (arguments, refused.stderr)
+        rejected = run("serve", "--data", str(tmp_path / "data"), *arguments)
+        assert rejected.returncode == status, (arguments, rejected.stderr)
         assert [path.name for path in tmp_path.iterdir()] == ["key.pem"], arguments
     occupied.close()
 
@@ -301,7 +301,7 @@ def test_generated_root_token_is_printed_on_request(serve):
 def test_root_token_never_overwrites_a_file(tmp_path):
     existing = tmp_path / "kept"
     existing.write_text("mine")
-    refused = run(
+    rejected = run(
         "serve",
         "--listen",
         "127.0.0.1:0",
@@ -312,7 +312,7 @@ def test_root_token_never_overwrites_a_file(tmp_path):
         "--root-token-out",
         str(existing),
     )
-    assert refused.returncode != 0 and str(existing) in refused.stderr and existing.read_text() == "mine"
+    assert rejected.returncode != 0 and str(existing) in rejected.stderr and existing.read_text() == "mine"
 
 
 def test_secret_readable_by_others_causes_a_warning(serve, tmp_path):

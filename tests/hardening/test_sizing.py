@@ -46,8 +46,8 @@ def test_the_defaults_fit_a_small_memory_limit(serve):
 
 
 def test_too_little_memory_is_rejected_and_oversized_settings_cause_a_warning(tmp_path):
-    refused = run(tmp_path, "--memory-bytes-max", "128MiB")
-    assert refused.returncode == 2 and "not enough memory: the limit is 128 MiB" in refused.stderr
+    rejected = run(tmp_path, "--memory-bytes-max", "128MiB")
+    assert rejected.returncode == 2 and "not enough memory: the limit is 128 MiB" in rejected.stderr
     assert not (tmp_path / "data").exists()
     warned = run(tmp_path, "--check-config", "--memory-bytes-max", "256MiB", "--cache-bytes-max", "1GiB")
     assert warned.returncode == 0 and "but the limit is 256 MiB" in warned.stderr

@@ -42,7 +42,7 @@ def original(tmp_path_factory, driver):
     shutil.rmtree(original.data.parent)
 
 
-def test_a_second_server_on_the_same_directory_refuses_to_start(original):
+def test_a_second_server_on_the_same_directory_rejects_to_start(original):
     original.check_second_server_fails()
 
 

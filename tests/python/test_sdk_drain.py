@@ -16,7 +16,7 @@ from s2_sdk._retrier import requires_reconnect
 import millrace_process
 import raw_http
 
-pytestmark = [pytest.mark.ours, pytest.mark.every_driver]
+pytestmark = [pytest.mark.millrace_only, pytest.mark.every_driver]
 
 
 @pytest.fixture

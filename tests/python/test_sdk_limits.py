@@ -9,7 +9,7 @@ from s2_sdk import S2, AppendInput, Endpoints, Record, Retry, SeqNum
 
 import millrace_process
 
-pytestmark = [pytest.mark.ours, pytest.mark.every_driver]
+pytestmark = [pytest.mark.millrace_only, pytest.mark.every_driver]
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from s2_sdk import S2, AppendInput, Endpoints, Record, S2ServerError, SeqNum
 import millrace_process
 
 ROOT = "the-root-token-of-the-sdk-tests"
-pytestmark = [pytest.mark.ours, pytest.mark.every_driver]
+pytestmark = [pytest.mark.millrace_only, pytest.mark.every_driver]
 
 
 @pytest.fixture(scope="module")

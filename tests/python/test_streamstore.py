@@ -14,7 +14,7 @@ import millrace_process
 import raw_http
 
 pytestmark = [
-    pytest.mark.ours,
+    pytest.mark.millrace_only,
     pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="the same with every driver"),
 ]
 

@@ -91,7 +91,7 @@ def test_late_bucket_is_probed_and_its_recovery_is_logged(server, endpoint):
     wait_until(lambda: log_lines(server, "bucket recovered.*s3://bucket/tier.*put.*failures"), "the log line")
 
 
-def test_refused_deletions_are_counted_and_logged_once(server, endpoint):
+def test_rejected_deletions_are_counted_and_logged_once(server, endpoint):
     endpoint.intercept = lambda request: request.operation == "DELETE" and request.fail(403, "AccessDenied")
     stream = create_stream(server.start())
     wait_until(lambda: stream.append("x").status == 200 and failures(server, "delete") > 2, "deletions", interval=0.3)

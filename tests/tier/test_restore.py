@@ -181,8 +181,8 @@ def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, str
         assert restored.returncode == 0 and "16 streams" in restored.stdout, restored
 
     lab.endpoint.edit_listing = lambda request, keys: (keys[:4], True) if len(keys) > 4 else (keys, False)
-    refused = lab.restore("refused")
-    assert refused.returncode == EXIT_CORRUPT and "truncated listing" in refused.stderr, refused
+    rejected = lab.restore("refused")
+    assert rejected.returncode == EXIT_CORRUPT and "truncated listing" in rejected.stderr, rejected
     assert not (lab.folder / "refused").exists()
 
     # These listings claim to be complete.
@@ -221,8 +221,8 @@ def test_a_tier_with_express_streams_needs_their_buckets(lab):
         stream = raw_http.Account(server.target).create_basin().create_stream({"storage_class": "express"})
         assert stream.append("kept").status == 200
         wait_until(lambda: len(lab.newest_catalogs()) > GROUPS_COUNT, "every group has a catalog")
-    refused = lab.restore("restored")
-    assert refused.returncode == EXIT_SETTINGS and "--from-express" in refused.stderr, refused
+    rejected = lab.restore("restored")
+    assert rejected.returncode == EXIT_SETTINGS and "--from-express" in rejected.stderr, rejected
     assert lab.restore("restored", "--from-express", express).returncode == 0
     assert "tier rebuild" in lab.restore("without", "--without-express").stdout
 

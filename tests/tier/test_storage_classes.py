@@ -63,7 +63,7 @@ class Writers:
     """Appends unique records to one stream through the given nodes, and records each outcome."""
 
     def __init__(self, stream, nodes):
-        self.acknowledged, self.refused, self.errors, self.stopped = [], set(), [], threading.Event()
+        self.acknowledged, self.rejected, self.errors, self.stopped = [], set(), [], threading.Event()
         self.threads = [threading.Thread(target=self.write, args=(stream, node, n)) for n, node in enumerate(nodes)]
         for thread in self.threads:
             thread.start()
@@ -81,7 +81,7 @@ class Writers:
             if response.status == 200:
                 self.acknowledged.append((response.json()["start"]["seq_num"], body))
             elif response.status == 502:
-                self.refused.add(body)
+                self.rejected.add(body)
                 time.sleep(0.05)
             elif response.status != 503:
                 self.errors.append(response)
@@ -100,7 +100,7 @@ class Writers:
 
     def verify(self, stream):
         found = bodies(stream)
-        assert not self.errors and len(set(found)) == len(found) and not self.refused & set(found), self.errors
+        assert not self.errors and len(set(found)) == len(found) and not self.rejected & set(found), self.errors
         assert [(seq_num, body) for seq_num, body in self.acknowledged if found[seq_num : seq_num + 1] != [body]] == []
 
 
@@ -267,7 +267,7 @@ def test_bucket_faults_lose_no_journal_record(tmp_path):
                 with Writers(stream, [server] * 3) as writers:
                     writers.wait_for_progress()
                     proxy.always = "403"
-                    wait_for("appends are rejected", 60, lambda: writers.refused)
+                    wait_for("appends are rejected", 60, lambda: writers.rejected)
                     assert native.append("as ever").status == 200
                     proxy.always = None
                     writers.wait_for_progress()

@@ -38,7 +38,7 @@ def body_of(number):
 
 def append(stream, numbers, seconds_max=60):
     """Appends a record of nearly 1 MiB for each number, with retries. Returns the messages of the rejections."""
-    refused, deadline = [], time.monotonic() + seconds_max
+    rejected, deadline = [], time.monotonic() + seconds_max
     headers = {"s2-basin": stream.basin.name, **PROTOBUF}
     connection = http.client.HTTPConnection(*raw_http.host_and_port(stream.basin.target), timeout=30)
     for number in numbers:
@@ -49,10 +49,10 @@ def append(stream, numbers, seconds_max=60):
             if response.status == 200:
                 break
             assert response.status in (429, 502) and time.monotonic() < deadline, response
-            refused.append(response.json()["message"])
+            rejected.append(response.json()["message"])
             time.sleep(0.1)
     connection.close()
-    return refused
+    return rejected
 
 
 def check(stream, start, end):
@@ -237,9 +237,9 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
         server.start()
         assert "tier bucket unreachable" in server.log_end()
         stream = new_stream(server)
-        with pytest.raises(AssertionError) as refused:
+        with pytest.raises(AssertionError) as rejected:
             append(stream, range(2 * LOG_MIB), seconds_max=3)
-        assert "awaiting upload to the tier" in str(refused.value)
+        assert "awaiting upload to the tier" in str(rejected.value)
         written = stream.tail()["seq_num"]
         check(stream, 0, written)
         assert server.metric("millrace_shard_tier_lag_seconds") >= 3
@@ -337,8 +337,8 @@ def test_only_one_of_several_concurrent_servers_acquires_the_tier(tmp_path, prov
         server.environment = location.environment
         try:
             return server.start() and "started"
-        except RuntimeError as refused:
-            return "rejected" if "belongs to another server" in str(refused) else str(refused)
+        except RuntimeError as rejected:
+            return "rejected" if "belongs to another server" in str(rejected) else str(rejected)
 
     location.start()
     try:

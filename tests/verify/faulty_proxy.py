@@ -96,7 +96,11 @@ class InconsistentProxy:
                 tail = raw_http.request_on(upstream_connection, "GET", path + "/tail", headers).json()["tail"]
                 start = raw_http.number(1, tail["seq_num"]) + raw_http.number(2, tail["timestamp"])
                 end = raw_http.number(1, tail["seq_num"] + len(fields[1])) + raw_http.number(2, tail["timestamp"])
-                ack = raw_http.block(1, start) + raw_http.block(2, end) + raw_http.block(3, end)
+                ack = (
+                    raw_http.proto_bytes_field(1, start)
+                    + raw_http.proto_bytes_field(2, end)
+                    + raw_http.proto_bytes_field(3, end)
+                )
                 return 200, {"content-type": "application/protobuf"}, ack
         return forward()
 
