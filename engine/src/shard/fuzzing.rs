@@ -5,8 +5,8 @@ use model::ShardId;
 
 use crate::format::codec::Writer;
 use crate::format::frame::FrameHeader;
-use crate::shard::recovery::checkpoint::load;
-use crate::shard::recovery::replay;
+use crate::shard::checkpoint::load::load;
+use crate::shard::log::decode;
 use crate::stream::checkpoint_row::put_row;
 use crate::stream::op::BatchOp;
 
@@ -27,5 +27,5 @@ pub fn checkpoint_rows(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<V
 /// Decodes a batch frame as replay does. Returns `None` if the header and payload are inconsistent.
 #[must_use]
 pub fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
-    replay::batch_op(frame, payload, offset)
+    decode::batch_op(frame, payload, offset)
 }

@@ -1,5 +1,175 @@
-//! The on-disk index and space reclamation: tables, retention and the log cleaner.
+//! The indexer: in-memory index entries, index tables, retention and the log cleaner.
 
 pub(crate) mod cleaner;
-pub(crate) mod retention;
+mod entries;
+mod retention;
 pub(crate) mod tables;
+mod unsaved;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use table::{Block, BlockId, Row};
+
+use crate::event::{Effects, LogReadId, Now, ReadFailure};
+use crate::format::frame::FrameHeader;
+use crate::log::{Lsn, SegmentNo};
+use crate::read::trim_grace::TrimGrace;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::index::cleaner::Cleaner;
+use crate::shard::index::retention::ExpirySearch;
+use crate::shard::index::tables::Tables;
+use crate::shard::index::unsaved::UnsavedSegments;
+use crate::shard::log::Log;
+use crate::stream::index::ENTRY_BYTES;
+
+/// The index of a shard's records, and the work that reclaims the space of dead ones.
+#[derive(Debug)]
+pub(crate) struct Indexer {
+    tables: Tables,
+    cleaner: Cleaner,
+    /// Bytes of memory used by the index entries of all streams.
+    index_bytes: usize,
+    trim_grace: TrimGrace,
+    unsaved: UnsavedSegments,
+    index_reads: BTreeMap<LogReadId, IndexRead>,
+    /// True if entries were flushed to a table since [`Self::take_flushed`] was last called.
+    has_flushed: bool,
+}
+
+/// The purpose of a read that the indexer has in flight.
+#[derive(Debug)]
+pub(crate) enum IndexRead {
+    /// A table block for an expiry search.
+    Expiry(Box<ExpirySearch>, BlockId),
+    /// Table blocks for the liveness scan, starting at this one.
+    LivenessScan(BlockId),
+    /// A range of the log for the cleaner, starting at this LSN.
+    Cleaner(Lsn),
+}
+
+impl Indexer {
+    pub(crate) fn new(tables: Tables, cleaner: Cleaner, index_bytes: usize) -> Self {
+        Self {
+            tables,
+            cleaner,
+            index_bytes,
+            trim_grace: TrimGrace::default(),
+            unsaved: UnsavedSegments::default(),
+            index_reads: BTreeMap::new(),
+            has_flushed: false,
+        }
+    }
+
+    pub(crate) const fn trim_grace(&self) -> &TrimGrace {
+        &self.trim_grace
+    }
+
+    pub(crate) const fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    pub(crate) const fn index_bytes(&self) -> usize {
+        self.index_bytes
+    }
+
+    pub(crate) const fn cleaner(&self) -> &Cleaner {
+        &self.cleaner
+    }
+
+    /// Returns true if entries were flushed to a table since the last call.
+    pub(crate) fn take_flushed(&mut self) -> bool {
+        std::mem::take(&mut self.has_flushed)
+    }
+
+    /// Returns the purpose of a completed read, if the indexer made it.
+    pub(crate) fn take_index_read(&mut self, id: LogReadId) -> Option<IndexRead> {
+        self.index_reads.remove(&id)
+    }
+
+    /// Handles a completed read. Returns a row that the cleaner needs from another replica.
+    pub(crate) fn on_index_read(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        (read, result): (IndexRead, Result<Bytes, ReadFailure>),
+        effects: &mut Effects,
+    ) -> Option<Row> {
+        if matches!(result, Err(ReadFailure::Transient(_))) {
+            self.tables.on_scan_blocked();
+        }
+        match read {
+            IndexRead::LivenessScan(first) => self.on_scan_blocks_read(cx, log, groups, now, (first, result), effects),
+            IndexRead::Cleaner(base) => return self.on_cleaner_read(now, base, result),
+            IndexRead::Expiry(expiry, at) => match result
+                .ok()
+                .and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok())
+            {
+                Some(block) => self.advance_expiry_search(cx, log, groups, now, (*expiry, Some((at, block))), effects),
+                None => self.abandon_expiry_search(expiry.stream_key),
+            },
+        }
+        None
+    }
+
+    /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
+    pub(crate) fn on_row_fetched(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
+        self.cleaner.on_row_fetched(row, frames);
+    }
+
+    /// Records that the checkpoint in progress was committed.
+    pub(crate) fn on_checkpoint_saved(&mut self) {
+        self.unsaved.on_checkpoint_saved();
+    }
+
+    /// Records that a checkpoint has started, which covers all snapshot records so far.
+    pub(crate) fn on_checkpoint_started(&mut self) {
+        self.unsaved.on_checkpoint_started();
+    }
+
+    /// Schedules a segment for flushing even if it has no index entries, for example because rows were relocated to it.
+    pub(crate) fn expect_rows(&mut self, segment: SegmentNo) {
+        self.tables.expect_rows(segment);
+    }
+
+    /// Verifies a fetched block and adds it to the cache.
+    pub(crate) fn verify_and_cache(&mut self, at: BlockId, bytes: &[u8]) -> Result<Block, String> {
+        self.tables.verify_and_cache(at, bytes)
+    }
+
+    /// Records that a snapshot purged a stream with records in `segment`.
+    pub(crate) fn record_snapshot_purge(&mut self, segment: SegmentNo) {
+        self.unsaved.record_snapshot_purge(segment);
+    }
+
+    /// Records that a snapshot's records were written to `segment`.
+    pub(crate) fn record_snapshot_write(&mut self, segment: SegmentNo) {
+        self.unsaved.record_snapshot_write(segment);
+    }
+
+    /// Returns the number of reads that this component has in flight.
+    pub(crate) fn reads_count(&self) -> usize {
+        self.index_reads.len()
+    }
+
+    /// Panics if an invariant that holds between steps is violated.
+    pub(crate) fn check_invariants(&self, log: &Log) {
+        self.cleaner.check_invariants(|segment| log.segments().contains(segment));
+        assert!(self.index_bytes.is_multiple_of(ENTRY_BYTES), "index memory must consist of whole entries");
+        assert!(!self.has_flushed, "a flush must be reported in the step that performs it");
+        let (mut expiries_count, mut scans_count, mut cleaner_count) = (0, 0, 0);
+        for read in self.index_reads.values() {
+            match read {
+                IndexRead::Expiry(..) => expiries_count += 1,
+                IndexRead::LivenessScan(_) => scans_count += 1,
+                IndexRead::Cleaner(_) => cleaner_count += 1,
+            }
+        }
+        assert_eq!(expiries_count, self.tables.expiries.len(), "every expiry search must wait for one read");
+        assert_eq!(scans_count, usize::from(self.tables.is_scan_waiting()), "only a waiting scan may have a read");
+        assert!(cleaner_count <= 1, "the cleaner must make one read at a time");
+    }
+}

@@ -1,18 +1,223 @@
-//! Replication of a shard's groups: the Raft integration, ReadIndex, catch-up, snapshots and leadership transfer.
+//! The replicator: the Raft integration of a shard's groups, ReadIndex, catch-up, snapshots and leadership transfer.
 
-pub(crate) mod catch_up;
-pub(crate) mod client_locality;
+mod catch_up;
 pub(crate) mod disk_pressure;
-pub(crate) mod early_ack;
 pub(crate) mod forwarded_appends;
-pub(crate) mod health;
-pub(crate) mod leader_transfer;
-pub(crate) mod log_retention;
-pub(crate) mod outcome_cache;
-pub(crate) mod probe;
-pub(crate) mod read_index;
+mod health;
+mod leader_transfer;
+mod log_retention;
+mod outcome_cache;
+mod probe;
+mod read_index;
 pub(crate) mod read_repair;
 pub(crate) mod replicate;
-pub(crate) mod retained_entries;
+mod send;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use replication::{Message, ReplicaConfig, ReplicaId};
+
+use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo};
+use crate::format::health::HealthReport;
+use crate::format::lsn::LogEnd;
+use crate::log::Lsn;
+use crate::shard::groups::Groups;
+use crate::shard::log::Log;
+use crate::shard::raft::catch_up::CatchUp;
+use crate::shard::raft::disk_pressure::DiskPressureTracker;
+use crate::shard::raft::forwarded_appends::ForwardedAppends;
+use crate::shard::raft::health::Health;
+use crate::shard::raft::leader_transfer::LeaderTransfer;
+use crate::shard::raft::log_retention::LogRetention;
+use crate::shard::raft::read_index::ReadIndexTracker;
+use crate::shard::raft::read_repair::RepairFetches;
+use crate::shard::raft::replicate::PersistRequest;
+use crate::shard::raft::snapshot::{InstallPhase, Snapshots};
+use crate::shard::raft::status::ReplicationLatencies;
+
+/// The replication state of a shard.
+#[derive(Debug)]
+pub(crate) struct Replicator {
+    /// Persist requests from the replicas that are not yet in the open extent, in order.
+    persist_queue: VecDeque<PersistRequest>,
+    /// The total size of the frames in `persist_queue`.
+    persist_queue_bytes: u64,
+    /// Messages waiting to be sent to peers.
+    outbox: VecDeque<(usize, ReplicaId, Message)>,
+    /// The time at which the replicas next need a tick. `last_tick_us` is the time of the previous one.
+    next_tick_us: Option<u64>,
+    last_tick_us: u64,
+    /// The time of the last step.
+    step_us: u64,
+    waits: ReplicationLatencies,
+    /// The positions of the extents at which recovery may have to start, each as the log end left by its predecessor.
+    extents: VecDeque<LogEnd>,
+    /// The replay position at the previous checkpoint. The log after it is retained for lagging followers.
+    retained_from: LogEnd,
+    read_index: ReadIndexTracker,
+    catch_up: CatchUp,
+    /// The reads of the log in flight for follower catch-up, each with its follower and first LSN.
+    peer_reads: BTreeMap<LogReadId, (ReplicaId, Lsn)>,
+    repair_fetches: RepairFetches,
+    snapshots: Snapshots,
+    forwarded: ForwardedAppends,
+    leader_transfer: LeaderTransfer,
+    health: Health,
+    retention: LogRetention,
+    disk_pressure: DiskPressureTracker,
+}
+
+impl Replicator {
+    pub(crate) fn new(extents: VecDeque<LogEnd>, retained_from: LogEnd) -> Self {
+        let (persist_queue, outbox, read_index) = (VecDeque::new(), VecDeque::new(), ReadIndexTracker::default());
+        Self {
+            persist_queue,
+            persist_queue_bytes: 0,
+            outbox,
+            next_tick_us: None,
+            last_tick_us: 0,
+            step_us: 0,
+            waits: ReplicationLatencies::default(),
+            extents,
+            retained_from,
+            read_index,
+            catch_up: CatchUp::default(),
+            peer_reads: BTreeMap::new(),
+            repair_fetches: RepairFetches::default(),
+            snapshots: Snapshots::default(),
+            forwarded: ForwardedAppends::default(),
+            leader_transfer: LeaderTransfer::default(),
+            health: Health::default(),
+            retention: LogRetention::default(),
+            disk_pressure: DiskPressureTracker::default(),
+        }
+    }
+
+    /// Returns true if a group has a persist request that has not been written yet.
+    pub(crate) fn has_queued_persist(&self, group: usize) -> bool {
+        self.persist_queue.iter().any(|persist| persist.group == group)
+    }
+
+    pub(crate) const fn latencies(&self) -> &ReplicationLatencies {
+        &self.waits
+    }
+
+    pub(crate) const fn snapshots(&self) -> &Snapshots {
+        &self.snapshots
+    }
+
+    pub(crate) const fn leader_transfer(&self) -> &LeaderTransfer {
+        &self.leader_transfer
+    }
+
+    pub(crate) const fn health(&self) -> &Health {
+        &self.health
+    }
+
+    pub(crate) const fn disk_pressure(&self) -> &DiskPressureTracker {
+        &self.disk_pressure
+    }
+
+    pub(crate) fn begin_step(&mut self, now: Now) {
+        self.step_us = now.mono_us;
+    }
+
+    /// Cancels the fetch for a read whose client no longer waits.
+    pub(crate) fn cancel_repair(&mut self, to: ReplyTo) {
+        self.repair_fetches.cancel(to);
+    }
+
+    /// Forgets a request whose client no longer waits for the reply.
+    pub(crate) fn forget_request(&mut self, to: ReplyTo) {
+        self.read_index.forget(to);
+    }
+
+    /// Records a report of `peer` about its replica of `group`.
+    pub(crate) fn record_health_report(
+        &mut self,
+        now_us: u64,
+        voters: &ReplicaConfig,
+        (group, peer): (usize, ReplicaId),
+        report: &HealthReport,
+    ) {
+        self.health.record_report(now_us, voters, (group, peer), report);
+    }
+
+    /// Registers a request for a group that this node leads.
+    pub(crate) fn register_request(&mut self, group: usize, to: ReplyTo) {
+        self.read_index.register_request(group, to);
+    }
+
+    pub(crate) fn record_install_progress(&mut self) {
+        self.snapshots.record_progress();
+    }
+
+    /// Handles a completed log read. After a transient failure, the range is read again when Raft resends its entries.
+    /// A device error is treated like corruption, so the follower will need a snapshot.
+    pub(crate) fn on_catch_up_read(&mut self, to: ReplicaId, base: Lsn, result: Result<Bytes, ReadFailure>) {
+        self.catch_up.on_log_read(to, base, result);
+    }
+
+    /// Records the start of a checkpoint, which will include everything installed so far.
+    pub(crate) fn begin_saving_snapshots(&mut self) {
+        self.snapshots.begin_saving();
+    }
+
+    /// Moves the install to phase `to` if it is in phase `from`. Called when a checkpoint starts, commits or fails.
+    pub(crate) fn transition_install(&mut self, from: InstallPhase, to: InstallPhase) {
+        self.snapshots.transition(from, to);
+    }
+
+    /// Records the result of a bucket probe.
+    pub(crate) fn record_probe(&mut self, access: BucketAccess) {
+        self.health.record_probe(access);
+    }
+
+    /// Records the result of a chunk upload.
+    pub(crate) fn record_upload(&mut self, now_us: u64, is_ok: bool) {
+        self.health.record_upload(now_us, is_ok);
+    }
+
+    /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
+    /// earlier term can follow it.
+    pub(crate) fn on_entry_applied(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
+        self.forwarded.on_entry_applied((group, index), term, effects);
+    }
+
+    /// Assigns `lsn` to the open extent, which holds the most recently written frames.
+    pub(crate) fn on_extent_sealed(&mut self, lsn: Lsn) {
+        self.snapshots.on_extent_sealed(lsn);
+    }
+
+    /// Lets the reply to a follow that has found records leave without a ReadIndex round.
+    pub(crate) fn skip_confirmation(&mut self, to: ReplyTo) {
+        self.read_index.skip_confirmation(to);
+    }
+
+    /// Returns the number of reads that this component has in flight.
+    pub(crate) fn reads_count(&self) -> usize {
+        self.peer_reads.len()
+    }
+
+    /// Panics if an invariant that holds between steps is violated.
+    pub(crate) fn check_invariants(&self, log: &Log, groups: &Groups) {
+        let queued = self.persist_queue.iter().flat_map(|request| &request.entries);
+        let queued_bytes: u64 = queued.map(|entry| entry.frames.len() as u64).sum();
+        assert_eq!(self.persist_queue_bytes, queued_bytes, "the persist queue's size must match its entries");
+        assert!(
+            self.persist_queue.iter().all(|request| request.group < groups.len()),
+            "a persist request must belong to a group of this shard"
+        );
+        assert!(
+            self.extents.back().is_none_or(|last| last.end <= log.applied_end()),
+            "replay may start only at a durable extent"
+        );
+        assert!(
+            self.peer_reads.values().all(|(_, base)| *base < log.applied_end()),
+            "followers may be sent only the durable part of the log"
+        );
+    }
+}

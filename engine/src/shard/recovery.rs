@@ -1,6 +1,5 @@
-//! Checkpoints, recovery from the local log, restore from the tier, and offline inspection.
+//! Recovery from the local log, restore from the tier, and offline inspection.
 
-pub(crate) mod checkpoint;
 pub(crate) mod inspect;
 pub(crate) mod recover;
 pub(crate) mod replay;

@@ -275,12 +275,12 @@ impl Rig {
         // Real drivers also end a burst after peer messages, though they may batch several.
         let is_burst = matches!(event, Event::Peer { .. });
         let mut effects = Effects::default();
-        let scanned_before = self.shard.stats.read_frames_scanned_total;
+        let scanned_before = self.shard.cx.stats.read_frames_scanned_total;
         self.shard.step(self.now, event, &mut effects);
         self.shard.check_invariants();
-        let readers = 1 + self.shard.config.readers_max as u64;
+        let readers = 1 + self.shard.cx.config.readers_max as u64;
         assert!(
-            self.shard.stats.read_frames_scanned_total - scanned_before <= 8192 * readers,
+            self.shard.cx.stats.read_frames_scanned_total - scanned_before <= 8192 * readers,
             "reads of one step are bounded"
         );
         let (kind, work) = self.shard.last_step();

@@ -15,6 +15,8 @@ mod snapshot;
 mod tier;
 mod usage;
 
+use std::collections::BTreeMap;
+
 use model::config::{BasinConfig, StreamConfig};
 use model::{Failure, Position, Rejected, RetentionPolicy, Unavailable};
 use proptest::prelude::*;
@@ -22,6 +24,7 @@ use proptest::prelude::*;
 use super::test_harness::*;
 use super::*;
 use crate::event::*;
+use crate::event::{Effect, Effects, Event, Now, Op, Reply};
 use crate::stream::op::ControlOp;
 
 fn rejected(reply: Reply) -> Rejected {
@@ -143,7 +146,8 @@ fn tailing_readers_wake_when_records_are_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find_stream(&followed).expect("the lookup succeeds").map(|(_, id)| id);
+    followed.incarnation =
+        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
     let waiting = rig.send(follow.clone());
@@ -168,7 +172,8 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find_stream(&followed).expect("the lookup succeeds").map(|(_, id)| id);
+    followed.incarnation =
+        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
     assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
@@ -201,7 +206,7 @@ fn deleting_a_basin_deletes_its_streams() {
         "the old incarnation stays deleted"
     );
     assert!(matches!(rig.request(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
-    assert_eq!(rig.shard.index_bytes, 0);
+    assert_eq!(rig.shard.indexer.index_bytes(), 0);
 }
 
 #[test]
@@ -214,9 +219,15 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
     let basin_id = target("s1").basin_id;
     for group in [1, 2] {
         let (mut first, _) = Rig::recover(rig.disk.clone()).expect("intact");
-        first.shard.stage_control(group, ControlOp::DropBasin { basin: basin_id }, None);
+        first.shard.groups.stage_control(
+            &mut first.shard.cx,
+            &mut first.shard.log,
+            group,
+            ControlOp::DropBasin { basin: basin_id },
+            None,
+        );
         first.settle();
-        assert!(!first.shard.state.is_basin_deleted(basin_id) && first.shard.state.rejects_basin(group, basin_id));
+        assert!(!first.shard.groups.is_basin_deleted(basin_id) && first.shard.groups.rejects_basin(group, basin_id));
         let (mut restarted, _) = Rig::recover(first.disk).expect("intact");
         restarted.advance_time(5000);
         assert_eq!(restarted.shard.stats().streams_count, 0);
@@ -261,7 +272,7 @@ fn large_basin_disappears_at_once_and_is_removed_in_batches() {
         assert!(matches!(other.request(create), Reply::Basin(_, Provision::Created)), "the name is free");
     }
     assert!(counts.len() >= 5, "{counts:?}");
-    assert_eq!(rig.shard.index_bytes, 0);
+    assert_eq!(rig.shard.indexer.index_bytes(), 0);
 }
 
 #[test]
@@ -294,7 +305,7 @@ fn shutdown_writes_a_checkpoint_unless_there_is_little_to_replay() {
         for _ in 0..appends {
             rig.append("s", &[&[7; 100_000]]);
         }
-        let written = rig.shard.writer.end();
+        let written = rig.shard.log.writer().end();
         rig.send(Op::Append(append_op("s", batch(&[b"accepted"]))));
         rig.step(Event::Drain);
         rig.settle();
@@ -324,11 +335,11 @@ fn shutdown_abandons_a_slow_or_failed_checkpoint() {
         } else {
             rig.now.mono_us += 4_999_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
-            assert!(rig.shard.checkpoint.is_final_due());
+            assert!(rig.shard.checkpointer.is_final_due());
             rig.now.mono_us += 1_000;
             rig.shard.step(rig.now, Event::Timer, &mut effects);
         }
-        assert!(!rig.shard.checkpoint.is_final_due());
+        assert!(!rig.shard.checkpointer.is_final_due());
     }
 }
 
@@ -368,7 +379,7 @@ fn basin_limit_rejects_creation_but_not_recovery() {
 
     let fewer = ShardConfig { basins_max: 4, ..config() };
     let (mut rig, _) = Rig::recover_with(fewer, rig.disk).expect("a log may have more basins than the limit");
-    assert_eq!(rig.shard.state.groups[0].applied.metadata.len(), 10);
+    assert_eq!(rig.shard.groups[0].applied.metadata.len(), 10);
     assert_eq!(rejected(rig.request(create(3))), Rejected::TooManyBasins { basins_max: 4 });
 }
 
@@ -530,7 +541,7 @@ fn old_records_are_read_from_the_device() {
             rig.append(stream, &[&vec![i; 50_000], &[i]]);
         }
     }
-    assert!(rig.shard.cache.bytes() <= 4 << 20);
+    assert!(rig.shard.log.cache().bytes() <= 4 << 20);
     for stream in ["a", "b", "c"] {
         let records = rig.read_all(stream, 0);
         assert_eq!(records.len(), 80);
@@ -559,7 +570,7 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     rig.now.wall_ms += 10_000;
     rig.step(Event::Timer);
     rig.settle();
-    let remaining = [1, 2].map(|group| rig.shard.state.groups[group].applied.catalog.len());
+    let remaining = [1, 2].map(|group| rig.shard.groups[group].applied.catalog.len());
     assert!(remaining[0] > 0 && remaining[1] == 0, "{remaining:?}");
 }
 
@@ -586,7 +597,7 @@ fn action() -> impl Strategy<Value = Action> {
 /// Runs a script; returns the rig, and for each stream that was never deleted its acknowledged records.
 fn run(actions: &[Action]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
     let mut rig = Rig::new();
-    rig.shard.config.checkpoint_log_bytes = 64 << 10;
+    rig.shard.cx.config.checkpoint_log_bytes = 64 << 10;
     let mut sent: BTreeMap<u64, (String, Vec<Vec<u8>>)> = BTreeMap::new();
     let mut acked: BTreeMap<String, BTreeMap<u64, Vec<u8>>> = BTreeMap::new();
     let mut deleted = BTreeSet::new();
@@ -694,8 +705,8 @@ proptest! {
         // The idle extent records that the last data extent is durable.
         rig.advance_time(50);
         let mut disk = rig.disk.clone();
-        let end = rig.shard.geometry.offset(rig.shard.writer.end()) as usize;
-        let current = rig.shard.space.current().expect("written");
+        let end = rig.shard.log.geometry().offset(rig.shard.log.writer().end()) as usize;
+        let current = rig.shard.log.segments().current().expect("written");
         disk.segments.get_mut(&current).expect("exists")[4096 + position_index.index(end - 4096)] ^= 1 << bit;
         if let Ok((mut rig, _)) = Rig::recover(disk) {
             for (stream, records) in &acked {

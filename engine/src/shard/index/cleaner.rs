@@ -19,15 +19,17 @@ use bytes::Bytes;
 use model::{GroupId, StreamId};
 use table::{FileOffset, Key, Row};
 
-use crate::event::{Effect, Effects, LogReadId, Now, ReadFailure};
+use crate::event::{Effect, Effects, Now, ReadFailure};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::read::raw_frames::read_row_frames;
-use crate::shard::Shard;
-use crate::shard::raft::read_repair::RowRewriter;
-use crate::shard::read::ReadConsumer;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::index::{IndexRead, Indexer};
+use crate::shard::log::Log;
+use crate::shard::log::space::WritePurpose;
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, FLUSH_COST, STAGE_COST};
-use crate::shard::write::append::WritePurpose;
 use crate::stream::index::IndexEntry;
 
 /// The live data in a segment, as counted by a liveness scan.
@@ -306,112 +308,114 @@ impl Cleaner {
     }
 }
 
-impl Shard {
+impl Indexer {
     /// Adds a bounded amount of moved frames to the open extent, so that they share a write with any other data in it.
-    pub(crate) fn move_frames(&mut self, now: Now, effects: &mut Effects) {
-        if !self.cleaner.is_ready(now) || self.is_draining {
-            return;
+    ///
+    /// Returns a row whose frames are unreadable and must be fetched from another replica.
+    pub(crate) fn move_frames(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) -> Option<Row> {
+        if !self.cleaner.is_ready(now) || cx.is_draining {
+            return None;
         }
         self.cleaner.retry_at_us = None;
-        self.cleaner.refill_credit(now, self.bytes_to_move_per_s());
-        if self.is_indexing_blocked_on_commit() {
+        self.cleaner.refill_credit(now, bytes_to_move_per_s(&cx.config, log));
+        if is_indexing_blocked_on_commit(&cx.config, log, groups) {
             // Relocating now would consume space without freeing any.
             self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
-            return;
+            return None;
         }
         let (mut bytes_budget, mut frames_budget) = (BYTES_PER_EXTENT, FRAMES_SCANNED_MAX);
         while let Some(row) = self.cleaner.queue.last().copied() {
             if self.cleaner.credit.0 < CREDIT_BYTES_MIN || bytes_budget == 0 || frames_budget == 0 {
-                return;
+                return None;
             }
-            self.work.add(FLUSH_COST);
+            cx.work.add(FLUSH_COST);
             frames_budget = frames_budget.saturating_sub(1);
             let fetched =
                 self.cleaner.fetched.as_ref().filter(|(fetched_row, _)| *fetched_row == row).map(|(_, frames)| frames);
             let bytes = fetched.map_or(row.frames_bytes as usize, |frames| {
                 frames.iter().map(|(_, payload)| FRAME_HEADER_BYTES + payload.len()).sum()
             });
-            let free_bytes = self.space.free_bytes(self.writer.end());
-            if !self.is_row_live(&row) {
+            let free_bytes = log.free_bytes();
+            if !self.is_row_live(log, groups, &row) {
                 self.cleaner.queue.pop();
                 continue;
             }
-            if bytes > self.writer.frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
-                self.skip_unmovable_row(&row);
+            if bytes > log.writer().frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
+                self.skip_unmovable_row(cx, &row);
                 continue;
             }
-            if !self.writer.has_space_for(bytes)
-                || !self.has_space(free_bytes.saturating_sub(bytes as u64), WritePurpose::Cleaner)
+            if !log.writer().has_space_for(bytes)
+                || !self.has_space(&cx.config, log, free_bytes.saturating_sub(bytes as u64), WritePurpose::Cleaner)
             {
-                return;
+                return None;
             }
             if let Some((_, frames)) = self.cleaner.fetched.take_if(|(fetched_row, _)| *fetched_row == row) {
                 if frames.is_empty() {
-                    self.skip_unmovable_row(&row);
+                    self.skip_unmovable_row(cx, &row);
                 } else {
                     self.cleaner.queue.pop();
-                    self.stats.repaired_rows_total += 1;
+                    cx.stats.repaired_rows_total += 1;
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(row, &frames);
+                    self.move_row(cx, log, row, &frames);
                 }
                 continue;
             }
             let Some((base, buffer)) =
-                self.cleaner.buffer.clone().filter(|(base, buffer)| contains_row(*base, buffer, &row, self.geometry))
+                self.cleaner.buffer.clone().filter(|(base, buffer)| contains_row(*base, buffer, &row, log.geometry()))
             else {
-                return self.read_for_cleaner(&row, effects);
+                self.read_for_cleaner(cx, log, &row, effects);
+                return None;
             };
-            match read_row_frames(&row, (base, buffer), self.geometry, &mut frames_budget) {
+            match read_row_frames(&row, (base, buffer), log.geometry(), &mut frames_budget) {
                 Some(frames) => {
                     self.cleaner.queue.pop();
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(row, &frames);
+                    self.move_row(cx, log, row, &frames);
                 }
                 // The segment has been reused, or is corrupt.
-                None => return self.fetch_row_for_cleaner(row, effects),
+                None => return Some(self.await_fetched_row(row)),
             }
         }
         self.cleaner.queue = Vec::new();
         self.cleaner.buffer = None;
+        None
     }
 
-    /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
-    /// nor any later one gets a table until then.
-    fn is_indexing_blocked_on_commit(&self) -> bool {
-        self.geometry.segment(self.applied_to()) < self.geometry.segment(self.applied_end)
-    }
-
-    /// Returns the cleaner's rate limit, which doubles each time the free space halves. With plenty of space, cleaning
-    /// must not affect append latency.
-    fn bytes_to_move_per_s(&self) -> u64 {
-        if self.is_space_low() {
-            return LOW_SPACE_BYTES_PER_S;
-        }
-        let free_mib = (self.space.free_bytes(self.writer.end()) >> 20).max(1);
-        (BYTES_PER_S * (self.half_capacity_bytes() >> 20) / free_mib).clamp(BYTES_PER_S, LOW_SPACE_BYTES_PER_S)
-    }
-
-    /// Returns half of the log's capacity.
-    pub(crate) const fn half_capacity_bytes(&self) -> u64 {
-        self.config.segments_max * self.geometry.segment_bytes / 2
+    /// Pauses the cleaner until another replica has supplied the frames of `row`, and returns that row.
+    fn await_fetched_row(&mut self, row: Row) -> Row {
+        self.cleaner.is_reading = true;
+        self.cleaner.buffer = None;
+        row
     }
 
     /// Chooses the next victims from the result of a liveness scan.
-    pub(crate) fn choose_cleaner_victims(&mut self, live: &BTreeMap<SegmentNo, SegmentLiveness>) {
-        if self.config.has_tier {
+    pub(super) fn choose_cleaner_victims(
+        &mut self,
+        config: &ShardConfig,
+        log: &Log,
+        live: &BTreeMap<SegmentNo, SegmentLiveness>,
+    ) {
+        if config.has_tier {
             // With a tier, uploaded segments are evicted instead. Other records must stay in their entries' segments,
             // because upload progress is tracked by segment.
             self.cleaner.corrupt.clear();
             return;
         }
-        let segment_bytes = self.geometry.segment_bytes;
-        let has_plenty = self.space.free_bytes(self.writer.end()) >= self.half_capacity_bytes();
-        let free_space = match self.is_space_low() {
+        let segment_bytes = log.geometry().segment_bytes;
+        let has_plenty = log.free_bytes() >= log.half_capacity_bytes(config);
+        let free_space = match log.is_space_low() {
             true => FreeSpaceLevel::Low,
             false if has_plenty => FreeSpaceLevel::Plenty,
             false => FreeSpaceLevel::Moderate,
         };
-        let rows_max = (self.config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
+        let rows_max = (config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
         self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max);
     }
 
@@ -420,71 +424,71 @@ impl Shard {
     /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
     /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
     /// must free several victims.
-    fn close_segment_at_us(&self) -> Option<u64> {
-        let moved = self.cleaner.moved.get(&self.space.current()?)?;
-        if !self.cleaner.queue.is_empty() || self.cleaner.next_batch.after.is_some() || !self.space.has_ready() {
+    pub(crate) fn close_segment_at_us(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<u64> {
+        let moved = self.cleaner.moved.get(&log.segments().current()?)?;
+        if !self.cleaner.queue.is_empty() || self.cleaner.next_batch.after.is_some() || !log.segments().has_ready() {
             return None;
         }
-        if self.is_indexing_blocked_on_commit() {
+        if is_indexing_blocked_on_commit(config, log, groups) {
             return None;
         }
-        let free_bytes = self.space.free_bytes(self.writer.end());
-        if !self.has_space(free_bytes, WritePurpose::Data) {
-            return Some(self.next_idle_write_us());
+        let free_bytes = log.free_bytes();
+        if !self.has_space(config, log, free_bytes, WritePurpose::Data) {
+            return Some(self.next_idle_write_us(log));
         }
         let emptied = moved.sources.difference(&self.cleaner.stuck).count();
         let repairs = !moved.sources.is_disjoint(&self.cleaner.corrupt);
-        let can_spare = self.has_space(free_bytes.saturating_sub(self.geometry.segment_bytes), WritePurpose::Data);
+        let can_spare =
+            self.has_space(config, log, free_bytes.saturating_sub(log.geometry().segment_bytes), WritePurpose::Data);
         ((emptied >= SOURCES_MIN || repairs) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
     }
 
-    /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect, and
-    /// nothing else is freeing space.
+    /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect.
     ///
     /// The cleaner's reserve suffices for one run of the process. Relocations that a crash interrupts waste space,
     /// however, and several crashes in a row can exhaust the reserve.
-    pub(crate) fn is_cleaner_stuck(&self) -> bool {
+    pub(crate) fn cleaner_lacks_space(&self, config: &ShardConfig, log: &Log) -> bool {
         if self.cleaner.queue.is_empty() && self.cleaner.moved.is_empty() {
             return false;
         }
-        let free_bytes = self.space.free_bytes(self.writer.end());
-        let lacks_space = match self.cleaner.queue.last() {
-            Some(row) => !self.has_space(free_bytes.saturating_sub(row.frames_bytes.into()), WritePurpose::Cleaner),
-            None => !self.space.has_ready() && !self.has_space(free_bytes, WritePurpose::Data),
-        };
-        lacks_space && !self.is_reclaiming_space()
+        let free_bytes = log.free_bytes();
+        match self.cleaner.queue.last() {
+            Some(row) => {
+                !self.has_space(config, log, free_bytes.saturating_sub(row.frames_bytes.into()), WritePurpose::Cleaner)
+            }
+            None => !log.segments().has_ready() && !self.has_space(config, log, free_bytes, WritePurpose::Data),
+        }
     }
 
     /// Returns true if the records of a row are still live.
-    fn is_row_live(&self, row: &Row) -> bool {
+    fn is_row_live(&self, log: &Log, groups: &Groups, row: &Row) -> bool {
         let stream_key = (row.key.group, row.key.stream);
-        let stream =
-            self.state.group_index(stream_key.0).and_then(|at| self.state.groups[at].applied.catalog.get(stream_key.1));
+        let stream = groups.group_index(stream_key.0).and_then(|at| groups[at].applied.catalog.get(stream_key.1));
         let retained_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
-        self.space.contains(SegmentNo(row.location.file.0))
+        log.segments().contains(SegmentNo(row.location.file.0))
             && retained_from.is_some_and(|retained_from| row.end_seq_num > retained_from)
     }
 
     /// Skips the next row, which cannot be relocated, and excludes its segment from cleaning.
-    fn skip_unmovable_row(&mut self, row: &Row) {
+    fn skip_unmovable_row(&mut self, cx: &mut Context, row: &Row) {
         self.cleaner.queue.pop();
         self.cleaner.stuck.insert(SegmentNo(row.location.file.0));
-        self.stats.cleaner_failed_rows_total += 1;
+        cx.stats.cleaner_failed_rows_total += 1;
     }
 
-    fn move_row(&mut self, row: Row, frames: &[(FrameHeader, Bytes)]) {
+    fn move_row(&mut self, cx: &mut Context, log: &mut Log, row: Row, frames: &[(FrameHeader, Bytes)]) {
         let mut start = None;
         let mut end = 0;
         for (header, payload) in frames {
-            let put = self.writer.open().put_bytes(FrameHeader { kind: FrameKind::Moved, ..*header }, payload);
+            let put = log.put_frame(FrameHeader { kind: FrameKind::Moved, ..*header }, payload);
             start.get_or_insert(put.offset);
             end = put.offset + u32::try_from(put.header.frame_bytes()).expect("an extent is at most a few MiB");
         }
         let start = start.expect("a row has at least one frame");
         let bytes = end - start;
-        self.work.add(frames.len() as u64 * STAGE_COST + bytes as u64 / COPIED_BYTES_PER_UNIT as u64);
+        cx.work.add(frames.len() as u64 * STAGE_COST + bytes as u64 / COPIED_BYTES_PER_UNIT as u64);
         self.cleaner.credit.0 -= i64::from(bytes);
-        self.stats.cleaner_moved_bytes_total += u64::from(bytes);
+        cx.stats.cleaner_moved_bytes_total += u64::from(bytes);
         let place = FileOffset { offset: u64::from(start), ..row.location };
         let frames_count = u32::try_from(frames.len()).expect("an extent's frame count fits in u32");
         self.cleaner.open.push(Row { location: place, span_bytes: bytes, frames_bytes: bytes, frames_count, ..row });
@@ -492,113 +496,101 @@ impl Shard {
     }
 
     /// Assigns final positions to the moved frames in the open extent, which is being sealed at `lsn`.
-    pub(crate) fn assign_moved_frames(&mut self, now: Now, lsn: Lsn) {
+    pub(crate) fn assign_moved_frames(&mut self, log: &mut Log, now: Now, lsn: Lsn) {
         self.cleaner.sealed_us = now.mono_us;
         if self.cleaner.open.is_empty() {
             return;
         }
-        let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
+        let (segment, offset) = (log.geometry().segment(lsn), log.geometry().offset(lsn));
         let file = table::FileId(segment.0);
         let rows = std::mem::take(&mut self.cleaner.open).into_iter();
         let rows = rows.map(|row| Row { location: FileOffset { file, offset: offset + row.location.offset }, ..row });
-        let Self { cleaner, space, tables, .. } = self;
-        let moved = cleaner.moved.entry(segment).or_insert_with(|| {
-            space.retain(lsn);
-            tables.expect_rows(segment);
+        let moved = self.cleaner.moved.entry(segment).or_insert_with(|| {
+            log.retain_segment(lsn);
+            self.tables.expect_rows(segment);
             RelocatedRows { rows: Vec::new(), sources: BTreeSet::new(), retained_lsn: lsn }
         });
-        moved.sources.append(&mut cleaner.open_sources);
-        cleaner.moved_us = now.mono_us;
+        moved.sources.append(&mut self.cleaner.open_sources);
+        self.cleaner.moved_us = now.mono_us;
         let before = moved.rows.len();
         moved.rows.extend(rows);
-        cleaner.moved_count += moved.rows.len() - before;
+        self.cleaner.moved_count += moved.rows.len() - before;
     }
 
-    /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
-    /// were relocated.
-    pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
-        let Some(at) = self.state.group_index(group) else { return };
-        if let Some(stream) = self.state.groups[at].applied.catalog.get_mut(stream) {
-            stream.index.widen_cold(segment);
-        }
-    }
-
-    /// Fetches the next row from another replica, because it is corrupt locally.
-    fn fetch_row_for_cleaner(&mut self, row: Row, effects: &mut Effects) {
-        self.cleaner.is_reading = true;
-        self.cleaner.buffer = None;
-        self.fetch_row_from_peer(row, RowRewriter::Cleaner, effects);
-    }
-
-    fn read_for_cleaner(&mut self, row: &Row, effects: &mut Effects) {
-        let first = IndexEntry::from_row(row, self.geometry).lsn;
-        let segment = self.geometry.segment(first);
+    fn read_for_cleaner(&mut self, cx: &mut Context, log: &mut Log, row: &Row, effects: &mut Effects) {
+        let first = IndexEntry::from_row(row, log.geometry()).lsn;
+        let segment = log.geometry().segment(first);
         let base = Lsn(first.0 - first.0 % BLOCK_BYTES as u64);
         // Read extra, so that nearby rows need no further read.
         let wanted_bytes = (first.0 - base.0 + u64::from(row.span_bytes)).max(READ_BYTES);
-        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
-        self.last_read_id += 1;
-        let id = LogReadId(self.last_read_id);
-        self.reads.insert(id, ReadConsumer::Cleaner(base));
+        let len = wanted_bytes.next_multiple_of(BLOCK_BYTES as u64).min(log.geometry().end(segment).0 - base.0);
+        let id = log.begin_read();
+        self.index_reads.insert(id, IndexRead::Cleaner(base));
         self.cleaner.is_reading = true;
-        self.stats.log_reads_total += 1;
-        let (offset, len) = (self.geometry.offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
+        cx.stats.log_reads_total += 1;
+        let (offset, len) = (log.geometry().offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
         effects.push(Effect::ReadLog { id, segment, offset, len });
     }
 
     /// Handles the completion of a log read for the cleaner.
-    pub(crate) fn on_cleaner_read(
-        &mut self,
-        now: Now,
-        base: Lsn,
-        result: Result<Bytes, ReadFailure>,
-        effects: &mut Effects,
-    ) {
+    ///
+    /// Returns a row that must be fetched from another replica.
+    pub(super) fn on_cleaner_read(&mut self, now: Now, base: Lsn, result: Result<Bytes, ReadFailure>) -> Option<Row> {
         self.cleaner.is_reading = false;
         match result {
             Ok(bytes) => self.cleaner.buffer = Some((base, bytes)),
             Err(ReadFailure::Transient(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
             Err(ReadFailure::Device(_)) => {
                 if let Some(row) = self.cleaner.queue.last().copied() {
-                    self.fetch_row_for_cleaner(row, effects);
+                    return Some(self.await_fetched_row(row));
                 }
             }
         }
-    }
-
-    /// Writes an extent of only moved frames if nothing else has been written for a while.
-    pub(crate) fn write_cleaner_extent(&mut self, now: Now, effects: &mut Effects) {
-        if self.next_move_us(now).is_none_or(|at| at > now.mono_us) {
-            return;
-        }
-        self.move_frames(now, effects);
-        let is_due = self.close_segment_at_us().is_some_and(|at| at <= now.mono_us) && self.writer.may_seal();
-        if is_due && self.writer.roll_segment(&mut self.space) {
-            self.seal(now, effects);
-        }
+        None
     }
 
     /// Returns the time at which an extent of only moved frames is due, unless another write comes first.
-    pub(crate) fn next_move_us(&self, now: Now) -> Option<u64> {
-        if self.is_draining {
+    pub(crate) fn next_move_us(&self, cx: &Context, log: &Log, groups: &Groups, now: Now) -> Option<u64> {
+        if cx.is_draining {
             return None;
         }
         if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.queue.is_empty()) {
             return Some(retry_at_us);
         }
-        if !self.writer.may_seal() {
+        if !log.writer().may_seal() {
             // The completion of the extent in flight polls the cleaner again.
             return None;
         }
-        let moves_us = self.cleaner.is_ready(now).then(|| self.next_idle_write_us());
-        moves_us.into_iter().chain(self.close_segment_at_us()).min()
+        let moves_us = self.cleaner.is_ready(now).then(|| self.next_idle_write_us(log));
+        moves_us.into_iter().chain(self.close_segment_at_us(&cx.config, log, groups)).min()
     }
 
     /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.
-    fn next_idle_write_us(&self) -> u64 {
-        let pause_us = if self.is_space_low() { LOW_SPACE_PAUSE_US } else { PAUSE_US };
+    fn next_idle_write_us(&self, log: &Log) -> u64 {
+        let pause_us = if log.is_space_low() { LOW_SPACE_PAUSE_US } else { PAUSE_US };
         (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + LOW_SPACE_PAUSE_US)
     }
+
+    /// Makes the cleaner rewrite the live records of a corrupt segment.
+    pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo) {
+        self.cleaner.mark_corrupt(segment, self.tables.indexed_through());
+    }
+}
+
+/// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
+/// nor any later one gets a table until then.
+fn is_indexing_blocked_on_commit(config: &ShardConfig, log: &Log, groups: &Groups) -> bool {
+    log.geometry().segment(groups.applied_to(config, log)) < log.geometry().segment(log.applied_end())
+}
+
+/// Returns the cleaner's rate limit, which doubles each time the free space halves. With plenty of space, cleaning
+/// must not affect append latency.
+fn bytes_to_move_per_s(config: &ShardConfig, log: &Log) -> u64 {
+    if log.is_space_low() {
+        return LOW_SPACE_BYTES_PER_S;
+    }
+    let free_mib = (log.free_bytes() >> 20).max(1);
+    (BYTES_PER_S * (log.half_capacity_bytes(config) >> 20) / free_mib).clamp(BYTES_PER_S, LOW_SPACE_BYTES_PER_S)
 }
 
 fn contains_row(base: Lsn, buffer: &Bytes, row: &Row, geometry: Geometry) -> bool {
@@ -649,7 +641,7 @@ const SOURCES_MIN: usize = 3;
 /// The time without relocations after which the destination segment may be closed early.
 const CLOSE_IDLE_US: u64 = 5_000_000;
 /// The delay after a failed read.
-const RETRY_US: u64 = 1_000_000;
+pub(super) const RETRY_US: u64 = 1_000_000;
 
 #[cfg(test)]
 #[path = "cleaner_tests.rs"]

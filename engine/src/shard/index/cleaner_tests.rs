@@ -115,7 +115,7 @@ fn full_log_of_dead_records_is_cleaned() {
 fn full_log_is_cleaned_in_several_batches() {
     let mut rig = Rig::new();
     // This limits a batch to 256 rows.
-    rig.shard.config.index_bytes_max = 1;
+    rig.shard.cx.config.index_bytes_max = 1;
     let body = vec![b'x'; 500_000];
     let mut kept_count = 0;
     while rig.shard.stats().log_full == 0 {

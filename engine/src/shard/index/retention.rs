@@ -9,19 +9,19 @@ use model::{GroupId, StreamId};
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
 use crate::event::{Effects, Now};
-use crate::log::SegmentNo;
-use crate::shard::Shard;
+use crate::shard::context::Context;
+use crate::shard::groups::tasks::BackgroundTask;
+use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
-use crate::shard::read::ReadConsumer;
-use crate::shard::state::now_s;
-use crate::shard::timer::BackgroundTask;
+use crate::shard::index::{IndexRead, Indexer};
+use crate::shard::log::Log;
 use crate::stream::state::Stream;
 
 /// A search for the first unexpired row of a stream.
 #[derive(Debug, Clone)]
 pub(crate) struct ExpirySearch {
     pub(crate) stream_key: (GroupId, StreamId),
-    /// The value of [`crate::shard::tables::Tables::relocation_epoch`] when the search started.
+    /// The value of [`crate::shard::index::tables::Tables::relocation_epoch`] when the search started.
     pub(crate) relocation_epoch: u64,
     /// The first sequence number indexed in memory when the search started. The search covers only the numbers below
     /// it.
@@ -31,23 +31,24 @@ pub(crate) struct ExpirySearch {
     pub(crate) lookup: Lookup,
 }
 
-impl Shard {
+impl Indexer {
     /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
     pub(crate) fn start_expiry_search(
         &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
         now: Now,
-        stream_key: (GroupId, StreamId),
-        cutoff_s: u32,
+        (stream_key, cutoff_s): ((GroupId, StreamId), u32),
         effects: &mut Effects,
     ) {
         if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
             return;
         }
-        let group_index =
-            self.state.group_index(stream_key.0).expect("the due stream belongs to a group of this shard");
-        let stream = self.state.groups[group_index].applied.catalog.get(stream_key.1).expect("a due stream exists");
+        let group_index = groups.group_index(stream_key.0).expect("the due stream belongs to a group of this shard");
+        let stream = groups[group_index].applied.catalog.get(stream_key.1).expect("a due stream exists");
         let Some(cold) = stream.index.cold() else { return };
-        if Mutation::ExpiredFromTier.is_on() && self.config.has_tier {
+        if Mutation::ExpiredFromTier.is_on() && cx.config.has_tier {
             return;
         }
         let goal = SeekGoal::ArrivedAfter(cutoff_s);
@@ -57,18 +58,22 @@ impl Shard {
         self.tables.expiries.insert(stream_key);
         let relocation_epoch = self.tables.relocation_epoch();
         self.advance_expiry_search(
+            cx,
+            log,
+            groups,
             now,
-            ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup },
-            None,
+            (ExpirySearch { stream_key, relocation_epoch, end_seq_num, cutoff_s, lookup }, None),
             effects,
         );
     }
 
-    pub(crate) fn advance_expiry_search(
+    pub(super) fn advance_expiry_search(
         &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
         now: Now,
-        mut expiry: ExpirySearch,
-        fetched: Option<(BlockId, Block)>,
+        (mut expiry, fetched): (ExpirySearch, Option<(BlockId, Block)>),
         effects: &mut Effects,
     ) {
         // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
@@ -76,42 +81,32 @@ impl Shard {
             return self.abandon_expiry_search(expiry.stream_key);
         }
         let mut scan_budget = SCAN_BATCH_ROWS;
-        let Self { tables, space, .. } = self;
-        let blocks = |at| match &fetched {
-            Some((fetched_at, block)) if *fetched_at == at => Some(block.clone()),
-            Some(_) | None => tables.cache.get(at),
-        };
-        let keep = |row: &Row| space.is_local_or_evicted(SegmentNo(row.location.file.0));
-        match expiry.lookup.step(blocks, keep, &mut scan_budget) {
+        match self.step_lookup(log, &mut expiry.lookup, fetched.as_ref(), &mut scan_budget) {
             CursorStep::NeedBlock(at) => {
                 let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                self.read_table(
-                    ReadConsumer::Expiry(Box::new(expiry), at),
-                    (at.table, offset, TABLE_BLOCK_BYTES),
-                    effects,
-                );
+                let id = log.read_table(cx, (at.table, offset, TABLE_BLOCK_BYTES), effects);
+                self.index_reads.insert(id, IndexRead::Expiry(Box::new(expiry), at));
             }
-            CursorStep::Paused => self.advance_expiry_search(now, expiry, fetched, effects),
-            CursorStep::Found(row) => self.finish_expiry_search(now, &expiry, Some(&row)),
-            CursorStep::Done => self.finish_expiry_search(now, &expiry, None),
+            CursorStep::Paused => self.advance_expiry_search(cx, log, groups, now, (expiry, fetched), effects),
+            CursorStep::Found(row) => self.finish_expiry_search(groups, now, &expiry, Some(&row)),
+            CursorStep::Done => self.finish_expiry_search(groups, now, &expiry, None),
         }
     }
 
     /// Abandons a search. It is retried at the stream's next deadline.
-    pub(crate) fn abandon_expiry_search(&mut self, stream_key: (GroupId, StreamId)) {
+    pub(super) fn abandon_expiry_search(&mut self, stream_key: (GroupId, StreamId)) {
         self.tables.expiries.remove(&stream_key);
     }
 
     /// Handles the result of a search. `row` is the first unexpired row, or `None` if all searched rows have expired.
-    fn finish_expiry_search(&mut self, now: Now, expiry: &ExpirySearch, row: Option<&Row>) {
+    fn finish_expiry_search(&mut self, groups: &mut Groups, now: Now, expiry: &ExpirySearch, row: Option<&Row>) {
         let ExpirySearch { stream_key, end_seq_num, .. } = *expiry;
         self.tables.expiries.remove(&stream_key);
-        let Some(group_index) = self.state.group_index(stream_key.0) else { return };
-        let Some(config) = self.state.groups[group_index].view(stream_key.1).map(|view| Arc::clone(view.config()))
-        else {
+        let Some(group_index) = groups.group_index(stream_key.0) else { return };
+        let Some(config) = groups[group_index].view(stream_key.1).map(|view| Arc::clone(view.config())) else {
             return;
         };
-        let Some(stream) = self.state.groups[group_index].applied.catalog.get_mut(stream_key.1) else { return };
+        let Some(stream) = groups[group_index].applied.catalog.get_mut(stream_key.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
             // The retention period was extended during the search. Retry at the stream's next deadline.
             return;
@@ -126,7 +121,7 @@ impl Shard {
             None if first_hot != end_seq_num => end_seq_num,
             None => stream.expired_up_to(&config, now_s(now)).min(stream.tail.seq_num),
         };
-        self.background_tasks.push_back(BackgroundTask::Expire(group_index, stream_key.1, up_to));
+        groups.queue_task(BackgroundTask::Expire(group_index, stream_key.1, up_to));
     }
 }
 
@@ -158,7 +153,6 @@ mod tests {
         rig.fill_segment();
         let (_, stream) = rig
             .shard
-            .state
             .groups
             .iter()
             .find_map(|g| {

@@ -18,13 +18,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, StreamId};
-use table::{Block, BlockCache, BlockId, FileId, Lookup, Manifest, ManifestEdit, Seek, Table, TableId, TableSet};
+use table::{
+    Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId, TableSet,
+};
 
-use self::liveness::LivenessScan;
-use crate::event::{Effect, Effects, LogReadId, MergeJob, Now, TableDone, TableJob};
+use crate::event::{Effect, Effects, MergeJob, Now, TableDone, TableJob};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
-use crate::shard::Shard;
-use crate::shard::read::ReadConsumer;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::index::Indexer;
+use crate::shard::index::tables::liveness::LivenessScan;
+use crate::shard::log::Log;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
 use crate::stream::index::ENTRY_BYTES;
 
@@ -104,7 +109,7 @@ enum TableJobState {
     /// A segment's entries are being evicted from memory, from this position in its stream list.
     Evicting(SegmentNo, usize),
     Merging(Vec<TableId>),
-    /// This table list waits until the log is durable past this LSN. See [`Shard::commit_table_list`].
+    /// This table list waits until the log is durable past this LSN. See [`Indexer::commit_table_list`].
     AwaitingLog(Lsn, Box<NewList>),
     /// This table list is being written.
     WritingList(Box<NewList>),
@@ -282,29 +287,39 @@ impl Tables {
     pub(crate) fn offset(&self, at: BlockId) -> Option<u64> {
         self.set.table(at.table).map(|table| table.offset(at.block))
     }
+
+    /// Returns true if the liveness scan waits for a read.
+    pub(super) fn is_scan_waiting(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| scan.is_waiting)
+    }
 }
 
-impl Shard {
+impl Indexer {
     /// Starts any table job or liveness scan that is due. Cheap when there is none.
-    pub(crate) fn poll_tables(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn poll_tables(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         if !self.trim_grace.has_cold() {
             self.tables.on_grace_ended();
         }
         if self.tables.retry_at_us.is_none_or(|at| at <= now.mono_us) {
             self.tables.retry_at_us = None;
             if matches!(self.tables.job, TableJobState::None) {
-                self.start_table_job(effects);
+                self.start_table_job(cx, log, groups, effects);
             }
         }
-        self.write_table_list_if_ready(effects);
-        if self.tables.scan.is_none() && self.is_liveness_scan_due(now) {
+        self.write_table_list_if_ready(log, effects);
+        if self.tables.scan.is_none() && self.is_liveness_scan_due(log, now) {
             self.start_liveness_scan(now, effects);
         }
     }
 
-    /// Describes the shard's background work for the simulator's diagnostics.
-    #[must_use]
-    pub fn debug_state(&self) -> String {
+    pub(crate) fn tables_debug_state(&self) -> String {
         let Tables { unflushed, indexed_through, job: work, retry_at_us, dead_bytes, last_scan_us, scan, .. } =
             &self.tables;
         let unflushed: Vec<_> = unflushed.iter().map(|(segment, streams)| (segment.0, streams.len())).collect();
@@ -319,45 +334,40 @@ impl Shard {
         let is_scanning = scan.is_some();
         format!(
             "unflushed (segment, streams) {unflushed:?}, indexed through segment {}; {work}, retry at \
-             {retry_at_us:?}; {dead_bytes} B dead, last scan {last_scan_us:?}, scanning {is_scanning}; {}; {}; {}; \
-             {}",
-            indexed_through.0,
-            self.space.debug_state(),
-            self.cleaner.debug_state(),
-            self.peers.snapshots.debug_state(),
-            self.tier_debug_state(),
+             {retry_at_us:?}; {dead_bytes} B dead, last scan {last_scan_us:?}, scanning {is_scanning}",
+            indexed_through.0
         )
     }
 
     /// Returns the oldest unflushed segment, if it is completely applied and the log durably continues after it.
-    fn next_segment_to_flush(&self) -> Option<SegmentNo> {
+    fn next_segment_to_flush(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<SegmentNo> {
         let next = *self.tables.unflushed.first_key_value()?.0;
         // A later extent must be durable. Otherwise the log could resume in this segment after a crash, and the table
         // would miss the new entries.
-        let is_closed = planted!(self.geometry.end(next) < self.applied_to(), TableTooSoon => true);
-        (self.space.current() != Some(next) && is_closed).then_some(next)
+        let is_closed = planted!(log.geometry().end(next) < groups.applied_to(config, log, ), TableTooSoon => true);
+        (log.segments().current() != Some(next) && is_closed).then_some(next)
     }
 
     /// Returns true if the next segment to flush has snapshot records that no checkpoint covers.
-    pub(crate) fn table_waits_for_checkpoint(&self) -> bool {
-        self.tables.unflushed.keys().next().is_some_and(|next| self.peers.snapshots.has_unsaved_records(*next))
-            && self.next_segment_to_flush().is_some()
+    pub(crate) fn table_waits_for_checkpoint(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> bool {
+        self.tables.unflushed.keys().next().is_some_and(|next| self.unsaved.affects(*next))
+            && self.next_segment_to_flush(config, log, groups).is_some()
     }
 
-    fn start_table_job(&mut self, effects: &mut Effects) {
+    fn start_table_job(&mut self, cx: &mut Context, log: &mut Log, groups: &mut Groups, effects: &mut Effects) {
         if let Some(segment) =
-            self.next_segment_to_flush().filter(|next| !self.peers.snapshots.has_unsaved_records(*next))
+            self.next_segment_to_flush(&cx.config, log, groups).filter(|next| !self.unsaved.affects(*next))
         {
-            if !self.space.contains(segment) {
+            if !log.segments().contains(segment) {
                 // All of its records are dead, and the segment has been recycled.
                 self.tables.unflushed.remove(&segment);
                 return;
             }
-            self.space.pin(segment);
+            log.pin_segment(segment);
             self.tables.job = TableJobState::Rows(segment, 0);
             // The flush dominates the step's work, whichever event started it.
-            self.work.reclassify(StepKind::Tables);
-            return self.send_flush_rows(effects);
+            cx.work.reclassify(StepKind::Tables);
+            return self.send_flush_rows(cx, log, groups, effects);
         }
         if !self.tables.needs_maintenance {
             return;
@@ -367,14 +377,14 @@ impl Shard {
             self.tables.job = TableJobState::Removing;
             return effects.push(Effect::Table(TableJob::Remove(unused)));
         }
-        if self.drop_empty_tables(effects) || self.begin_merge(effects) {
+        if self.drop_empty_tables(log, effects) || self.begin_merge(log, effects) {
             return;
         }
         self.tables.needs_maintenance = false;
     }
 
     /// Sends the next batch of a segment's rows to the index builder, or requests the table after the last batch.
-    fn send_flush_rows(&mut self, effects: &mut Effects) {
+    fn send_flush_rows(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, effects: &mut Effects) {
         let TableJobState::Rows(segment, at) = self.tables.job else { unreachable!("no segment is being flushed") };
         let streams = self.tables.unflushed.get(&segment);
         let listed_count = streams.map_or(0, StreamList::len);
@@ -387,9 +397,9 @@ impl Shard {
                 break;
             }
             next += 1;
-            let group_index = self.state.group_index(*group).expect("listed streams belong to a group of this shard");
-            if let Some(stream) = self.state.groups[group_index].applied.catalog.get(*id) {
-                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, self.geometry));
+            let group_index = groups.group_index(*group).expect("listed streams belong to a group of this shard");
+            if let Some(stream) = groups[group_index].applied.catalog.get(*id) {
+                rows.extend(stream.index.rows((*group, *id), segment, stream.tail, log.geometry()));
             }
         }
         let moved_at = next.saturating_sub(listed_count);
@@ -398,7 +408,7 @@ impl Shard {
             next += more.len();
             rows.extend(more);
         }
-        self.work.add((next - at) as u64 * FLUSH_COST + rows.len() as u64);
+        cx.work.add((next - at) as u64 * FLUSH_COST + rows.len() as u64);
         let moved_now: Vec<StreamKey> = moved
             [moved_at.min(moved.len())..next.saturating_sub(listed_count).min(moved.len())]
             .iter()
@@ -406,7 +416,7 @@ impl Shard {
             .collect();
         let is_last = next == all_count;
         for stream_key in moved_now {
-            self.widen_cold(stream_key, segment);
+            groups.widen_cold(stream_key, segment);
         }
         if is_last && Mutation::TableOmitsLastRow.is_on() {
             rows.pop();
@@ -419,7 +429,15 @@ impl Shard {
         effects.push(Effect::Table(TableJob::Build(self.tables.set.manifest().next_id())));
     }
 
-    pub(crate) fn on_table_done(&mut self, now: Now, done: TableDone, effects: &mut Effects) {
+    pub(crate) fn on_table_done(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        done: TableDone,
+        effects: &mut Effects,
+    ) {
         let built = match done {
             TableDone::Done => None,
             TableDone::Built(table) => table,
@@ -427,25 +445,25 @@ impl Shard {
         match std::mem::replace(&mut self.tables.job, TableJobState::None) {
             TableJobState::Rows(segment, at) => {
                 self.tables.job = TableJobState::Rows(segment, at);
-                self.send_flush_rows(effects);
+                self.send_flush_rows(cx, log, groups, effects);
             }
             TableJobState::Building(segment) => match built {
-                Some(table) => self.commit_table_list(Some(table), Vec::new(), Some(segment), effects),
+                Some(table) => self.commit_table_list(log, Some(table), Vec::new(), Some(segment), effects),
                 None => {
                     self.tables.is_resource_exhausted = false;
                     self.tables.dead_during_build_bytes = 0;
-                    self.space.unpin();
-                    self.evict_flushed_entries(segment, 0, effects);
+                    log.unpin_segment();
+                    self.evict_flushed_entries(cx, log, groups, segment, 0, effects);
                 }
             },
             // The inputs have no live rows, but recovery needs them until the next checkpoint is committed.
-            TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(&inputs) => {
+            TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(log, &inputs) => {
                 self.tables.retry_at_us = Some(now.mono_us + NEEDED_RETRY_US);
             }
-            TableJobState::Merging(inputs) => self.commit_table_list(built, inputs, None, effects),
+            TableJobState::Merging(inputs) => self.commit_table_list(log, built, inputs, None, effects),
             TableJobState::WritingList(list) => {
                 let (manifest, table, segment) = *list;
-                self.install_table_list(manifest, table, segment, effects);
+                self.install_table_list(cx, log, groups, (manifest, table), segment, effects);
             }
             TableJobState::Removing => self.tables.is_resource_exhausted = false,
             TableJobState::Discarding => {}
@@ -453,14 +471,13 @@ impl Shard {
                 unreachable!("a table job completed, but none was in progress")
             }
         }
-        self.retry_deferred(now, effects);
     }
 
     /// Handles a failed table job, which has no effect and is retried later.
     ///
     /// A table list whose write failed may nevertheless be on disk. The same list must be written successfully before
     /// any other table job, or recovery could look for a table that was removed or replaced.
-    pub(crate) fn on_table_failed(&mut self, now: Now, is_resource_error: bool, effects: &mut Effects) {
+    pub(crate) fn on_table_failed(&mut self, log: &mut Log, now: Now, is_resource_error: bool, effects: &mut Effects) {
         self.tables.is_resource_exhausted = is_resource_error;
         self.tables.retry_at_us = Some(now.mono_us + RETRY_US);
         self.tables.needs_maintenance = true;
@@ -470,7 +487,7 @@ impl Shard {
             return;
         }
         self.tables.dead_during_build_bytes = 0;
-        self.space.unpin();
+        log.unpin_segment();
         if matches!(failed, TableJobState::Merging(_)) {
             // An input may be corrupt. A liveness scan will find out.
             self.tables.request_scan();
@@ -488,6 +505,7 @@ impl Shard {
     /// may restart as part of a cluster.
     fn commit_table_list(
         &mut self,
+        log: &mut Log,
         table: Option<Table>,
         remove: Vec<TableId>,
         segment: Option<SegmentNo>,
@@ -496,15 +514,16 @@ impl Shard {
         let add = table.iter().map(|table| *table.info()).collect();
         let manifest = self.tables.set.manifest().with_edit(&ManifestEdit { add, remove });
         let manifest = manifest.expect("tables are built in segment order and merged only from listed tables");
-        self.tables.job = TableJobState::AwaitingLog(self.writer.end(), Box::new((manifest, table, segment)));
-        (self.stage.records_applied, self.stage.must_seal) = (true, true);
-        self.write_table_list_if_ready(effects);
+        self.tables.job = TableJobState::AwaitingLog(log.writer().end(), Box::new((manifest, table, segment)));
+        log.request_applied_indexes();
+        self.write_table_list_if_ready(log, effects);
     }
 
-    fn write_table_list_if_ready(&mut self, effects: &mut Effects) {
+    fn write_table_list_if_ready(&mut self, log: &Log, effects: &mut Effects) {
         // A snapshot install may have purged a stream of the segment while its table was being built.
-        let is_saved = |list: &NewList| list.2.is_none_or(|segment| !self.peers.snapshots.has_unsaved_records(segment));
-        if matches!(&self.tables.job, TableJobState::AwaitingLog(from, list) if *from < self.applied_end && is_saved(list))
+        let is_saved = |list: &NewList| list.2.is_none_or(|segment| !self.unsaved.affects(segment));
+        let end = log.applied_end();
+        if matches!(&self.tables.job, TableJobState::AwaitingLog(from, list) if *from < end && is_saved(list))
             && self.tables.retry_at_us.is_none()
             && let TableJobState::AwaitingLog(_, list) = std::mem::replace(&mut self.tables.job, TableJobState::None)
         {
@@ -516,8 +535,10 @@ impl Shard {
     /// Activates a table list that has become durable.
     fn install_table_list(
         &mut self,
-        manifest: Manifest,
-        table: Option<Table>,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        (manifest, table): (Manifest, Option<Table>),
         segment: Option<SegmentNo>,
         effects: &mut Effects,
     ) {
@@ -528,45 +549,53 @@ impl Shard {
         match segment {
             Some(segment) => {
                 for (file, rows_count) in tallies {
-                    self.space.set_rows(SegmentNo(file.0), rows_count);
+                    log.set_segment_rows(SegmentNo(file.0), rows_count);
                 }
-                self.space.unpin();
+                log.unpin_segment();
                 // Many of its rows may have died before the table was built.
                 self.tables.request_scan();
                 let dead_bytes = std::mem::take(&mut self.tables.dead_during_build_bytes);
                 self.tables.record_dead(dead_bytes);
                 if let Some(retained_lsn) = self.cleaner.release_relocated(segment) {
-                    self.space.release(retained_lsn);
+                    log.release_segment(retained_lsn);
                     self.tables.relocation_epoch += 1;
                     // Trigger a liveness scan, which will find the source segments empty.
-                    self.tables.record_dead(self.geometry.segment_bytes / 2);
+                    self.tables.record_dead(log.geometry().segment_bytes / 2);
                 }
-                self.evict_flushed_entries(segment, 0, effects);
+                self.evict_flushed_entries(cx, log, groups, segment, 0, effects);
             }
             None => self.tables.merges_total += 1,
         }
     }
 
     /// Evicts a batch of a segment's index entries from memory, now that its table is active.
-    fn evict_flushed_entries(&mut self, segment: SegmentNo, at: usize, effects: &mut Effects) {
+    fn evict_flushed_entries(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        segment: SegmentNo,
+        at: usize,
+        effects: &mut Effects,
+    ) {
         self.tables.indexed_through = segment;
-        self.tier.request_check();
+        self.has_flushed = true;
         let streams = self.tables.unflushed.remove(&segment).unwrap_or_default();
         let mut next = at;
         let mut evicted_count = 0;
         for (group, id) in streams.iter_from(at).take(ROWS_MAX) {
             next += 1;
-            let group_index = self.state.group_index(*group).expect("listed streams belong to a group of this shard");
-            let Some(stream) = self.state.groups[group_index].applied.catalog.get_mut(*id) else { continue };
-            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !self.config.voters.is_single_node()) {
+            let group_index = groups.group_index(*group).expect("listed streams belong to a group of this shard");
+            let Some(stream) = groups[group_index].applied.catalog.get_mut(*id) else { continue };
+            if let Some(scan) = self.tables.scan.as_mut().filter(|_| !cx.config.voters.is_single_node()) {
                 scan.on_entries_flushed((*group, *id), stream.index.first_hot(stream.tail.seq_num));
             }
-            for entry in stream.index.evict_through(segment, self.geometry) {
-                self.space.release(entry.lsn);
+            for entry in stream.index.evict_through(segment, log.geometry()) {
+                log.release_segment(entry.lsn);
                 evicted_count += 1;
             }
         }
-        self.work.add((next - at) as u64 * FLUSH_COST + evicted_count as u64);
+        cx.work.add((next - at) as u64 * FLUSH_COST + evicted_count as u64);
         self.index_bytes -= evicted_count * ENTRY_BYTES;
         if next < streams.len() {
             self.tables.unflushed.insert(segment, streams);
@@ -578,15 +607,15 @@ impl Shard {
     }
 
     /// Returns true if one of these tables covers a segment that the active checkpoint lists.
-    fn are_needed_by_checkpoint(&self, tables: &[TableId]) -> bool {
-        let files = self.live_files();
+    fn are_needed_by_checkpoint(&self, log: &Log, tables: &[TableId]) -> bool {
+        let files = live_files(log);
         let tables = tables.iter().filter_map(|id| self.tables.set.table(*id));
         tables.flat_map(|table| table.files()).any(|tally| files.binary_search(&tally.file).is_ok())
     }
 
     /// Removes from the list all tables that cover no live segment. Returns true if there were any.
-    fn drop_empty_tables(&mut self, effects: &mut Effects) -> bool {
-        let files: Vec<FileId> = self.live_files();
+    fn drop_empty_tables(&mut self, log: &mut Log, effects: &mut Effects) -> bool {
+        let files: Vec<FileId> = live_files(log);
         let has_any = |range: std::ops::RangeInclusive<FileId>| {
             let at = files.partition_point(|file| file < range.start());
             files.get(at).is_some_and(|file| file <= range.end())
@@ -595,18 +624,13 @@ impl Shard {
         if empty.is_empty() {
             return false;
         }
-        self.commit_table_list(None, empty, None, effects);
+        self.commit_table_list(log, None, empty, None, effects);
         true
     }
 
-    /// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.
-    fn live_files(&self) -> Vec<FileId> {
-        self.space.files().into_iter().map(|segment| FileId(segment.0)).collect()
-    }
-
-    fn begin_merge(&mut self, effects: &mut Effects) -> bool {
+    fn begin_merge(&mut self, log: &Log, effects: &mut Effects) -> bool {
         let manifest = self.tables.set.manifest();
-        let files = self.live_files();
+        let files = live_files(log);
         // Rewrite a table whose rows mostly refer to freed segments.
         let mostly_dead = || {
             manifest.tables().iter().filter(|info| !self.tables.corrupt.contains(&info.id)).find(|info| {
@@ -637,29 +661,43 @@ impl Shard {
     }
 
     /// Continues batched work after the shard has yielded to other events.
-    pub(crate) fn on_resumed(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn on_resumed(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         self.tables.is_pausing = false;
         if let TableJobState::Evicting(segment, at) = self.tables.job {
-            self.evict_flushed_entries(segment, at, effects);
+            self.evict_flushed_entries(cx, log, groups, segment, at, effects);
         }
         if self.tables.scan.as_ref().is_some_and(|scan| !scan.is_waiting) {
-            self.advance_liveness_scan(now, effects);
+            self.advance_liveness_scan(cx, log, groups, now, effects);
         }
     }
 
-    /// Starts a read of table blocks.
-    pub(crate) fn read_table(
+    /// Advances a search of the tables, using the block cache and a block that was just `fetched`.
+    pub(crate) fn step_lookup(
         &mut self,
-        consumer: ReadConsumer,
-        (table, offset, len): (TableId, u64, u32),
-        effects: &mut Effects,
-    ) {
-        self.last_read_id += 1;
-        let id = LogReadId(self.last_read_id);
-        self.reads.insert(id, consumer);
-        self.stats.table_reads_total += 1;
-        effects.push(Effect::ReadTable { id, table, offset, len });
+        log: &Log,
+        lookup: &mut Lookup,
+        fetched: Option<&(BlockId, Block)>,
+        scan_budget: &mut u32,
+    ) -> CursorStep {
+        let blocks = |at| match fetched {
+            Some((fetched_at, block)) if *fetched_at == at => Some(block.clone()),
+            Some(_) | None => self.tables.cache.get(at),
+        };
+        let keep = |row: &Row| log.segments().is_local_or_evicted(SegmentNo(row.location.file.0));
+        lookup.step(blocks, keep, scan_budget)
     }
+}
+
+/// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.
+fn live_files(log: &Log) -> Vec<FileId> {
+    log.segments().files().into_iter().map(|segment| FileId(segment.0)).collect()
 }
 
 /// The size of a table block, the unit of table reads.
@@ -668,7 +706,7 @@ const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table:
 /// The number of rows in one batch, which takes a few hundred microseconds.
 const ROWS_MAX: usize = 1024;
 /// The number of rows that a scan visits in one batch.
-pub(crate) const SCAN_BATCH_ROWS: u32 = 2048;
+pub(super) const SCAN_BATCH_ROWS: u32 = 2048;
 /// The delay after a failed table job.
 const RETRY_US: u64 = 1_000_000;
 /// The delay before retrying the removal of empty tables that the checkpoint still needs.

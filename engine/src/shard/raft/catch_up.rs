@@ -195,31 +195,6 @@ impl CatchUp {
     }
 }
 
-/// Removes the first message and merges its consecutive successors into it. Raft emits one message per entry while
-/// clients append.
-fn pop_merged(held: &mut VecDeque<Message>) -> Option<Message> {
-    let mut first = held.pop_front()?;
-    let bytes_of = |message: &Message| -> u64 {
-        message.entries.iter().filter_map(|head| head.descriptor).map(|d| u64::from(d.frames_bytes)).sum()
-    };
-    let mut bytes = bytes_of(&first);
-    while let Some(next) = held.front() {
-        let is_consecutive =
-            first.entries.last().is_some_and(|last| (last.index, last.term) == (next.index, next.index_term));
-        bytes += bytes_of(next);
-        if !is_consecutive || next.term != first.term || bytes > MERGED_BYTES_MAX {
-            break;
-        }
-        first.commit = next.commit;
-        first.entries.extend(held.pop_front()?.entries);
-    }
-    Some(first)
-}
-
-fn distance(from: Lsn, to: Lsn) -> usize {
-    usize::try_from(to.0 - from.0).expect("an offset within a range fits in usize")
-}
-
 impl FollowerCatchUp {
     /// Returns the range that contains `at` and its start, even if its read is still in flight.
     fn range_at(&self, at: Lsn) -> Option<(&Lsn, &LogRange)> {
@@ -248,6 +223,31 @@ impl FollowerCatchUp {
         }
         self.last_check = Some((lag, now.mono_us));
     }
+}
+
+/// Removes the first message and merges its consecutive successors into it. Raft emits one message per entry while
+/// clients append.
+fn pop_merged(held: &mut VecDeque<Message>) -> Option<Message> {
+    let mut first = held.pop_front()?;
+    let bytes_of = |message: &Message| -> u64 {
+        message.entries.iter().filter_map(|head| head.descriptor).map(|d| u64::from(d.frames_bytes)).sum()
+    };
+    let mut bytes = bytes_of(&first);
+    while let Some(next) = held.front() {
+        let is_consecutive =
+            first.entries.last().is_some_and(|last| (last.index, last.term) == (next.index, next.index_term));
+        bytes += bytes_of(next);
+        if !is_consecutive || next.term != first.term || bytes > MERGED_BYTES_MAX {
+            break;
+        }
+        first.commit = next.commit;
+        first.entries.extend(held.pop_front()?.entries);
+    }
+    Some(first)
+}
+
+fn distance(from: Lsn, to: Lsn) -> usize {
+    usize::try_from(to.0 - from.0).expect("an offset within a range fits in usize")
 }
 
 /// The time after which an unacknowledged message no longer counts as in flight. It was lost, or the follower's disk is

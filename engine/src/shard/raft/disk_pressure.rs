@@ -17,10 +17,13 @@ use model::planted_bugs::planted;
 use replication::{Message, MessageKind, ReplicaId};
 
 use crate::event::Now;
-use crate::shard::Shard;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
+use crate::shard::log::Log;
+use crate::shard::log::space::WritePurpose;
+use crate::shard::raft::Replicator;
 use crate::shard::raft::leader_transfer::LAG_MAX;
-use crate::shard::state::group::Group;
-use crate::shard::write::append::WritePurpose;
 
 /// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
 /// [`Message::commit_term`].
@@ -65,26 +68,15 @@ impl DiskPressureTracker {
     }
 }
 
-impl Shard {
-    /// Returns true if the log can accept replicated frames after `waiting_bytes` of queued ones.
-    pub(crate) fn has_space_to_replicate(&self, waiting_bytes: u64) -> bool {
-        let free_bytes = self.space.free_bytes(self.writer.end()).saturating_sub(waiting_bytes);
-        planted!(self.has_log_space(free_bytes, WritePurpose::Replicated), FollowerFillsLog => true)
-    }
-
-    fn has_space_for_quorum(&self, waiting_bytes: u64) -> bool {
-        let free_bytes = self.space.free_bytes(self.writer.end()) + self.space.uncreated_spare_bytes();
-        self.has_log_space(free_bytes.saturating_sub(waiting_bytes), WritePurpose::QuorumCritical)
-    }
-
+impl Replicator {
     /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
-    pub(crate) fn truncate_to_free_space(&self, message: &mut Message) {
-        let mut waiting_bytes = self.peers.persist_queue_bytes;
+    pub(super) fn truncate_to_free_space(&self, log: &Log, message: &mut Message) {
+        let mut waiting_bytes = self.persist_queue_bytes;
         let is_needed = message.commit_term == QUORUM_CRITICAL;
         let taken = message.entries.iter().take_while(|head| {
             let Some(descriptor) = head.descriptor else { return true };
             let fits =
-                self.has_space_to_replicate(waiting_bytes) || (is_needed && self.has_space_for_quorum(waiting_bytes));
+                has_space_to_replicate(log, waiting_bytes) || (is_needed && has_space_for_quorum(log, waiting_bytes));
             waiting_bytes += u64::from(descriptor.frames_bytes);
             fits
         });
@@ -93,22 +85,24 @@ impl Shard {
 
     /// Adjusts an outgoing message for disk pressure. A response carries this node's pressure, and a follower without
     /// space receives no frames. Returns `None` if nothing is left to send.
-    pub(crate) fn adjust_for_disk_pressure(
+    pub(super) fn adjust_for_disk_pressure(
         &self,
+        config: &ShardConfig,
+        log: &Log,
+        groups: &Groups,
         now: Now,
-        group: usize,
-        to: ReplicaId,
+        (group, to): (usize, ReplicaId),
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {
-            message.commit_term = self.local_disk_pressure() as u64;
-        } else if self.peers.disk_pressure.pressure_of(group, to) == DiskPressure::Frames
+            message.commit_term = self.local_disk_pressure(log) as u64;
+        } else if self.disk_pressure.pressure_of(group, to) == DiskPressure::Frames
             && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
         {
             // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
             // any amount.
-            if message.index >= self.state.groups[group].committed
-                && self.quorum_disk_pressure(now, group) == DiskPressure::Frames
+            if message.index >= groups[group].committed
+                && self.quorum_disk_pressure(config, now, group) == DiskPressure::Frames
             {
                 return Some(Message { commit_term: QUORUM_CRITICAL, ..message });
             }
@@ -118,13 +112,13 @@ impl Shard {
         Some(message)
     }
 
-    fn local_disk_pressure(&self) -> DiskPressure {
-        let free_bytes = self.space.free_bytes(self.writer.end()).saturating_sub(self.peers.persist_queue_bytes);
-        if !self.has_space_to_replicate(self.peers.persist_queue_bytes) {
+    fn local_disk_pressure(&self, log: &Log) -> DiskPressure {
+        let free_bytes = log.free_bytes().saturating_sub(self.persist_queue_bytes);
+        if !has_space_to_replicate(log, self.persist_queue_bytes) {
             DiskPressure::Frames
-        } else if !self.has_log_space(free_bytes, WritePurpose::Control) {
+        } else if !log.has_log_space(free_bytes, WritePurpose::Control) {
             DiskPressure::Changes
-        } else if !self.has_log_space(free_bytes, WritePurpose::Data) || self.peers.snapshots.is_out_of_space() {
+        } else if !log.has_log_space(free_bytes, WritePurpose::Data) || self.snapshots.is_out_of_space() {
             DiskPressure::Data
         } else {
             DiskPressure::None
@@ -132,54 +126,61 @@ impl Shard {
     }
 
     /// Records the disk pressure that a follower's response reports.
-    pub(crate) fn record_peer_pressure(&mut self, now: Now, group: usize, from: ReplicaId, message: &Message) {
+    pub(super) fn record_peer_pressure(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        now: Now,
+        group: usize,
+        from: ReplicaId,
+        message: &Message,
+    ) {
         let pressure = match message.commit_term {
             0 => DiskPressure::None,
             1 => DiskPressure::Data,
             2 => DiskPressure::Changes,
             _ => DiskPressure::Frames,
         };
-        if is_response(message) && pressure != self.peers.disk_pressure.pressure_of(group, from) {
-            self.peers.disk_pressure.reported.insert((group, from), (pressure, now.mono_us));
-            self.update_quorum_pressure(now);
+        if is_response(message) && pressure != self.disk_pressure.pressure_of(group, from) {
+            self.disk_pressure.reported.insert((group, from), (pressure, now.mono_us));
+            self.update_quorum_pressure(config, groups, now);
         }
     }
 
     /// Switches followers that have had no space for a while to a snapshot.
-    pub(crate) fn poll_disk_pressure(&mut self, now: Now) {
-        self.update_quorum_pressure(now);
-        for ((group, from), (pressure, since_us)) in &self.peers.disk_pressure.reported {
+    pub(super) fn poll_disk_pressure(&mut self, config: &ShardConfig, groups: &mut Groups, now: Now) {
+        self.update_quorum_pressure(config, groups, now);
+        for ((group, from), (pressure, since_us)) in &self.disk_pressure.reported {
             if *pressure == DiskPressure::Frames && now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
-                self.state.groups[*group].replica.force_snapshot(*from);
+                groups[*group].replica.force_snapshot(*from);
             }
         }
     }
 
     /// Recomputes the quorum pressure of the groups that this node leads.
-    fn update_quorum_pressure(&mut self, now: Now) {
-        let Self { peers, state, config, .. } = self;
-        peers.disk_pressure.reported.retain(|(group, from), (pressure, _)| {
+    fn update_quorum_pressure(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
+        self.disk_pressure.reported.retain(|(group, from), (pressure, _)| {
             *pressure != DiskPressure::None
-                && state.groups[*group].replica.is_leader()
+                && groups[*group].replica.is_leader()
                 && config.voters.members.contains(from)
         });
-        let DiskPressureTracker { reported, lagging, .. } = &mut peers.disk_pressure;
+        let DiskPressureTracker { reported, lagging, .. } = &mut self.disk_pressure;
         let replicas = reported.keys().flat_map(|(group, _)| config.voters.voter_ids().map(|id| (*group, id)));
-        let now_lagging = replicas.filter(|(group, id)| is_lagging(now, &state.groups[*group], *id));
+        let now_lagging = replicas.filter(|(group, id)| is_lagging(now, &groups[*group], *id));
         *lagging = now_lagging.map(|key| (key, lagging.get(&key).copied().unwrap_or(now.mono_us))).collect();
         let of_groups =
-            self.peers.disk_pressure.reported.keys().map(|(group, _)| self.quorum_disk_pressure(now, *group));
-        self.peers.disk_pressure.quorum_pressure = of_groups.max().unwrap_or_default();
+            self.disk_pressure.reported.keys().map(|(group, _)| self.quorum_disk_pressure(config, now, *group));
+        self.disk_pressure.quorum_pressure = of_groups.max().unwrap_or_default();
     }
 
     /// Returns the lowest pressure at which a quorum can still write.
     ///
     /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
     /// therefore counts as the highest pressure that any replica has reported.
-    fn quorum_disk_pressure(&self, now: Now, group: usize) -> DiskPressure {
-        let (voters, lagging) = (&self.config.voters, &self.peers.disk_pressure.lagging);
-        let is_responsive = |id: &ReplicaId| self.peers.health.links.is_responsive(now.mono_us, *id);
-        let reported = |id| self.peers.disk_pressure.pressure_of(group, id);
+    fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, group: usize) -> DiskPressure {
+        let (voters, lagging) = (&config.voters, &self.disk_pressure.lagging);
+        let is_responsive = |id: &ReplicaId| self.health.links.is_responsive(now.mono_us, *id);
+        let reported = |id| self.disk_pressure.pressure_of(group, id);
         let worst = voters.voter_ids().map(reported).max().unwrap_or_default();
         // Writes accepted during the grace period add up over successive leaders, so there is none once the reserve for
         // trims is in use.
@@ -192,6 +193,17 @@ impl Shard {
         all.sort_unstable();
         all[all.len() / 2]
     }
+}
+
+/// Returns true if the log can accept replicated frames after `waiting_bytes` of queued ones.
+pub(crate) fn has_space_to_replicate(log: &Log, waiting_bytes: u64) -> bool {
+    let free_bytes = log.free_bytes().saturating_sub(waiting_bytes);
+    planted!(log.has_log_space(free_bytes, WritePurpose::Replicated), FollowerFillsLog => true)
+}
+
+fn has_space_for_quorum(log: &Log, waiting_bytes: u64) -> bool {
+    let free_bytes = log.free_bytes() + log.segments().uncreated_spare_bytes();
+    log.has_log_space(free_bytes.saturating_sub(waiting_bytes), WritePurpose::QuorumCritical)
 }
 
 /// Returns true if a replica lacks many entries or an old one. A replica that is installing a snapshot accepts no

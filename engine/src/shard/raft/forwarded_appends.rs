@@ -10,15 +10,14 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use model::Unavailable;
 use model::planted_bugs::planted;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
-use crate::shard::Shard;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::{Group, LogEntry, not_leader_reply, outcome_unknown};
+use crate::shard::log::stage::StagedOp;
+use crate::shard::raft::Replicator;
 use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
-use crate::shard::raft::replicate::not_leader_reply;
-use crate::shard::state::group::{Group, LogEntry};
-use crate::shard::write::stage::StagedOp;
 
 /// The outcomes of appends that a shard knows or is waiting for.
 #[derive(Debug, Default)]
@@ -76,25 +75,26 @@ impl ForwardedAppends {
     }
 }
 
-impl Shard {
+impl Replicator {
     /// Replies with the outcome of a forwarded append as soon as it is certain.
     pub(crate) fn resolve_forwarded_append(
         &mut self,
+        groups: &Groups,
         now: Now,
         to: ReplyTo,
         (origin, requested_us): (Origin, u64),
         effects: &mut Effects,
     ) {
-        let forwarded = &mut self.peers.forwarded;
+        let forwarded = &mut self.forwarded;
         if let Some(outcome) = forwarded.outcomes.get(origin.number) {
             return effects.reply(to, outcome_reply(*outcome, requested_us));
         }
         let Some(group) =
-            self.state.group_index(origin.group).filter(|at| forwarded.outcomes.is_complete_since(*at, requested_us))
+            groups.group_index(origin.group).filter(|at| forwarded.outcomes.is_complete_since(*at, requested_us))
         else {
             return effects.reply(to, outcome_unknown());
         };
-        let applied_term = self.state.groups[group].applied_term;
+        let applied_term = groups[group].applied_term;
         if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
             return effects.reply(to, not_leader_reply());
         }
@@ -113,7 +113,7 @@ impl Shard {
         appended: Option<Appended>,
         effects: &mut Effects,
     ) {
-        let forwarded = &mut self.peers.forwarded;
+        let forwarded = &mut self.forwarded;
         if let Some(query) = forwarded.queries.remove(&(at, number)) {
             return effects.reply(query.to, outcome_reply(appended, query.requested_us));
         }
@@ -122,41 +122,41 @@ impl Shard {
 
     /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
     /// never will be.
-    pub(crate) fn fail_stale_outcome_queries(&mut self, at: usize, effects: &mut Effects) {
-        let applied_term = self.state.groups[at].applied_term;
+    pub(crate) fn fail_stale_outcome_queries(&mut self, groups: &Groups, at: usize, effects: &mut Effects) {
+        let applied_term = groups[at].applied_term;
         // Only a new term resolves anything. This check avoids scanning all queries on every message.
-        if self.peers.forwarded.checked_terms.insert(at, applied_term) == Some(applied_term) {
+        if self.forwarded.checked_terms.insert(at, applied_term) == Some(applied_term) {
             return;
         }
-        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, query| query.term < applied_term) {
+        for (_, query) in self.forwarded.queries.extract_if(of_group(at), |_, query| query.term < applied_term) {
             effects.reply(query.to, not_leader_reply());
         }
     }
 
     /// Fails a group's queries with "outcome unknown", because a snapshot has replaced the entries that might contain
     /// the appends.
-    pub(crate) fn abandon_outcome_queries(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        self.peers.forwarded.outcomes.mark_gap(now.mono_us, at);
-        for (_, query) in self.peers.forwarded.queries.extract_if(of_group(at), |_, _| true) {
+    pub(super) fn abandon_outcome_queries(&mut self, now: Now, at: usize, effects: &mut Effects) {
+        self.forwarded.outcomes.mark_gap(now.mono_us, at);
+        for (_, query) in self.forwarded.queries.extract_if(of_group(at), |_, _| true) {
             effects.reply(query.to, outcome_unknown());
         }
-        for request in self.peers.forwarded.overwritten.extract_if(.., |request| request.group == at) {
+        for request in self.forwarded.overwritten.extract_if(.., |request| request.group == at) {
             effects.reply(request.to, outcome_unknown());
         }
     }
 
     /// Fails requests whose deadline has passed.
-    pub(crate) fn poll_forwarded_appends(&mut self, now: Now, effects: &mut Effects) {
-        for (_, query) in self.peers.forwarded.queries.extract_if(.., |_, query| query.until_us <= now.mono_us) {
+    pub(crate) fn poll_forwarded_appends(&mut self, groups: &mut Groups, now: Now, effects: &mut Effects) {
+        for (_, query) in self.forwarded.queries.extract_if(.., |_, query| query.until_us <= now.mono_us) {
             effects.reply(query.to, outcome_unknown());
         }
         let is_late = |request: &mut OverwrittenRequest| {
             *request.until_us.get_or_insert(now.mono_us + QUERY_TIMEOUT_US) <= now.mono_us
         };
-        for request in self.peers.forwarded.overwritten.extract_if(.., is_late) {
+        for request in self.forwarded.overwritten.extract_if(.., is_late) {
             effects.reply(request.to, outcome_unknown());
         }
-        self.state.groups.iter_mut().for_each(|group| time_out_uncommitted(now, group, effects));
+        groups.iter_mut().for_each(|group| time_out_uncommitted(now, group, effects));
     }
 }
 
@@ -182,11 +182,6 @@ fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {
     outcome.map_or_else(outcome_unknown, |appended| {
         Reply::Appended(Appended { times: AppendTimes { arrived_us, ..appended.times }, ..appended })
     })
-}
-
-/// Returns the reply for a request that may or may not have taken effect.
-pub(crate) fn outcome_unknown() -> Reply {
-    Reply::Failed(Unavailable::LeaderUnreachable.into())
 }
 
 /// Memory of the outcome cache when it is full, in bytes.

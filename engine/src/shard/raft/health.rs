@@ -8,7 +8,7 @@
 //!   fault at different times; without confirmation, the first to notice would transfer all its groups.
 //! - **Balancing:** the preferred node (near the clients, or the group's home) is healthy and has been for a while.
 //!
-//! The model only chooses. [`Shard::rebalance_leaders`](super::Shard::rebalance_leaders) performs the transfer, and
+//! The model only chooses. `Replicator::rebalance_leaders` performs the transfer, and
 //! Raft keeps it safe. See ADR 0037.
 
 mod bucket;
@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 use model::planted_bugs::{Mutation, planted};
 use replication::{ReplicaConfig, ReplicaId};
 
-use self::bucket::BucketMonitor;
-use self::disk::DiskMonitor;
-use self::links::PeerConnections;
 use crate::event::BucketAccess;
 use crate::format::health::{Condition, Conditions, HealthReport};
+use crate::shard::raft::health::bucket::BucketMonitor;
+use crate::shard::raft::health::disk::DiskMonitor;
+use crate::shard::raft::health::links::PeerConnections;
 
 /// The health of this shard and of its peers.
 #[derive(Debug, Default)]
@@ -386,7 +386,7 @@ fn link_severity(unreachable: u32) -> u64 {
     (u64::from(unreachable.count_ones()) << u32::BITS) | u64::from(unreachable)
 }
 
-/// Returns [`Status::unreachable`] for `node`.
+/// Returns [`HealthStatus::unreachable`] for `node`.
 fn unreachable_bits(voters: &ReplicaConfig, node: ReplicaId, is_connected: impl Fn(ReplicaId) -> bool) -> u32 {
     let bit = |voter: ReplicaId| 1_u32 << voters.voter_ids().filter(|other| *other < voter).count().min(31);
     voters.voter_ids().filter(|voter| *voter != node && !is_connected(*voter)).fold(0, |bits, voter| bits | bit(voter))

@@ -10,15 +10,19 @@
 use std::collections::BTreeMap;
 
 use model::GroupId;
-use replication::ReplicaId;
+use replication::{ReplicaConfig, ReplicaId};
 
 use crate::event::{Condition, Effect, Effects, LeadershipCommand, Now, PeerMessage, Reply, ReplyTo, TierJob};
+use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
 use crate::shard::raft::health::{Readings, Transfer};
-use crate::shard::raft::replicate::not_leader_reply;
-use crate::shard::recovery::checkpoint::SkippedCorruption;
-use crate::shard::state::group::Group;
-use crate::shard::write::append::WritePurpose;
-use crate::shard::{ReplicaConfig, Shard};
+use crate::shard::stats::GroupsStatus;
 
 /// The leadership transfer state of a shard.
 #[derive(Debug, Default)]
@@ -28,24 +32,6 @@ pub(crate) struct LeaderTransfer {
     is_review_due: bool,
     /// The groups that the operator has pinned to this node, and the time at which each pin expires.
     pinned: BTreeMap<usize, u64>,
-}
-
-/// A summary of the replication state of a shard's groups.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct GroupsStatus {
-    /// The number of groups in which this node votes. This is all of them, unless the node has replaced another or lost
-    /// data to corruption. 0 until the shard first publishes its statistics.
-    pub voting_count: u64,
-    /// The number of groups that this node leads.
-    pub leading_count: u64,
-    /// True if a leader has detected that this node lost entries that it had acknowledged.
-    pub has_lost_state: bool,
-    /// The number of unreachable replicas of the groups that this node leads.
-    pub unreachable_count: u64,
-    /// The largest number of entries that a reachable follower is not known to have persisted.
-    pub lag_entries_max: u64,
-    /// True if the operator has drained this node. See [`LeadershipCommand::Rest`].
-    pub is_drained: bool,
 }
 
 /// A leadership transfer in progress.
@@ -88,50 +74,76 @@ impl PendingTransfer {
     }
 }
 
-impl Shard {
+impl Replicator {
     /// Transfers the leadership of all groups because this node is shutting down.
-    pub(crate) fn transfer_all_leadership(&mut self, effects: &mut Effects) {
-        (0..self.state.groups.len()).for_each(|at| self.transfer_leadership(at, effects));
+    pub(crate) fn transfer_all_leadership(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
+        effects: &mut Effects,
+    ) {
+        (0..groups.len()).for_each(|at| self.transfer_leadership(config, log, groups, at, effects));
     }
 
     /// Transfers the leadership of one group for shutdown, if a follower is up to date.
-    pub(crate) fn transfer_leadership(&mut self, at: usize, effects: &mut Effects) {
-        if let Some(transferee) = self.choose_transferee(at) {
-            self.send_timeout_now(at, transferee, HINT_STOPPING, effects);
+    pub(crate) fn transfer_leadership(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
+        at: usize,
+        effects: &mut Effects,
+    ) {
+        if let Some(transferee) = self.choose_transferee(config, groups, at) {
+            self.send_timeout_now(config, log, groups, (at, transferee), HINT_STOPPING, effects);
         }
     }
 
     /// Sends `TimeoutNow` to `to`. See [`PendingTransfer::hint`].
-    fn send_timeout_now(&mut self, at: usize, to: ReplicaId, hint: u64, effects: &mut Effects) {
-        self.state.groups[at].replica.transfer_leadership(to, hint);
-        self.handle_ready(at, &mut Vec::new(), effects);
+    fn send_timeout_now(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
+        (at, to): (usize, ReplicaId),
+        hint: u64,
+        effects: &mut Effects,
+    ) {
+        groups[at].replica.transfer_leadership(to, hint);
+        self.handle_ready(config, log, groups, at, &mut Vec::new(), effects);
     }
 
     /// Returns true if this node leads a group that another node could take over.
-    pub(crate) fn has_transferable_groups(&self) -> bool {
-        (0..self.state.groups.len()).any(|at| self.choose_transferee(at).is_some())
+    pub(crate) fn has_transferable_groups(&self, config: &ShardConfig, groups: &Groups) -> bool {
+        (0..groups.len()).any(|at| self.choose_transferee(config, groups, at).is_some())
     }
 
     /// Returns a summary of the groups' replication state.
-    pub(crate) fn groups_status(&self) -> GroupsStatus {
-        let (groups, ReplicaConfig { local_id: me, members: all, .. }) = (&self.state.groups, &self.config.voters);
-        if self.config.voters.is_single_node() {
+    pub(crate) fn groups_status(
+        &self,
+        config: &ShardConfig,
+        groups: &Groups,
+        checkpointer: &Checkpointer,
+    ) -> GroupsStatus {
+        let ReplicaConfig { local_id: me, members: all, .. } = &config.voters;
+        if config.voters.is_single_node() {
             let count = groups.len() as u64;
             return GroupsStatus { voting_count: count, leading_count: count, ..GroupsStatus::default() };
         }
         let leading = || groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.replica);
         // The node does not count as a voter while its next recovery would encounter corruption.
         let is_voting =
-            |group: &&Group| self.checkpoint.corruption == SkippedCorruption::None && !group.replica.is_non_voting();
+            |group: &&Group| checkpointer.corruption() == SkippedCorruption::None && !group.replica.is_non_voting();
         let mut status = GroupsStatus {
             voting_count: groups.iter().filter(is_voting).count() as u64,
             leading_count: leading().count() as u64,
             has_lost_state: groups.iter().any(|group| group.replica.has_detected_lost_state()),
-            is_drained: self.peers.health.is_drained(),
+            is_drained: self.health.is_drained(),
             ..GroupsStatus::default()
         };
         for id in all.iter().filter(|id| *id != me) {
-            if self.peers.health.links.is_responsive(self.peers.step_us, *id) {
+            if self.health.links.is_responsive(self.step_us, *id) {
                 let furthest = leading().filter_map(|replica| replica.lag(*id)).max();
                 status.lag_entries_max = status.lag_entries_max.max(furthest.unwrap_or(0));
             } else {
@@ -142,40 +154,42 @@ impl Shard {
     }
 
     /// Returns the best follower that has all entries of a group that this node leads.
-    fn choose_transferee(&self, at: usize) -> Option<ReplicaId> {
-        let others = self.config.voters.voter_ids().filter(|id| *id != self.config.voters.local_id);
-        let has_all = |id: &ReplicaId| self.state.groups[at].replica.lag(*id) == Some(0);
-        self.peers.health.choose_successor(self.peers.last_tick_us, at, others.filter(has_all))
+    fn choose_transferee(&self, config: &ShardConfig, groups: &Groups, at: usize) -> Option<ReplicaId> {
+        let others = config.voters.voter_ids().filter(|id| *id != config.voters.local_id);
+        let has_all = |id: &ReplicaId| groups[at].replica.lag(*id) == Some(0);
+        self.health.choose_successor(self.last_tick_us, at, others.filter(has_all))
     }
 
     /// Handles an operator's command to drain this node or to move a group's leadership.
     pub(crate) fn handle_leadership_command(
         &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
         now: Now,
         to: ReplyTo,
         command: LeadershipCommand,
         effects: &mut Effects,
     ) {
         match command {
-            LeadershipCommand::Drain(is_drained) => self.peers.health.set_drained(is_drained),
+            LeadershipCommand::Drain(is_drained) => self.health.set_drained(is_drained),
             // Only one transfer runs at a time, and `TimeoutNow` cannot be revoked. The operator's command retries.
-            LeadershipCommand::Transfer(..) if self.peers.leader_transfer.is_in_progress() => {
+            LeadershipCommand::Transfer(..) if self.leader_transfer.is_in_progress() => {
                 return effects.reply(to, not_leader_reply());
             }
             LeadershipCommand::Transfer(group, node) => {
-                let at = self.state.group_index(group).filter(|at| self.state.groups[*at].leader_state.is_some());
-                if let (Some(at), true) = (at, node == self.config.voters.local_id) {
-                    self.peers.leader_transfer.pin(now, at);
+                let at = groups.group_index(group).filter(|at| groups[*at].leader_state.is_some());
+                if let (Some(at), true) = (at, node == config.voters.local_id) {
+                    self.leader_transfer.pin(now, at);
                     return effects.reply(to, Reply::Done);
                 }
                 let is_eligible = |at: &usize| {
-                    let lag = self.state.groups[*at].replica.lag(node);
-                    self.config.voters.voter_ids().any(|id| id == node)
+                    let lag = groups[*at].replica.lag(node);
+                    config.voters.voter_ids().any(|id| id == node)
                         && lag.is_some_and(|lag| lag <= LAG_MAX)
-                        && self.peers.health.links.is_responsive(now.mono_us, node)
+                        && self.health.links.is_responsive(now.mono_us, node)
                 };
                 let Some(at) = at.filter(is_eligible) else { return effects.reply(to, not_leader_reply()) };
-                self.peers.leader_transfer.pending_transfer =
+                self.leader_transfer.pending_transfer =
                     Some(PendingTransfer::new(now.mono_us + TRANSFER_US_MAX, at, node, HINT_PINNED));
             }
         }
@@ -185,14 +199,13 @@ impl Shard {
     /// Records that `from` has requested this node to lead a group, or has refused such a request.
     pub(crate) fn note_transfer_request(&mut self, now: Now, at: usize, from: ReplicaId, hint: u64) {
         if hint == HINT_PINNED {
-            return self.peers.leader_transfer.pin(now, at);
+            return self.leader_transfer.pin(now, at);
         }
         // The hint stands in for the health report of a version 0.2.0 node.
-        let seconds =
-            if self.peers.health.has_report(now.mono_us, at, from) { 0 } else { hint.min(LONG_BACKOFF_SECONDS) };
-        self.peers.health.links.back_off(from, now.mono_us + seconds * 1_000_000);
+        let seconds = if self.health.has_report(now.mono_us, at, from) { 0 } else { hint.min(LONG_BACKOFF_SECONDS) };
+        self.health.links.back_off(from, now.mono_us + seconds * 1_000_000);
         if let Some(pending_transfer) =
-            self.peers.leader_transfer.pending_transfer.as_mut().filter(|pending_transfer| pending_transfer.to == from)
+            self.leader_transfer.pending_transfer.as_mut().filter(|pending_transfer| pending_transfer.to == from)
         {
             pending_transfer.is_refused = true;
         }
@@ -201,22 +214,25 @@ impl Shard {
     /// Returns true if this node declines a request to take over a group. The current leader is notified.
     pub(crate) fn decline_transfer(
         &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
         now: Now,
-        at: usize,
-        from: ReplicaId,
-        hint: u64,
+        (at, from, hint): (usize, ReplicaId, u64),
         effects: &mut Effects,
     ) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better = !matches!(hint, HINT_PINNED | HINT_STOPPING | HINT_DRAINED)
-            && self.peers.health.is_worse_than(now.mono_us, at, from);
-        let is_drained = self.peers.health.is_drained();
-        let declines = (is_drained || is_no_better) && self.state.groups[at].leader_state.is_none();
+            && self.health.is_worse_than(now.mono_us, at, from);
+        let is_drained = self.health.is_drained();
+        let declines = (is_drained || is_no_better) && groups[at].leader_state.is_none();
         // A refusal uses the same message as the request, and must not be refused in turn.
-        if declines && self.state.groups[at].replica.leader() == Some(from) {
+        if declines && groups[at].replica.leader() == Some(from) {
             self.send_timeout_now(
-                at,
-                from,
+                config,
+                log,
+                groups,
+                (at, from),
                 if is_drained { LONG_BACKOFF_SECONDS } else { SHORT_BACKOFF_SECONDS },
                 effects,
             );
@@ -224,89 +240,105 @@ impl Shard {
         declines
     }
 
-    /// Returns true if the log cannot accept data appends.
-    pub(crate) fn is_full(&self) -> bool {
-        !self.has_space(self.space.free_bytes(self.writer.end()), WritePurpose::Data)
-    }
-
     /// Moves groups to better leaders, one at a time, each as soon as its transferee has all entries.
-    pub(crate) fn rebalance_leaders(&mut self, now: Now, effects: &mut Effects) {
-        if self.config.voters.is_single_node() {
-            return;
+    ///
+    /// Returns true if a transfer has ended, so that deferred writes can continue.
+    pub(crate) fn rebalance_leaders(
+        &mut self,
+        cx: &Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        indexer: &Indexer,
+        now: Now,
+        effects: &mut Effects,
+    ) -> bool {
+        if cx.config.voters.is_single_node() {
+            return false;
         }
-        if now.mono_us >= self.peers.health.next_poll_us() {
-            self.poll_health(now, effects);
+        if now.mono_us >= self.health.next_poll_us() {
+            self.poll_health(cx, log, groups, indexer, now, effects);
         }
-        let Some(pending_transfer) = &mut self.peers.leader_transfer.pending_transfer else {
-            return self.start_next_transfer(now);
+        let Some(pending_transfer) = &mut self.leader_transfer.pending_transfer else {
+            self.start_next_transfer(cx, groups, now);
+            return false;
         };
         let (at, to, is_refused) = (pending_transfer.group, pending_transfer.to, pending_transfer.is_refused);
-        let is_slow = self.peers.health.conditions().contains(Condition::DiskSlow);
-        let group = &mut self.state.groups[at];
+        let is_slow = self.health.conditions().contains(Condition::DiskSlow);
+        let group = &mut groups[at];
         let is_timed_out = now.mono_us >= pending_transfer.until_us;
         if group.leader_state.is_none() || is_refused || is_timed_out {
-            self.peers.leader_transfer.pending_transfer = None;
+            self.leader_transfer.pending_transfer = None;
             if is_timed_out && !is_refused && group.leader_state.is_some() {
                 // The transferee did not respond in time, so it must show again that it is reachable.
-                self.peers.health.links.back_off(to, now.mono_us);
+                self.health.links.back_off(to, now.mono_us);
             } else {
-                self.peers.leader_transfer.is_review_due = true;
+                self.leader_transfer.is_review_due = true;
             }
-            self.retry_deferred(now, effects);
+            return true;
         } else if !pending_transfer.is_requested
             && group.replica.lag(to) == Some(0)
-            && (is_slow || !self.stage.has_part(at))
+            && (is_slow || !log.stage().has_part(at))
         {
             pending_transfer.is_requested = true;
             let hint = pending_transfer.hint;
-            self.send_timeout_now(at, to, hint, effects);
+            self.send_timeout_now(&cx.config, log, groups, (at, to), hint, effects);
         }
+        false
     }
 
     /// Returns when the next health poll is due. A node without peers has none.
-    pub(crate) fn next_health_poll_us(&self) -> Option<u64> {
-        (!self.config.voters.is_single_node()).then(|| self.peers.health.next_poll_us())
+    pub(crate) fn next_health_poll_us(&self, config: &ShardConfig) -> Option<u64> {
+        (!config.voters.is_single_node()).then(|| self.health.next_poll_us())
     }
 
     /// Feeds the health model, starts a bucket probe if one is due, and sends the reports.
-    fn poll_health(&mut self, now: Now, effects: &mut Effects) {
+    fn poll_health(
+        &mut self,
+        cx: &Context,
+        log: &Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         // A follower that catches up has long write queues, so only a leader can find a new stall.
-        let was_stalled = self.peers.health.conditions().contains(Condition::DiskStalled);
-        let watched = self.state.groups.iter().filter(|group| group.leader_state.is_some() || was_stalled);
+        let was_stalled = self.health.conditions().contains(Condition::DiskStalled);
+        let watched = groups.iter().filter(|group| group.leader_state.is_some() || was_stalled);
         let pending = watched.filter_map(|group| {
             group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed)
         });
         let is_reachable = |leader: ReplicaId| {
-            leader == self.config.voters.local_id || self.peers.health.links.is_connected(now.mono_us, leader)
+            leader == cx.config.voters.local_id || self.health.links.is_connected(now.mono_us, leader)
         };
         let readings = Readings {
-            groups_count: self.state.groups.len(),
-            has_tier: self.config.has_tier,
-            is_stopping: self.is_draining,
-            is_log_full: self.is_full(),
-            lacks_leader: !self.state.groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
+            groups_count: groups.len(),
+            has_tier: cx.config.has_tier,
+            is_stopping: cx.is_draining,
+            is_log_full: indexer.is_full(&cx.config, log),
+            lacks_leader: !groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
             pending_write_us: pending.map(|entry| now.mono_us.saturating_sub(entry.submitted_us)).max().unwrap_or(0),
         };
-        let (health, voters) = (&mut self.peers.health, &self.config.voters);
+        let (health, voters) = (&mut self.health, &cx.config.voters);
         health.poll(now.mono_us, voters, readings);
         if readings.has_tier && !readings.is_stopping && health.start_probe(now.mono_us) {
             effects.push(Effect::Tier(TierJob::Probe));
         }
         for to in voters.members.iter().copied().filter(|to| *to != voters.local_id) {
             let report = health.report(now.mono_us, voters, to);
-            for group in &self.state.groups {
+            for group in groups.iter() {
                 let message = PeerMessage::Health(report.clone());
                 effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
             }
         }
-        self.peers.leader_transfer.is_review_due = true;
+        self.leader_transfer.is_review_due = true;
     }
 
-    fn start_next_transfer(&mut self, now: Now) {
-        if !std::mem::take(&mut self.peers.leader_transfer.is_review_due) || self.is_draining {
+    fn start_next_transfer(&mut self, cx: &Context, groups: &mut Groups, now: Now) {
+        if !std::mem::take(&mut self.leader_transfer.is_review_due) || cx.is_draining {
             return;
         }
-        let next_transfer = (0..self.state.groups.len()).find_map(|at| Some((at, self.better_leader(now, at)?)));
+        let next_transfer =
+            (0..groups.len()).find_map(|at| Some((at, self.better_leader(&cx.config, groups, now, at)?)));
         let Some((group, Transfer { to, cause })) = next_transfer else { return };
         let (timeout_us, hint) = match cause {
             None => (TRANSFER_US_MAX, 0),
@@ -320,45 +352,44 @@ impl Shard {
                 | Condition::ExpressUnavailable,
             ) => (EVACUATION_US_MAX, LONG_BACKOFF_SECONDS),
         };
-        self.peers.leader_transfer.pending_transfer =
-            Some(PendingTransfer::new(now.mono_us + timeout_us, group, to, hint));
+        self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, group, to, hint));
     }
 
     /// Returns the transfer to make if another node should and can lead a group.
-    fn better_leader(&mut self, now: Now, at: usize) -> Option<Transfer> {
-        let home = self.home_node(self.state.groups[at].id);
-        let is_pinned = self.peers.leader_transfer.pinned.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
-        let Group { id, replica, leader_state: lead, .. } = &mut self.state.groups[at];
+    fn better_leader(&self, config: &ShardConfig, groups: &mut Groups, now: Now, at: usize) -> Option<Transfer> {
+        let home = home_node(config, groups[at].id);
+        let is_pinned = self.leader_transfer.pinned.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
+        let Group { id, replica, leader_state: lead, .. } = &mut groups[at];
         // Storage-class shards move with their host group, which takes seconds, so such a group does not follow its
         // clients.
-        let routes = &self.config.routes;
+        let routes = &config.routes;
         let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
         let wanted = lead
             .as_mut()?
             .client_locality
             .preferred_leader(now.mono_us, home)
             .map(|it| if has_classes { home } else { it });
-        let voters = &self.config.voters;
+        let voters = &config.voters;
         let is_voter = |node: ReplicaId| voters.voter_ids().any(|id| id == node);
         let preferred = wanted.filter(|_| !is_pinned).map(|wanted| if is_voter(wanted) { wanted } else { home });
         let is_near = |id: &ReplicaId| *id != voters.local_id && replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
         let candidates: Vec<_> = voters.voter_ids().filter(is_near).collect();
-        self.peers.health.choose_transfer(now.mono_us, at, &candidates, preferred)
-    }
-
-    /// Returns a group's home: the node that leads it when all nodes are healthy and its clients favor no other node.
-    ///
-    /// All nodes compute the same home. Groups are assigned to shards round robin, so every node leads an equal share
-    /// of each shard's groups.
-    fn home_node(&self, group: GroupId) -> ReplicaId {
-        let (all, groups_count) = (self.config.voters.voter_ids(), self.config.routes.data_groups().len());
-        let (all, position): (Vec<_>, _) = (all.collect(), (group.0 as usize).saturating_sub(1));
-        all[(position * all.len() / groups_count).min(all.len() - 1)]
+        self.health.choose_transfer(now.mono_us, at, &candidates, preferred)
     }
 }
 
+/// Returns a group's home: the node that leads it when all nodes are healthy and its clients favor no other node.
+///
+/// All nodes compute the same home. Groups are assigned to shards round robin, so every node leads an equal share
+/// of each shard's groups.
+fn home_node(config: &ShardConfig, group: GroupId) -> ReplicaId {
+    let (all, groups_count) = (config.voters.voter_ids(), config.routes.data_groups().len());
+    let (all, position): (Vec<_>, _) = (all.collect(), (group.0 as usize).saturating_sub(1));
+    all[(position * all.len() / groups_count).min(all.len() - 1)]
+}
+
 /// The maximum lag, in entries, of a transferee.
-pub(crate) const LAG_MAX: u64 = 256;
+pub(super) const LAG_MAX: u64 = 256;
 /// The hint in [`MessageKind::TimeoutNow`](replication::MessageKind) for a transfer that the operator requested. Any other
 /// hint is the number of seconds for which the sender wants to lead nothing.
 const HINT_PINNED: u64 = u64::MAX;

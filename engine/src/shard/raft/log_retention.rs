@@ -13,7 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use replication::ReplicaId;
 
 use crate::log::SegmentNo;
-use crate::shard::Shard;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
 
 /// The part of the log that this shard retains for followers.
 #[derive(Debug, Default)]
@@ -41,31 +44,42 @@ impl LogRetention {
     }
 }
 
-impl Shard {
+impl Replicator {
+    #[cfg(test)]
+    pub(crate) fn retains_no_log(&self) -> bool {
+        self.retention.is_empty()
+    }
+
     /// Starts to retain the log of a group that this node leads, from its applied index on.
-    pub(crate) fn retain_log_for(&mut self, group: usize, follower: ReplicaId) {
-        let (followers, now_us) = (&mut self.peers.retention.followers, self.peers.step_us);
+    pub(super) fn retain_log_for(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
+        group: usize,
+        follower: ReplicaId,
+    ) {
+        let (followers, now_us) = (&mut self.retention.followers, self.step_us);
         // A follower that repeats its request may still receive the first response, with the earlier index.
         if followers.get(&(group, follower)).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
             return;
         }
-        let snapshot_index = self.state.groups[group].applied_index;
+        let snapshot_index = groups[group].applied_index;
         followers
             .insert((group, follower), RetainedFollower { snapshot_index, requested_us: now_us, holds_segments: true });
-        self.poll_log_retention();
+        self.poll_log_retention(config, log, groups);
     }
 
     /// Moves the retained range as the log grows and followers advance, and enforces its bounds.
-    pub(crate) fn poll_log_retention(&mut self) {
-        if self.peers.retention.is_empty() {
+    pub(crate) fn poll_log_retention(&mut self, config: &ShardConfig, log: &mut Log, groups: &mut Groups) {
+        if self.retention.is_empty() {
             return;
         }
-        let (is_short, current) = (self.needs_trimmed_space(), self.space.current());
-        let Self { peers, state, config, geometry, .. } = self;
+        let (is_short, current) = (log.needs_trimmed_space(), log.segments().current());
         let mut entries_left = config.index_bytes_max as u64 / ENTRY_BYTES;
         let (mut retained_after, mut first_segment) = (BTreeMap::<usize, Option<u64>>::new(), None::<SegmentNo>);
-        peers.retention.followers.retain(|(at, id), follower| {
-            let (group, retained_after) = (&state.groups[*at], retained_after.entry(*at).or_default());
+        self.retention.followers.retain(|(at, id), follower| {
+            let (group, retained_after) = (&groups[*at], retained_after.entry(*at).or_default());
             let Some(lag) = group.replica.lag(*id) else { return false };
             let matched = group.replica.last_index() - lag;
             let index = matched.max(follower.snapshot_index);
@@ -75,26 +89,30 @@ impl Shard {
             }
             entries_left -= entries_count;
             *retained_after = Some(retained_after.map_or(index, |other| other.min(index)));
-            let needed = group.log.lsn_from(index + 1).map(|lsn| geometry.segment(lsn));
+            let needed = group.log.lsn_from(index + 1).map(|lsn| log.geometry().segment(lsn));
             let span = needed.zip(current).map_or(0, |(first, last)| last.0.saturating_sub(first.0) + 1);
             follower.holds_segments &= !is_short && span <= config.segments_max / 2;
             first_segment = first_segment.into_iter().chain(needed.filter(|_| follower.holds_segments)).min();
             true
         });
-        retained_after.into_iter().for_each(|(at, index)| state.groups[at].replica.retain_after(index));
-        self.protect_segments(first_segment.zip(current));
+        retained_after.into_iter().for_each(|(at, index)| groups[at].replica.retain_after(index));
+        self.protect_segments(log, first_segment.zip(current));
     }
 
-    fn protect_segments(&mut self, range: Option<(SegmentNo, SegmentNo)>) {
-        let Self { peers, space, geometry, .. } = self;
-        if std::mem::replace(&mut peers.retention.range, range) == range {
+    fn protect_segments(&mut self, log: &mut Log, range: Option<(SegmentNo, SegmentNo)>) {
+        if std::mem::replace(&mut self.retention.range, range) == range {
             return;
         }
         let wanted = range.into_iter().flat_map(|(first, last)| (first.0..=last.0).map(SegmentNo));
-        let wanted: BTreeSet<_> = wanted.filter(|segment| space.contains(*segment)).collect();
-        wanted.difference(&peers.retention.segments).for_each(|segment| space.retain(geometry.start(*segment)));
-        peers.retention.segments.difference(&wanted).for_each(|segment| space.release(geometry.start(*segment)));
-        peers.retention.segments = wanted;
+        let wanted: BTreeSet<_> = wanted.filter(|segment| log.segments().contains(*segment)).collect();
+        wanted
+            .difference(&self.retention.segments)
+            .for_each(|segment| log.retain_segment(log.geometry().start(*segment)));
+        self.retention
+            .segments
+            .difference(&wanted)
+            .for_each(|segment| log.release_segment(log.geometry().start(*segment)));
+        self.retention.segments = wanted;
     }
 }
 

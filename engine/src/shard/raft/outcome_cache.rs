@@ -8,10 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::event::Appended;
 
-/// Outcomes that one shard retains. At the limit, the group with the most outcomes loses its oldest one, so traffic to
-/// other groups cannot evict the last outcomes of a group that is electing a leader.
-pub(crate) const OUTCOMES_MAX: usize = 32_768;
-
 /// The outcomes of all groups of one shard. Groups are identified by their position on the shard.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeCache {
@@ -72,6 +68,10 @@ impl OutcomeCache {
         }
     }
 }
+
+/// Outcomes that one shard retains. At the limit, the group with the most outcomes loses its oldest one, so traffic to
+/// other groups cannot evict the last outcomes of a group that is electing a leader.
+pub(super) const OUTCOMES_MAX: usize = 32_768;
 
 #[cfg(test)]
 mod tests {

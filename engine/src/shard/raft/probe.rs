@@ -8,30 +8,38 @@ use model::GroupId;
 use replication::ReplicaId;
 
 use crate::event::{Now, Reply};
-use crate::shard::Shard;
-use crate::shard::raft::replicate::not_leader_reply;
-use crate::shard::state::group::Group;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::raft::Replicator;
 
-impl Shard {
+impl Replicator {
     /// Returns the reply to [`Op::Probe`](crate::event::Op::Probe).
-    pub(crate) fn probe(&self, now: Now, group: GroupId, needs_all: bool) -> Reply {
-        if needs_all && !self.config.voters.members.iter().all(|id| self.is_reachable(now, *id)) {
+    pub(crate) fn probe(
+        &self,
+        config: &ShardConfig,
+        groups: &Groups,
+        now: Now,
+        group: GroupId,
+        needs_all: bool,
+    ) -> Reply {
+        if needs_all && !config.voters.members.iter().all(|id| self.is_reachable(config, now, *id)) {
             return not_leader_reply();
         }
-        let group = self.state.group_index(group).map(|at| &self.state.groups[at]);
-        let group = group.filter(|group| group.leader_state.is_some() && self.can_commit(now, group));
+        let group = groups.group_index(group).map(|at| &groups[at]);
+        let group = group.filter(|group| group.leader_state.is_some() && self.can_commit(config, now, group));
         group.map_or_else(not_leader_reply, |group| Reply::Applied(group.committed))
     }
 
     /// Returns true if a quorum of reachable voters holds every committed entry, and no entry is stuck uncommitted.
     ///
     /// Some quorum holds the commit index at all times, so ordinary replication lag never makes this false.
-    fn can_commit(&self, now: Now, group: &Group) -> bool {
-        let voters = &self.config.voters;
+    fn can_commit(&self, config: &ShardConfig, now: Now, group: &Group) -> bool {
+        let voters = &config.voters;
         let uncommitted_count = group.replica.last_index().saturating_sub(group.committed);
         let current_count = voters
             .voter_ids()
-            .filter(|id| self.is_reachable(now, *id))
+            .filter(|id| self.is_reachable(config, now, *id))
             .filter(|id| group.replica.lag(*id).is_some_and(|lag| lag <= uncommitted_count))
             .count();
         let pending_since_us = group.log.submitted_us(group.committed + 1).filter(|_| uncommitted_count > 0);
@@ -39,8 +47,8 @@ impl Shard {
         2 * current_count > voters.voter_ids().count() && !is_stalled
     }
 
-    fn is_reachable(&self, now: Now, replica: ReplicaId) -> bool {
-        replica == self.config.voters.local_id || self.peers.health.links.is_responsive(now.mono_us, replica)
+    fn is_reachable(&self, config: &ShardConfig, now: Now, replica: ReplicaId) -> bool {
+        replica == config.voters.local_id || self.health.links.is_responsive(now.mono_us, replica)
     }
 }
 

@@ -15,8 +15,11 @@ use model::Failure;
 use model::planted_bugs::planted;
 
 use crate::event::{Effects, Reply, ReplyTo};
-use crate::shard::Shard;
-use crate::shard::raft::replicate::not_leader_reply;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::not_leader_reply;
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
 
 /// The ReadIndex state of all groups that this node leads.
 #[derive(Debug, Default)]
@@ -97,13 +100,19 @@ impl ReadIndexTracker {
     }
 }
 
-impl Shard {
+impl Replicator {
     /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
-    pub(crate) fn poll_read_index(&mut self, effects: &mut Effects) {
-        if self.config.voters.is_single_node() {
+    pub(crate) fn poll_read_index(
+        &mut self,
+        config: &ShardConfig,
+        log: &mut Log,
+        groups: &mut Groups,
+        effects: &mut Effects,
+    ) {
+        if config.voters.is_single_node() {
             return;
         }
-        let read_index = &mut self.peers.read_index;
+        let read_index = &mut self.read_index;
         for (to, reply) in effects.extract_replies(|to, reply| read_index.must_hold(to, reply)) {
             let (group, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
             if round == DEPOSED_ROUND {
@@ -116,36 +125,36 @@ impl Shard {
         // Run one round per group at a time. Requests that arrive meanwhile share the next round.
         let needs_round: Vec<usize> = read_index.needs_round.iter().copied().collect();
         for group in needs_round {
-            let rounds = self.peers.read_index.rounds.entry(group).or_default();
+            let rounds = self.read_index.rounds.entry(group).or_default();
             if rounds.started == rounds.confirmed {
-                (rounds.started, rounds.started_us) = (rounds.started + 1, self.peers.step_us);
-                self.state.groups[group].replica.read_index(rounds.started);
-                self.peers.read_index.needs_round.remove(&group);
-                self.handle_ready(group, &mut Vec::new(), effects);
+                (rounds.started, rounds.started_us) = (rounds.started + 1, self.step_us);
+                groups[group].replica.read_index(rounds.started);
+                self.read_index.needs_round.remove(&group);
+                self.handle_ready(config, log, groups, group, &mut Vec::new(), effects);
             }
         }
     }
 
     /// Handles a quorum's confirmation that this node was the leader when `round` started.
-    pub(crate) fn on_leadership_confirmed(&mut self, group: usize, round: u64, effects: &mut Effects) {
-        let read_index = &mut self.peers.read_index;
+    pub(super) fn on_leadership_confirmed(&mut self, group: usize, round: u64, effects: &mut Effects) {
+        let read_index = &mut self.read_index;
         let Some(rounds) = read_index.rounds.get_mut(&group) else { return };
         rounds.confirmed = rounds.confirmed.max(round);
-        self.peers.waits.read_index.record(self.peers.step_us.saturating_sub(rounds.started_us));
+        self.waits.read_index.record(self.step_us.saturating_sub(rounds.started_us));
         read_index.release(group, effects);
     }
 
     /// Fails the group's held replies with a redirect after this node has lost leadership.
     pub(crate) fn abort_read_index(&mut self, group: usize, effects: &mut Effects) {
-        self.peers.read_index.on_leadership_lost(group);
-        self.peers.read_index.release(group, effects);
+        self.read_index.on_leadership_lost(group);
+        self.read_index.release(group, effects);
     }
 
     /// Sends the reply for an applied entry. It is valid regardless of who leads, so it needs no ReadIndex round.
-    pub(crate) fn reply_committed(&mut self, to: ReplyTo, reply: Reply, effects: &mut Effects) {
-        if !self.config.voters.is_single_node() {
+    pub(crate) fn reply_committed(&mut self, config: &ShardConfig, to: ReplyTo, reply: Reply, effects: &mut Effects) {
+        if !config.voters.is_single_node() {
             // The reply cannot be in `held`, because this is the first reply to the request.
-            self.peers.read_index.requests.remove(&to);
+            self.read_index.requests.remove(&to);
         }
         effects.reply(to, reply);
     }

@@ -9,13 +9,15 @@ use replication::ReplicaId;
 use table::Row;
 
 use crate::event::{Effect, Effects, Now, PeerMessage, ReadLimits, Reply, ReplyTo};
-use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::peer::SnapshotMessage;
-use crate::log::SegmentNo;
 use crate::read::collect::Collector;
 use crate::read::raw_frames::batches_to_frames;
-use crate::shard::Shard;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::raft::Replicator;
 use crate::shard::read::PendingRead;
 use crate::shard::read::reply::busy_reply;
 
@@ -24,7 +26,7 @@ use crate::shard::read::reply::busy_reply;
 pub(crate) struct RepairFetches(Vec<RepairFetch>);
 
 #[derive(Debug)]
-struct RepairFetch {
+pub(crate) struct RepairFetch {
     consumer: RepairConsumer,
     /// The group index, the stream and the first sequence number to fetch.
     wanted: (usize, StreamId, u64),
@@ -51,7 +53,7 @@ enum RepairConsumer {
 pub(crate) enum RowRewriter {
     /// The log cleaner, which receives the result in `Cleaner::on_row_fetched`.
     Cleaner,
-    /// The tier upload, which receives the result in [`Shard::on_tier_row_fetched`].
+    /// The tier upload, which receives the result in `Tier::on_tier_row_fetched`.
     Tier,
 }
 
@@ -66,130 +68,146 @@ impl RepairFetches {
     }
 }
 
-impl Shard {
-    /// Continues a read whose records are unreadable locally, from the tier or another replica. `segment` is the
-    /// affected segment if known, and `problem` describes the failure.
-    pub(crate) fn start_read_repair(
+/// The result of fetching a row: its frames, no frames if every replica has lost them, or `None` if that is unknown.
+pub(crate) type FetchedRow = (RowRewriter, Row, Option<Vec<(FrameHeader, Bytes)>>);
+
+/// The effect of a peer's response on one fetch.
+pub(crate) enum RepairOutcome {
+    /// The read can continue with the received frames. The string describes the local problem.
+    Read(PendingRead, String),
+    /// The fetch of a row has ended.
+    Row(FetchedRow),
+}
+
+impl Replicator {
+    /// Requests the records of a read from another replica, of which there must be at least one.
+    pub(crate) fn fetch_for_read(
         &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
         read: PendingRead,
-        (segment, problem): (Option<SegmentNo>, String),
+        problem: String,
+        (group, stream): StreamRef,
         effects: &mut Effects,
     ) {
-        self.stats.corrupt_reads_total += 1;
-        if self.config.has_tier && segment.is_some_and(|segment| segment <= self.tier.uploaded_through()) {
-            return self.read_tier(read, effects);
-        }
-        let stream_ref = self.find_stream(read.target()).ok().flatten();
-        // A read on behalf of another replica fails here. That replica then tries the next one itself.
-        let Some((group, stream)) =
-            stream_ref.filter(|_| self.other_voters_count() > 0 && !Self::is_peer_read(read.to()))
-        else {
-            return effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
-        };
-        segment.into_iter().for_each(|segment| self.cleaner.mark_corrupt(segment, self.tables.indexed_through()));
-        if self.peers.repair_fetches.0.len() >= REPAIR_FETCHES_MAX {
+        if self.repair_fetches.0.len() >= REPAIR_FETCHES_MAX {
             return effects.reply(read.to(), busy_reply());
         }
         let wanted = (group, stream, read.next_seq_num());
-        self.start_repair_fetch(RepairConsumer::Read(read, problem), wanted, effects);
+        self.start_repair_fetch(config, groups, RepairConsumer::Read(read, problem), wanted, effects);
     }
 
-    /// Fetches the records of a row that cannot be rewritten because they are corrupt locally.
-    pub(crate) fn fetch_row_from_peer(&mut self, row: Row, writer: RowRewriter, effects: &mut Effects) {
+    /// Requests the frames of a row from another replica. Returns the result at once if there is no other replica.
+    pub(crate) fn fetch_row(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        row: Row,
+        writer: RowRewriter,
+        effects: &mut Effects,
+    ) -> Option<FetchedRow> {
         let (group, stream) = (row.key.group, row.key.stream);
-        let at = self.state.group_index(group).expect("rows of other groups are dead");
-        let trim_point = self.state.groups[at].applied.catalog.get(stream).map_or(0, |stream| stream.trim_point);
+        let at = groups.group_index(group).expect("rows of other groups are dead");
+        let trim_point = groups[at].applied.catalog.get(stream).map_or(0, |stream| stream.trim_point);
         let wanted = (at, stream, row.key.first_seq_num.max(trim_point));
-        self.start_repair_fetch(RepairConsumer::Rewrite(writer, row, Vec::new()), wanted, effects);
+        self.start_repair_fetch(config, groups, RepairConsumer::Rewrite(writer, row, Vec::new()), wanted, effects)
     }
 
-    fn other_voters_count(&self) -> usize {
-        let me = self.config.voters.local_id;
-        self.config.voters.voter_ids().filter(|voter| *voter != me).count()
-    }
-
-    fn start_repair_fetch(&mut self, consumer: RepairConsumer, wanted: (usize, StreamId, u64), effects: &mut Effects) {
-        let (peer, peers_left) = (self.config.voters.local_id, self.other_voters_count());
+    fn start_repair_fetch(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        consumer: RepairConsumer,
+        wanted: (usize, StreamId, u64),
+        effects: &mut Effects,
+    ) -> Option<FetchedRow> {
+        let (peer, peers_left) = (config.voters.local_id, other_voters_count(config));
         self.fetch_from_next_peer(
+            config,
+            groups,
             RepairFetch { consumer, wanted, peer, peers_left, requested_us: None, has_timed_out: false },
             effects,
-        );
+        )
     }
 
-    fn fetch_from_next_peer(&mut self, fetch: RepairFetch, effects: &mut Effects) {
+    /// Returns the result if the fetch was for a row and no peer is left.
+    pub(crate) fn fetch_from_next_peer(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        fetch: RepairFetch,
+        effects: &mut Effects,
+    ) -> Option<FetchedRow> {
         let Some(peers_left) = fetch.peers_left.checked_sub(1) else {
             return match fetch.consumer {
                 RepairConsumer::Read(read, problem) => {
-                    effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)))
+                    effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
+                    None
                 }
-                RepairConsumer::Rewrite(writer, row, _) => {
-                    self.deliver_fetched_row(writer, row, (!fetch.has_timed_out).then(Vec::new), effects);
-                }
+                RepairConsumer::Rewrite(writer, row, _) => Some((writer, row, (!fetch.has_timed_out).then(Vec::new))),
             };
         };
-        let (to, (group, stream, from)) = (self.config.voters.next_voter(fetch.peer), fetch.wanted);
+        let (to, (group, stream, from)) = (config.voters.next_voter(fetch.peer), fetch.wanted);
         let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(stream, from));
-        effects.push(Effect::SendPeer { to, group: self.state.groups[group].id, message, frames: Vec::new() });
-        self.peers.repair_fetches.0.push(RepairFetch { peer: to, peers_left, requested_us: None, ..fetch });
+        effects.push(Effect::SendPeer { to, group: groups[group].id, message, frames: Vec::new() });
+        self.repair_fetches.0.push(RepairFetch { peer: to, peers_left, requested_us: None, ..fetch });
+        None
     }
 
-    /// Delivers the result for a row. `frames` is empty if all replicas confirmed that they lack the records, and
-    /// `None` if some replica may have them.
-    fn deliver_fetched_row(
-        &mut self,
-        writer: RowRewriter,
-        row: Row,
-        frames: Option<Vec<(FrameHeader, Bytes)>>,
-        effects: &mut Effects,
-    ) {
-        match writer {
-            RowRewriter::Cleaner => self.cleaner.on_row_fetched(row, frames.unwrap_or_default()),
-            RowRewriter::Tier => self.on_tier_row_fetched(&row, frames, effects),
-        }
-    }
-
-    /// Retries timed-out fetches with the next replica.
-    pub(crate) fn poll_repair_fetches(&mut self, now: Now, effects: &mut Effects) {
+    /// Takes the fetches whose peer has not responded in time.
+    pub(crate) fn take_late_fetches(&mut self, now: Now) -> Vec<RepairFetch> {
         let is_late = |fetch: &mut RepairFetch| {
             now.mono_us >= *fetch.requested_us.get_or_insert(now.mono_us) + RESPONSE_TIMEOUT_US
         };
-        let late: Vec<_> = self.peers.repair_fetches.0.extract_if(.., is_late).collect();
-        late.into_iter()
-            .for_each(|fetch| self.fetch_from_next_peer(RepairFetch { has_timed_out: true, ..fetch }, effects));
+        self.repair_fetches
+            .0
+            .extract_if(.., is_late)
+            .map(|fetch| RepairFetch { has_timed_out: true, ..fetch })
+            .collect()
     }
 
-    /// Handles a replica's response. `frames` is empty if that replica lacks the records too.
-    pub(crate) fn on_repair_response(&mut self, wanted: (usize, StreamId, u64), frames: &Bytes, effects: &mut Effects) {
-        let matching: Vec<_> = self.peers.repair_fetches.0.extract_if(.., |fetch| fetch.wanted == wanted).collect();
-        if matching.is_empty() {
-            return;
-        }
-        let verified = verify_frames_from(frames, 0).map(|(verified, _)| verified).unwrap_or_default();
-        let found: Vec<_> = verified.iter().map(|(frame, payload, _)| (*frame, frames.slice_ref(payload))).collect();
-        for fetch in matching {
-            match fetch.consumer {
-                _ if found.is_empty() => self.fetch_from_next_peer(fetch, effects),
-                RepairConsumer::Read(read, problem) => {
-                    self.stats.peer_served_reads_total += 1;
-                    self.continue_read_with(read, (&found, frames.len()), problem, effects);
-                }
-                RepairConsumer::Rewrite(writer, row, mut collected_frames) => {
-                    match collect_row_frames(&row, wanted.2, &found, &mut collected_frames) {
-                        Some(next) if next < row.end_seq_num => {
-                            let wanted = (wanted.0, wanted.1, next);
-                            self.start_repair_fetch(
-                                RepairConsumer::Rewrite(writer, row, collected_frames),
-                                wanted,
-                                effects,
-                            );
-                        }
-                        Some(_) => self.deliver_fetched_row(writer, row, Some(collected_frames), effects),
-                        None => self.deliver_fetched_row(writer, row, None, effects),
-                    }
+    /// Takes the fetches that a response to `wanted` serves.
+    pub(crate) fn take_matching_fetches(&mut self, wanted: (usize, StreamId, u64)) -> Vec<RepairFetch> {
+        self.repair_fetches.0.extract_if(.., |fetch| fetch.wanted == wanted).collect()
+    }
+
+    /// Continues a fetch with the frames of a response. Returns `None` if nothing is ready for another component.
+    pub(crate) fn advance_fetch(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        fetch: RepairFetch,
+        found: &[(FrameHeader, Bytes)],
+        effects: &mut Effects,
+    ) -> Option<RepairOutcome> {
+        let (group, stream, from) = fetch.wanted;
+        let fetched = match fetch.consumer {
+            _ if found.is_empty() => self.fetch_from_next_peer(&cx.config, groups, fetch, effects),
+            RepairConsumer::Read(read, problem) => {
+                cx.stats.peer_served_reads_total += 1;
+                return Some(RepairOutcome::Read(read, problem));
+            }
+            RepairConsumer::Rewrite(writer, row, mut frames) => {
+                match collect_row_frames(&row, from, found, &mut frames) {
+                    Some(next) if next < row.end_seq_num => self.start_repair_fetch(
+                        &cx.config,
+                        groups,
+                        RepairConsumer::Rewrite(writer, row, frames),
+                        (group, stream, next),
+                        effects,
+                    ),
+                    Some(_) => Some((writer, row, Some(frames))),
+                    None => Some((writer, row, None)),
                 }
             }
-        }
+        };
+        fetched.map(RepairOutcome::Row)
     }
+}
+
+pub(crate) fn other_voters_count(config: &ShardConfig) -> usize {
+    let me = config.voters.local_id;
+    config.voters.voter_ids().filter(|voter| *voter != me).count()
 }
 
 /// Appends the fetched records that belong to `row` to `collected_frames`. Returns the next sequence number, or `None`

@@ -21,7 +21,7 @@
 //! See ADR 0016 and ADR 0040.
 
 mod fetcher;
-mod response;
+pub(crate) mod response;
 mod source;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -31,25 +31,30 @@ use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{GroupId, Position, StreamId};
 use replication::{HardState, RecoveredRaftState, ReplicaId};
-use tiering::{Chunk, IndexedChunkList};
+use tiering::IndexedChunkList;
 
-use self::fetcher::Fetcher;
-use self::source::SnapshotSource;
-use crate::event::{BasinInfo, Effect, Effects, Now, PeerMessage, TokenChange};
-use crate::format::checkpoint::{GroupRow, PieceKind, next_piece};
-use crate::format::codec::{Malformed, Reader};
+use crate::event::{Effect, Effects, Now, PeerMessage, TokenChange};
+use crate::format::checkpoint::GroupRow;
 use crate::format::frame::FrameHeader;
 use crate::format::peer::{SnapshotCursor, SnapshotMessage};
 use crate::log::{Lsn, SegmentNo};
-use crate::shard::Shard;
-use crate::shard::recovery::checkpoint::{get_basin_rows, get_rows, get_tiered, get_tokens};
-use crate::shard::recovery::replay::batch_op;
-use crate::shard::state::IndexingParams;
-use crate::shard::state::group::{Group, GroupLog, UNPLACED};
+use crate::shard::checkpoint::Checkpointer;
+use crate::shard::checkpoint::page::SnapshotPage;
+use crate::shard::checkpoint::rows::PAGE_SLOTS;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::group::{Group, GroupLog, UNPLACED};
+use crate::shard::groups::tiered::TieredState;
+use crate::shard::groups::{ApplyEffects, Groups, IndexingParams};
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::log::decode::batch_op;
+use crate::shard::raft::Replicator;
+use crate::shard::raft::disk_pressure::has_space_to_replicate;
+use crate::shard::raft::snapshot::fetcher::Fetcher;
+use crate::shard::raft::snapshot::source::SnapshotSource;
 use crate::shard::step_budget::APPLY_COST;
-use crate::shard::tier::TieredState;
-use crate::stream::catalog::{generation_of, slot_of};
-use crate::stream::checkpoint_row::RowLayout;
+use crate::stream::catalog::slot_of;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::Stream;
 
@@ -58,10 +63,6 @@ use crate::stream::state::Stream;
 pub(crate) struct Snapshots {
     install: Option<SnapshotInstall>,
     source: SnapshotSource,
-    /// The first segment with records that were installed or purged since the last checkpoint started.
-    unsaved: Option<SegmentNo>,
-    /// Like `unsaved`, for earlier changes, until a checkpoint that includes them is committed.
-    saving: Option<SegmentNo>,
     /// Segments from which an install has released records since the last checkpoint started. No log entry records the
     /// release, so recovery would still expect these segments.
     pinned: BTreeSet<SegmentNo>,
@@ -123,29 +124,15 @@ pub(crate) enum InstallPhase {
     Durable,
 }
 
-/// The local state of a stream, compared with a received row.
-enum RowStatus {
-    /// The local state is at least as new as the row.
-    UpToDate,
-    /// The records from this sequence number on are missing.
-    MissingFrom(u64),
-    /// All of the row's records are present.
-    Complete,
-    /// The local stream is further along than the source's row.
-    SourceBehind,
-}
-
 impl Snapshots {
     /// Returns true if a snapshot of `group` is being installed, so that its local log is ignored.
     pub(crate) fn is_installing_group(&self, group: usize) -> bool {
         self.install.as_ref().is_some_and(|install| install.group == group)
     }
 
-    /// Returns true if the snapshot of `group` is fully transferred but Raft has not resumed from it yet.
-    pub(crate) fn is_complete(&self, group: usize) -> bool {
-        self.install
-            .as_ref()
-            .is_some_and(|install| install.group == group && install.state != InstallPhase::Transferring)
+    /// Returns the group whose snapshot is completely transferred, while its install is still in progress.
+    pub(crate) fn completed_group(&self) -> Option<usize> {
+        self.install.as_ref().filter(|install| install.state != InstallPhase::Transferring).map(|install| install.group)
     }
 
     /// Returns true if any snapshot is being installed.
@@ -163,34 +150,18 @@ impl Snapshots {
         self.suspended.is_some()
     }
 
-    /// Returns true if a crash would lose track of records installed into this segment. Such a segment must not get a
-    /// table yet: the records would be fetched again with different boundaries, and the rows of a stream must not
-    /// overlap.
-    pub(crate) fn has_unsaved_records(&self, segment: SegmentNo) -> bool {
-        self.saving.into_iter().chain(self.unsaved).any(|first| first <= segment)
-    }
-
-    /// Withholds the table of a segment from which a stream was purged until a checkpoint records the purge.
-    ///
-    /// The purge is not in the log. After a crash the stream would come back from the previous checkpoint, and the
-    /// table would lack its rows. If the same stream is then copied again, those records would count as present.
-    fn record_purge(&mut self, segment: SegmentNo) {
-        self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
-    }
-
     /// Records the start of a checkpoint, which will include everything installed so far.
     pub(crate) fn begin_saving(&mut self) {
-        self.saving = self.saving.into_iter().chain(self.unsaved.take()).min();
         self.pinned_before.extend(std::mem::take(&mut self.pinned));
         self.needs_checkpoint = false;
     }
 
-    fn record_progress(&mut self) {
+    pub(super) fn record_progress(&mut self) {
         self.install.iter_mut().for_each(|install| install.stalled_count = 0);
     }
 
     /// Returns true if repeated requests found no replica that is as far along as the local state.
-    fn is_stuck(&self) -> bool {
+    pub(crate) fn is_stuck(&self) -> bool {
         self.install.as_ref().is_some_and(|install| install.stalled_count >= STALLED_MAX)
     }
 
@@ -302,178 +273,174 @@ impl SnapshotInstall {
     }
 }
 
-impl Shard {
+/// The next thing to do in a snapshot install.
+pub(crate) enum InstallStep {
+    /// Nothing can be done now.
+    Wait,
+    /// The install was suspended for lack of log space.
+    Suspended,
+    /// A row that is current to entry `as_of` is next. `is_fetched` is true if the page's records were requested.
+    Row { group: usize, as_of: u64, row: Box<Stream>, is_fetched: bool },
+}
+
+/// A response of the snapshot's source that lets the install advance.
+#[allow(clippy::large_enum_variant)]
+pub(crate) enum SnapshotResponse {
+    /// Records, which are now queued for the log.
+    Records,
+    /// The page of rows that starts at `from` and is current to entry `as_of`.
+    Page { group: usize, from: SnapshotCursor, as_of: u64, page: SnapshotPage },
+}
+
+impl Replicator {
     /// Starts installing a snapshot of a group whose leader no longer has the entries that this replica needs.
-    pub(crate) fn start_snapshot_install(&mut self, at: usize, leader: ReplicaId) {
-        if self.peers.snapshots.install.is_none() {
-            self.peers.snapshots.install = Some(SnapshotInstall::new(at, leader));
+    pub(super) fn start_snapshot_install(&mut self, at: usize, leader: ReplicaId) {
+        if self.snapshots.install.is_none() {
+            self.snapshots.install = Some(SnapshotInstall::new(at, leader));
         }
     }
 
-    /// Repeats timed-out requests at another replica, and restarts installs that a crash interrupted.
-    pub(crate) fn poll_snapshot_install(&mut self, now: Now, effects: &mut Effects) {
-        if self.peers.snapshots.install.is_none() {
-            self.resume_partial_install(now);
+    /// Resumes an interrupted install, and repeats requests that have timed out.
+    pub(crate) fn retry_snapshot_requests(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if self.snapshots.install.is_none() {
+            self.resume_partial_install(config, groups, now);
         }
-        let Some(install) = &mut self.peers.snapshots.install else { return };
+        let Some(install) = &mut self.snapshots.install else { return };
         if now.mono_us >= install.retry_at_us && (install.requested.is_some() || install.fetcher.is_waiting()) {
-            install.time_out(self.config.voters.next_voter(install.source));
+            install.time_out(config.voters.next_voter(install.source));
             if let Some(requested) = install.requested.clone() {
-                self.request_snapshot_rows(now, requested, effects);
+                self.request_snapshot_rows(groups, now, requested, effects);
             }
         }
-        self.advance_install(now, effects);
     }
 
     /// Starts the install of the next incomplete group, once any pause has elapsed.
-    fn resume_partial_install(&mut self, now: Now) {
-        let (groups, voters) = (&self.state.groups, &self.config.voters);
-        let (first, from_us) = self.peers.snapshots.suspended.map_or((0, 0), |(last, from_us)| (last + 1, from_us));
+    fn resume_partial_install(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
+        let voters = &config.voters;
+        let (first, from_us) = self.snapshots.suspended.map_or((0, 0), |(last, from_us)| (last + 1, from_us));
         match (first..groups.len()).chain(0..first).find(|at| groups[*at].is_partial) {
             Some(at) if now.mono_us >= from_us => {
                 let leader = groups[at].replica.leader().filter(|leader| *leader != voters.local_id);
                 self.start_snapshot_install(at, leader.unwrap_or_else(|| voters.next_voter(voters.local_id)));
             }
             Some(_) => {}
-            None => self.peers.snapshots.suspended = None,
+            None => self.snapshots.suspended = None,
         }
     }
 
     /// Suspends an install that has processed all rows but had no space for some of their records.
-    fn suspend_install(&mut self, now: Now, at: usize, no_space_since_us: u64) {
-        let (snapshots, group) = (&mut self.peers.snapshots, &self.state.groups[at]);
+    fn suspend_install(&mut self, log: &Log, groups: &mut Groups, now: Now, at: usize, no_space_since_us: u64) {
+        let (snapshots, group) = (&mut self.snapshots, &groups[at]);
         let pause_us = (SUSPEND_FACTOR * (now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
         (snapshots.install, snapshots.suspended) = (None, Some((at, now.mono_us + pause_us)));
         snapshots.needs_checkpoint =
             group.revivable.is_some() || !snapshots.pinned.is_empty() || !snapshots.pinned_before.is_empty();
-        if let Some(current) = self.space.current() {
+        if let Some(current) = log.segments().current() {
             // No local stream is further along than its row.
-            self.state.segment_ends.set_bound(current, at, group.rows_as_of.max(group.applied_index));
+            groups.set_segment_bound(current, at, group.rows_as_of.max(group.applied_index));
         }
-        self.tier.request_check();
     }
 
     /// Handles the commit of a checkpoint, which includes everything installed before it started.
-    pub(crate) fn on_snapshot_checkpointed(&mut self) {
-        self.peers.snapshots.saving = None;
-        for segment in std::mem::take(&mut self.peers.snapshots.pinned_before) {
-            self.space.release(self.geometry.start(segment));
+    pub(crate) fn on_snapshot_checkpointed(&mut self, log: &mut Log, groups: &mut Groups, indexer: &mut Indexer) {
+        indexer.on_checkpoint_saved();
+        for segment in std::mem::take(&mut self.snapshots.pinned_before) {
+            log.release_segment(log.geometry().start(segment));
         }
         // From now on, recovery also ignores the old log entries of incomplete groups.
-        self.state.groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.revivable = None);
+        groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.revivable = None);
     }
 
-    fn request_snapshot_rows(&mut self, now: Now, requested: SnapshotCursor, effects: &mut Effects) {
-        let Some(install) = &mut self.peers.snapshots.install else { return };
+    fn request_snapshot_rows(&mut self, groups: &Groups, now: Now, requested: SnapshotCursor, effects: &mut Effects) {
+        let Some(install) = &mut self.snapshots.install else { return };
         let (source, group) = (install.source, install.group);
         install.requested = Some(requested.clone());
         install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
-        self.send_snapshot_message(source, group, SnapshotMessage::FetchRows(requested), Vec::new(), effects);
+        send_snapshot_message(groups, source, group, SnapshotMessage::FetchRows(requested), Vec::new(), effects);
     }
 
     /// Fills the window of requests for records. Frames that wait for the disk hold it back (backpressure).
-    fn request_records(&mut self, now: Now, effects: &mut Effects) {
-        while let Some(install) = self.peers.snapshots.install.as_mut().filter(|install| install.frames.is_empty())
+    pub(crate) fn request_records(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
+        while let Some(install) = self.snapshots.install.as_mut().filter(|install| install.frames.is_empty())
             && let Some(ranges) = install.fetcher.next_request(now.mono_us)
         {
             install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
             let (source, group) = (install.source, install.group);
-            self.send_snapshot_message(source, group, SnapshotMessage::FetchRanges(ranges), Vec::new(), effects);
+            send_snapshot_message(groups, source, group, SnapshotMessage::FetchRanges(ranges), Vec::new(), effects);
         }
     }
 
-    fn send_snapshot_message(
-        &self,
-        to: ReplicaId,
-        group: usize,
-        message: SnapshotMessage,
-        frames: Vec<Bytes>,
+    /// Takes the next row to install. When a page has no rows left, requests the next one or ends the transfer.
+    pub(crate) fn next_install_step(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
         effects: &mut Effects,
+    ) -> InstallStep {
+        let Some(install) = &mut self.snapshots.install else { return InstallStep::Wait };
+        let (group, is_fetched) = (install.group, install.is_fetched);
+        let is_receiving = install.requested.is_some() || install.fetcher.missing_count() > 0;
+        match install.state {
+            InstallPhase::Transferring if is_receiving || !install.frames.is_empty() || !install.written.is_empty() => {
+                return InstallStep::Wait;
+            }
+            InstallPhase::Transferring => {}
+            InstallPhase::Complete | InstallPhase::Checkpointing => return InstallStep::Wait,
+            InstallPhase::Durable => {
+                self.resume_from_snapshot(cx, log, groups, group);
+                return InstallStep::Wait;
+            }
+        }
+        if let Some((as_of, row)) = install.rows.pop_front() {
+            return InstallStep::Row { group, as_of, row, is_fetched };
+        }
+        match (install.next.take(), install.no_space_since_us) {
+            (Some(next), _) => self.request_snapshot_rows(groups, now, next, effects),
+            (None, Some(since_us)) => {
+                self.suspend_install(log, groups, now, group, since_us);
+                return InstallStep::Suspended;
+            }
+            (None, None) => self.finish_snapshot_transfer(log, groups, now, group, effects),
+        }
+        InstallStep::Wait
+    }
+
+    /// Drops the rest of the page and requests it again, starting at `row`.
+    pub(crate) fn refetch_rows(&mut self, now: Now, row: StreamId) {
+        self.snapshots.install.as_mut().expect("an install is in progress").refetch_rows(now, row);
+    }
+
+    /// Takes the remaining rows of the current page.
+    pub(crate) fn take_snapshot_rows(&mut self) -> Option<VecDeque<(u64, Box<Stream>)>> {
+        self.snapshots.install.as_mut().map(|install| std::mem::take(&mut install.rows))
+    }
+
+    /// Puts the rows of the current page back, and queues the `missing` records of their streams for fetching.
+    pub(crate) fn fetch_missing_records(
+        &mut self,
+        log: &Log,
+        now: Now,
+        rows: VecDeque<(u64, Box<Stream>)>,
+        missing: Vec<(StreamId, u64, Position)>,
     ) {
-        let group = self.state.groups[group].id;
-        effects.push(Effect::SendPeer { to, group, message: PeerMessage::Snapshot(message), frames });
-    }
-
-    /// Processes received rows and records until the install has to wait.
-    pub(crate) fn advance_install(&mut self, now: Now, effects: &mut Effects) {
-        self.write_snapshot_frames(now, effects);
-        self.request_records(now, effects);
-        loop {
-            let Some(install) = &mut self.peers.snapshots.install else { return };
-            let (group, is_fetched) = (install.group, install.is_fetched);
-            let is_receiving = install.requested.is_some() || install.fetcher.missing_count() > 0;
-            match install.state {
-                InstallPhase::Transferring
-                    if is_receiving || !install.frames.is_empty() || !install.written.is_empty() =>
-                {
-                    return;
-                }
-                InstallPhase::Transferring => {}
-                InstallPhase::Complete | InstallPhase::Checkpointing => return,
-                InstallPhase::Durable => return self.resume_from_snapshot(group),
-            }
-            let Some((as_of, row)) = install.rows.pop_front() else {
-                return match (install.next.take(), install.no_space_since_us) {
-                    (Some(next), _) => self.request_snapshot_rows(now, next, effects),
-                    (None, Some(since_us)) => self.suspend_install(now, group, since_us),
-                    (None, None) => self.finish_snapshot_transfer(now, group, effects),
-                };
-            };
-            match self.prepare_snapshot_row(now, group, as_of, &row, effects) {
-                RowStatus::UpToDate => self.peers.snapshots.record_progress(),
-                RowStatus::Complete => {
-                    self.install_snapshot_row(group, as_of, *row);
-                    self.peers.snapshots.record_progress();
-                }
-                RowStatus::MissingFrom(_) if !self.has_space_for_snapshot(now) => {
-                    self.peers.snapshots.record_progress()
-                }
-                RowStatus::MissingFrom(_) if !is_fetched => {
-                    return self.fetch_records(now, group, (as_of, row), false, effects);
-                }
-                RowStatus::SourceBehind if self.peers.snapshots.is_stuck() => {
-                    // The replica that was further along is gone, and the leader may need this replica to make
-                    // progress.
-                    return self.fetch_records(now, group, (as_of, row), true, effects);
-                }
-                // The row is outdated: the sender no longer has its stream, or is behind this replica.
-                RowStatus::MissingFrom(_) | RowStatus::SourceBehind => {
-                    let install = self.peers.snapshots.install.as_mut().expect("an install is in progress");
-                    return install.refetch_rows(now, row.id);
-                }
-            }
-        }
-    }
-
-    /// Requests the missing records of `first` and of all remaining rows of its page. With `purges`, streams that are
-    /// newer here than their rows are copied again from the start.
-    fn fetch_records(&mut self, now: Now, at: usize, first: (u64, Box<Stream>), purges: bool, effects: &mut Effects) {
-        let Some(install) = &mut self.peers.snapshots.install else { return };
-        let mut rows = std::mem::take(&mut install.rows);
-        rows.push_front(first);
-        let mut missing = Vec::new();
-        for (as_of, row) in &rows {
-            let mut status = self.prepare_snapshot_row(now, at, *as_of, row, effects);
-            if purges && matches!(status, RowStatus::SourceBehind) {
-                self.apply_snapshot_op(now, at, &ControlOp::PurgeStream { id: row.id }, effects);
-                self.discard_collected_rows((self.state.groups[at].id, row.id));
-                status = self.prepare_snapshot_row(now, at, *as_of, row, effects);
-            }
-            if let RowStatus::MissingFrom(from) = status {
-                missing.push((row.id, from, row.tail));
-            }
-        }
-        let has_space = self.has_space_for_snapshot(now);
-        let Some(install) = &mut self.peers.snapshots.install else { return };
+        let has_space = self.has_space_for_snapshot(log, now);
+        let Some(install) = &mut self.snapshots.install else { return };
         missing.into_iter().filter(|_| has_space).for_each(|(id, from, tail)| install.fetcher.add(id, from, tail));
         (install.rows, install.is_fetched) = (rows, true);
-        self.advance_install(now, effects);
     }
 
     /// Returns true if the install may store records. Once it has skipped any, it skips all the rest.
-    fn has_space_for_snapshot(&mut self, now: Now) -> bool {
-        let has_log = self.has_space_to_replicate(self.peers.persist_queue_bytes);
-        let Some(install) = &mut self.peers.snapshots.install else { return false };
+    pub(crate) fn has_space_for_snapshot(&mut self, log: &Log, now: Now) -> bool {
+        let has_log = has_space_to_replicate(log, self.persist_queue_bytes);
+        let Some(install) = &mut self.snapshots.install else { return false };
         if !has_log {
             install.no_space_since_us.get_or_insert(now.mono_us);
             install.frames.clear();
@@ -482,34 +449,36 @@ impl Shard {
         install.no_space_since_us.is_none()
     }
 
-    /// Handles a response from any replica. Returns `None` if the response is of no use.
-    fn on_snapshot_response(
+    /// Validates a response of the snapshot's source. Returns `None` if it does not let the install advance.
+    pub(crate) fn accept_snapshot_response(
         &mut self,
+        groups: &Groups,
+        checkpointer: &Checkpointer,
         now: Now,
         sender: ReplicaId,
         (message, frames): (SnapshotMessage, &Bytes),
         effects: &mut Effects,
-    ) -> Option<()> {
-        let install = self.peers.snapshots.install.as_mut()?;
+    ) -> Option<SnapshotResponse> {
+        let install = self.snapshots.install.as_mut()?;
         let group = install.group;
         match message {
             SnapshotMessage::Rows { from, next, applied_index, pieces } if install.awaits(&from) => {
-                let page = SnapshotPage::decode(&pieces, self.state.groups[group].id).ok()?;
+                let page = SnapshotPage::decode(&pieces, groups[group].id).ok()?;
                 install.page_timeouts = 0;
                 if let Some(next @ SnapshotCursor::Chunks { .. }) = next {
                     install.chunks.extend(page.chunks);
                     install.source = sender;
-                    self.request_snapshot_rows(now, next, effects);
-                    return Some(());
+                    self.request_snapshot_rows(groups, now, next, effects);
+                    return None;
                 }
                 // The snapshot starts when the last page of the chunk list arrives.
                 let from = if matches!(from, SnapshotCursor::Chunks { .. }) { SnapshotCursor::Start } else { from };
                 // Reject the page if its sender is behind the previous source, or if a running checkpoint treats the
                 // group as complete.
                 let is_stale = match from {
-                    SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => self.checkpoint.is_in_progress(),
+                    SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => checkpointer.is_in_progress(),
                     SnapshotCursor::Basins(Some(_)) | SnapshotCursor::Tokens(_) => {
-                        applied_index < self.state.groups[group].basins_as_of
+                        applied_index < groups[group].basins_as_of
                     }
                     SnapshotCursor::Basins(None) | SnapshotCursor::Streams(_) => {
                         applied_index < install.snapshot_point.0
@@ -517,7 +486,7 @@ impl Shard {
                 };
                 // Recovery treats entries up to any row's index as committed. Reject rows from a newer term, so that a
                 // deposed leader cannot supply such entries later.
-                let term = self.state.groups[group].replica.term();
+                let term = groups[group].replica.term();
                 if is_stale || page.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
                     install.retry_at_us = now.mono_us + PAUSE_US;
                     install.stalled_count += 1;
@@ -529,15 +498,15 @@ impl Shard {
                 }
                 install.requested = None;
                 install.next = next;
-                self.apply_snapshot_page(now, group, &from, (applied_index, page), effects);
+                return Some(SnapshotResponse::Page { group, from, as_of: applied_index, page });
             }
             SnapshotMessage::Ranges { first, unavailable } => {
-                self.receive_snapshot_records(now, first, &unavailable, frames)?
+                self.receive_snapshot_records(groups, now, first, &unavailable, frames)?
             }
             // A peer with protocol version 6 responds to the first range of a request only.
             SnapshotMessage::Records(stream, from) => {
                 let unavailable = frames.is_empty().then_some((stream, from));
-                self.receive_snapshot_records(now, (stream, from), unavailable.as_slice(), frames)?;
+                self.receive_snapshot_records(groups, now, (stream, from), unavailable.as_slice(), frames)?;
             }
             SnapshotMessage::FetchRows(_)
             | SnapshotMessage::Rows { .. }
@@ -545,20 +514,20 @@ impl Shard {
             | SnapshotMessage::FetchRecordsOrPlaceholders(..)
             | SnapshotMessage::FetchRanges(_) => return None,
         }
-        self.advance_install(now, effects);
-        Some(())
+        Some(SnapshotResponse::Records)
     }
 
     /// Queues the frames of a response for the log. Returns `None` if they are unexpected or corrupt.
     fn receive_snapshot_records(
         &mut self,
+        groups: &Groups,
         now: Now,
         first: (StreamId, u64),
         unavailable: &[(StreamId, u64)],
         frames: &Bytes,
     ) -> Option<()> {
-        let install = self.peers.snapshots.install.as_mut().filter(|install| install.fetcher.missing_count() > 0)?;
-        let frames = install.fetcher.take_frames(self.state.groups[install.group].id, frames)?;
+        let install = self.snapshots.install.as_mut().filter(|install| install.fetcher.missing_count() > 0)?;
+        let frames = install.fetcher.take_frames(groups[install.group].id, frames)?;
         install.fetcher.complete(now.mono_us, first, unavailable);
         if !frames.is_empty() {
             (install.stalled_count, install.retry_at_us) = (0, now.mono_us + REQUEST_TIMEOUT_US);
@@ -568,16 +537,18 @@ impl Shard {
     }
 
     /// Applies the parts of a page that have no records, and queues the stream rows.
-    fn apply_snapshot_page(
+    ///
+    /// Returns the operations that the caller must apply, or `None` if the snapshot is not needed.
+    pub(crate) fn apply_snapshot_page(
         &mut self,
-        now: Now,
+        log: &mut Log,
+        groups: &mut Groups,
         at: usize,
         from: &SnapshotCursor,
         (as_of, page): (u64, SnapshotPage),
-        effects: &mut Effects,
-    ) {
+    ) -> Option<Vec<ControlOp>> {
         let mut ops = Vec::new();
-        let applied_index = self.state.groups[at].applied_index;
+        let applied_index = groups[at].applied_index;
         if *from == SnapshotCursor::Start
             && page.group.as_ref().is_some_and(|group| group.applied_index > applied_index)
         {
@@ -585,11 +556,11 @@ impl Shard {
             // vote for a candidate that lacks them. This cannot happen earlier, because a checkpoint that treats the
             // group as complete needs the entries. Some of them may be committed, but this replica will never learn
             // that.
-            self.truncate_group_log(at, applied_index + 1);
+            self.truncate_group_log(log, groups, at, applied_index + 1);
         }
-        let install = self.peers.snapshots.install.as_mut().expect("the rows were requested by the current install");
+        let install = self.snapshots.install.as_mut().expect("the rows were requested by the current install");
         let Group { applied, applied_index, rows_as_of: rows_to, basins_as_of: basins_to, is_partial, .. } =
-            &mut self.state.groups[at];
+            &mut groups[at];
         if *from != SnapshotCursor::Start {
             // The next source may be less far along.
             *rows_to = (*rows_to).max(as_of);
@@ -602,11 +573,11 @@ impl Shard {
                 let Some(group) = page.group.filter(is_useful) else {
                     // The current leader is not ahead and may need this replica. It will signal again if a snapshot is
                     // needed.
-                    self.peers.snapshots.install = None;
-                    return;
+                    self.snapshots.install = None;
+                    return None;
                 };
                 *is_partial = true;
-                install.log_start = if self.writer.has_frames() { UNPLACED } else { self.writer.end() };
+                install.log_start = if log.writer().has_frames() { UNPLACED } else { log.writer().end() };
                 install.snapshot_point = (group.applied_index, group.applied_term);
                 install.chunks.extend(page.chunks);
                 applied.tiered = TieredState { up_to: page.tiered_up_to, chunks: std::mem::take(&mut install.chunks) };
@@ -650,140 +621,76 @@ impl Shard {
                 }
             }
         }
-        if *from == SnapshotCursor::Start {
-            self.publish_chunks(at, effects);
-        }
-        for op in ops {
-            self.apply_snapshot_op(now, at, &op, effects);
-        }
+        Some(ops)
     }
 
-    /// Applies a synthetic operation that brings the local state in line with the snapshot.
-    fn apply_snapshot_op(&mut self, now: Now, at: usize, op: &ControlOp, effects: &mut Effects) {
-        let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
-        let change = self.state.apply_control(at, index, op);
+    /// Keeps the segments of the entries that a snapshot removed until a checkpoint no longer refers to them.
+    pub(crate) fn pin_released(&mut self, log: &mut Log, indexer: &mut Indexer, op: &ControlOp, change: &ApplyEffects) {
         for entry in &change.released {
             if matches!(op, ControlOp::PurgeStream { .. }) {
-                self.peers.snapshots.record_purge(self.geometry.segment(entry.lsn));
+                indexer.record_snapshot_purge(log.geometry().segment(entry.lsn));
             }
-            if self.peers.snapshots.pinned.insert(self.geometry.segment(entry.lsn)) {
-                self.space.retain(entry.lsn);
+            if self.snapshots.pinned.insert(log.geometry().segment(entry.lsn)) {
+                log.retain_segment(entry.lsn);
             }
         }
-        self.propagate_change(group, change, now.mono_us, effects);
     }
 
-    /// Makes the local stream a prefix of `row`, and reports which records are still missing.
-    fn prepare_snapshot_row(
+    /// Copies the next received frame into the open extent, which must have space for it.
+    pub(crate) fn write_snapshot_frame(&mut self, log: &mut Log) {
+        let Some(install) = &mut self.snapshots.install else { return };
+        let Some((header, payload)) = install.frames.pop_front() else { return };
+        let put = log.put_frame(header, &payload);
+        let op = batch_op(&put.header, &payload, put.offset as usize).expect("the frame was validated on receipt");
+        install.written.push_back((UNPLACED, op));
+        log.count_ops(1);
+    }
+
+    /// Returns the payload size of the next received frame that waits for the log.
+    pub(crate) fn next_snapshot_frame_bytes(&self) -> Option<usize> {
+        let frames = self.snapshots.install.as_ref().and_then(|install| install.frames.front());
+        frames.map(|(_, payload)| payload.len())
+    }
+
+    /// Applies the next received frame, if its extent starts at or before `lsn`.
+    pub(crate) fn apply_snapshot_frame(
         &mut self,
-        now: Now,
-        at: usize,
-        as_of: u64,
-        row: &Stream,
-        effects: &mut Effects,
-    ) -> RowStatus {
-        let catalog = &self.state.groups[at].applied.catalog;
-        let same_name = catalog.find(row.basin, &row.name).filter(|id| *id != row.id);
-        // After a restart, a partly installed stream inherits its group's index, so that index does not show that the
-        // stream is current.
-        let is_current = |stream: &Stream| stream.as_of >= as_of && stream.as_of > self.state.groups[at].applied_index;
-        if catalog.is_dropped(row.basin)
-            || self.state.is_basin_deleted(row.basin)
-            || same_name.is_some_and(|id| generation_of(id) > generation_of(row.id))
-            || catalog.get(row.id).is_some_and(is_current)
-        {
-            return RowStatus::UpToDate;
+        cx: &mut Context,
+        log: &Log,
+        groups: &mut Groups,
+        indexer: &mut Indexer,
+        lsn: Lsn,
+    ) -> Option<(GroupId, ApplyEffects)> {
+        let install = self.snapshots.install.as_mut()?;
+        let at = install.group;
+        if install.written.front().is_none_or(|(extent, _)| *extent > lsn) {
+            return None;
         }
-        let same_slot = catalog.in_slot_of(row.id).map(|stream| stream.id).filter(|id| *id != row.id);
-        for id in same_name.into_iter().chain(same_slot) {
-            self.apply_snapshot_op(now, at, &ControlOp::PurgeStream { id }, effects);
-        }
-        if self.state.groups[at].applied.catalog.get(row.id).is_some() {
-            self.apply_snapshot_op(now, at, &ControlOp::TrimStream { id: row.id, up_to: row.trim_point }, effects);
-        } else {
-            let new = Stream::new(row.id, row.basin, row.name.clone(), row.config.clone(), row.created_ms);
-            self.state.groups[at].applied.catalog.insert(new);
-        }
-        let stream =
-            self.state.groups[at].applied.catalog.get_mut(row.id).expect("the stream exists or was just inserted");
-        // The stream is not current to any entry until it is complete. After a crash, the source may be a replica that
-        // is less far along.
-        stream.as_of = 0;
-        if stream.tail.seq_num < row.trim_point {
-            // All local records are trimmed, and so are those between the local tail and the trim point.
-            stream.tail = Position { seq_num: row.trim_point, timestamp: stream.tail.timestamp };
-            stream.trim_point = row.trim_point;
-        }
-        if stream.trim_point > row.trim_point {
-            // A row from a replica that is further along was partly installed earlier.
-            return RowStatus::SourceBehind;
-        }
-        match stream.tail.seq_num.cmp(&row.tail.seq_num) {
-            std::cmp::Ordering::Less => RowStatus::MissingFrom(stream.tail.seq_num),
-            std::cmp::Ordering::Equal => RowStatus::Complete,
-            std::cmp::Ordering::Greater => RowStatus::SourceBehind,
-        }
-    }
-
-    /// Installs the remaining fields of a row whose records are all present.
-    fn install_snapshot_row(&mut self, at: usize, row_index: u64, row: Stream) {
-        let group = &mut self.state.groups[at];
-        let config = group.applied.catalog.intern(row.config.clone());
-        let stream = group.applied.catalog.get_mut(row.id).expect("a stream with installed records exists");
-        let index = std::mem::take(&mut stream.index);
-        let as_of = planted!(row_index, SnapshotRowReapplied => 0);
-        let (deadline_s, attended_s) = (stream.deadline_s, stream.last_tailed_s);
-        *stream = Stream { index, config, deadline_s, last_tailed_s: attended_s, as_of, ..row };
-        let id = stream.id;
-        group.applied.catalog.refresh_deadline(id);
-        group.rows_as_of = group.rows_as_of.max(row_index);
-    }
-
-    /// Writes received frames to the open extent, as far as space allows.
-    pub(crate) fn write_snapshot_frames(&mut self, now: Now, effects: &mut Effects) {
-        loop {
-            let frames = self.peers.snapshots.install.as_ref().and_then(|install| install.frames.front());
-            let Some(bytes) = frames.map(|(_, payload)| payload.len()) else { return };
-            if !self.has_space_for_snapshot(now) || !self.ensure_extent_space(now, bytes, effects) {
-                return;
-            }
-            let Some(install) = &mut self.peers.snapshots.install else { return };
-            let Some((header, payload)) = install.frames.pop_front() else { return };
-            let put = self.writer.open().put_bytes(header, &payload);
-            let op = batch_op(&put.header, &payload, put.offset as usize).expect("the frame was validated on receipt");
-            install.written.push_back((UNPLACED, op));
-            self.stage.ops_count += 1;
-        }
-    }
-
-    /// Indexes the installed records in all extents up to the one at `lsn`, which are now durable.
-    pub(crate) fn on_snapshot_frames_durable(&mut self, now: Now, lsn: Lsn, effects: &mut Effects) {
-        loop {
-            let Some(install) = &mut self.peers.snapshots.install else { return };
-            let at = install.group;
-            if install.written.front().is_none_or(|(extent, _)| *extent > lsn) {
-                break;
-            }
-            let Some((extent, op)) = install.written.pop_front() else { break };
-            let indexing = IndexingParams {
-                geometry: self.geometry,
-                window_bytes: 0,
-                indexed_through: self.tables.indexed_through(),
-            };
-            let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
-            let change = self.state.apply_batch(at, index, &op, extent.plus(op.offset.into()), indexing);
-            self.work.add(APPLY_COST);
-            self.peers.snapshots.unsaved.get_or_insert(self.geometry.segment(extent));
-            self.state.segment_ends.record(self.geometry.segment(extent), at, None);
-            self.propagate_change(group, change, now.mono_us, effects);
-        }
-        self.advance_install(now, effects);
+        let (extent, op) = install.written.pop_front()?;
+        let indexing = IndexingParams {
+            geometry: log.geometry(),
+            window_bytes: 0,
+            indexed_through: indexer.tables().indexed_through(),
+        };
+        let (group, index) = (groups[at].id, groups[at].applied_index);
+        let change = groups.apply_batch(at, index, &op, extent.plus(op.offset.into()), indexing);
+        cx.work.add(APPLY_COST);
+        indexer.record_snapshot_write(log.geometry().segment(extent));
+        groups.record_segment_end(log.geometry().segment(extent), at, None);
+        Some((group, change))
     }
 
     /// Completes the transfer once all rows and records are installed.
-    fn finish_snapshot_transfer(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        let Some(install) = &mut self.peers.snapshots.install else { return };
-        let group = &mut self.state.groups[at];
+    fn finish_snapshot_transfer(
+        &mut self,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        at: usize,
+        effects: &mut Effects,
+    ) {
+        let Some(install) = &mut self.snapshots.install else { return };
+        let group = &mut groups[at];
         // A term must be in the hard state before its entries are applied. The leader's next message will advance it.
         if group.replica.term() < install.snapshot_point.1 || install.log_start == UNPLACED {
             return;
@@ -794,76 +701,37 @@ impl Shard {
         group.is_partial = false;
         group.log = GroupLog::default();
         // The group's existing log entries are obsolete.
-        self.stage.orphaned_groups.insert(at);
+        log.mark_orphaned(at);
         self.abandon_outcome_queries(now, at, effects);
     }
 
     /// Resumes Raft from a checkpointed snapshot. Earlier log entries are no longer needed.
-    fn resume_from_snapshot(&mut self, at: usize) {
-        let of_group = |(group, _): &(usize, u64)| *group == at;
-        let has_pending_persist = self.peers.has_queued_persist(at)
-            || self.stage.replicated_persists.iter().any(of_group)
-            || self.sealed.iter().any(|extent| extent.persists.iter().any(of_group));
+    fn resume_from_snapshot(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, at: usize) {
+        let has_pending_persist = self.has_queued_persist(at) || log.has_pending_persist(at);
         if has_pending_persist {
             return;
         }
-        let group = &mut self.state.groups[at];
+        let group = &mut groups[at];
         let (applied_index, applied_term) = (group.applied_index, group.applied_term);
         let hard_state = HardState { commit: applied_index, ..group.replica.hard_state() };
         let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: Vec::new() };
-        group.set_replica(group.replica.after_snapshot(&self.config.voters, restored));
+        group.set_replica(group.replica.after_snapshot(&cx.config.voters, restored));
         group.committed = applied_index;
-        self.stats.snapshots_installed_total += 1;
-        self.peers.snapshots.install = None;
+        cx.stats.snapshots_installed_total += 1;
+        self.snapshots.install = None;
     }
 }
 
-/// A decoded page of a snapshot.
-#[derive(Default)]
-pub(crate) struct SnapshotPage {
-    pub(crate) group: Option<GroupRow>,
-    pub(crate) last_basin_id: u64,
-    /// The last basin ID when the first basins were encoded. Every basin up to this ID is included unless it was
-    /// deleted.
-    pub(crate) known_basin_id: Option<u64>,
-    pub(crate) basins: Vec<(BasinInfo, Option<u64>)>,
-    tokens: Vec<TokenChange>,
-    pub(crate) rows: Vec<(u64, Box<Stream>)>,
-    tiered_up_to: u64,
-    chunks: Vec<Chunk>,
-}
-
-impl SnapshotPage {
-    pub(crate) fn decode(pieces: &[u8], group: GroupId) -> Result<Self, Malformed> {
-        let (mut page, mut r) = (Self::default(), Reader::new(pieces));
-        while !r.is_empty() {
-            let (kind, payload) = next_piece(&mut r)?;
-            let mut p = Reader::new(payload);
-            if kind == PieceKind::Group as u8 {
-                page.group = Some(GroupRow::decode(payload)?).filter(|row| row.id == group);
-            } else if kind == PieceKind::Tiered as u8 {
-                (_, page.tiered_up_to, page.chunks) = get_tiered(&mut p)?;
-            } else if kind == PieceKind::Basins as u8 {
-                (_, page.last_basin_id) = (p.u64()?, p.u64()?);
-                page.known_basin_id.get_or_insert(page.last_basin_id);
-                page.basins.extend(get_basin_rows(&mut p)?);
-            } else if kind == PieceKind::Tokens as u8 {
-                get_tokens(&mut p, &mut page.tokens)?;
-            } else if kind == PieceKind::Rows as u8 {
-                let mut rows = Vec::new();
-                get_rows(&mut p, &mut rows, RowLayout::WithFrameCounts)?;
-                let is_ours =
-                    rows.iter().all(|(row_group, _, row)| *row_group == group && row.index.entries().is_empty());
-                if !is_ours {
-                    return Err(Malformed);
-                }
-                page.rows.extend(rows.into_iter().map(|(_, as_of, row)| (as_of, row)));
-            } else {
-                return Err(Malformed);
-            }
-        }
-        Ok(page)
-    }
+fn send_snapshot_message(
+    groups: &Groups,
+    to: ReplicaId,
+    group: usize,
+    message: SnapshotMessage,
+    frames: Vec<Bytes>,
+    effects: &mut Effects,
+) {
+    let group = groups[group].id;
+    effects.push(Effect::SendPeer { to, group, message: PeerMessage::Snapshot(message), frames });
 }
 
 /// Returns the local keys up to `last` that are not in the received page, and so have been deleted.
@@ -880,8 +748,6 @@ fn deleted_keys<'a, K: Ord + Clone + 'a>(
         .collect()
 }
 
-/// The number of catalog slots covered by one page.
-const PAGE_SLOTS: usize = 1024;
 /// The timeout after which a request is repeated at another replica.
 const REQUEST_TIMEOUT_US: u64 = 500_000;
 /// The number of responses without progress after which the install stops waiting for a replica that is further along.

@@ -3,8 +3,11 @@
 use model::GroupId;
 use replication::ReplicaId;
 
-use crate::shard::Shard;
-use crate::shard::state::group::Group;
+use crate::event::Now;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
+use crate::shard::raft::Replicator;
 
 /// The replication status of one shard.
 #[derive(Debug, Clone, Default)]
@@ -84,39 +87,10 @@ impl LatencyHistogram {
     }
 }
 
-impl Shard {
-    /// Returns the replication status of this shard's groups.
-    #[must_use]
-    pub fn replication_status(&self) -> ReplicationStatus {
-        let groups = || self.state.groups.iter().enumerate();
-        ReplicationStatus {
-            led: groups()
-                .filter(|(_, group)| group.leader_state.is_some())
-                .map(|(at, _)| self.led_group_status(at))
-                .collect(),
-            installing: self.snapshot_progress().group,
-            latencies: self.peers.waits.clone(),
-        }
-    }
-
-    /// Returns the state of snapshot installs. Cheap enough to call after every burst.
-    #[must_use]
-    pub fn snapshot_progress(&self) -> SnapshotProgress {
-        let (snapshots, groups) = (&self.peers.snapshots, &self.state.groups);
-        let at = snapshots
-            .is_installing()
-            .then(|| (0..groups.len()).find(|at| snapshots.is_installing_group(*at)))
-            .flatten();
-        SnapshotProgress {
-            group: at.map(|at| groups[at].id),
-            installed_total: self.stats.snapshots_installed_total,
-            is_log_full: snapshots.is_out_of_space(),
-        }
-    }
-
-    fn led_group_status(&self, at: usize) -> LedGroupStatus {
-        let (Group { id, replica, log, .. }, voters) = (&self.state.groups[at], &self.config.voters);
-        let (leader_transfer, now_us) = (&self.peers.leader_transfer, self.peers.step_us);
+impl Replicator {
+    pub(crate) fn led_group_status(&self, config: &ShardConfig, groups: &Groups, at: usize) -> LedGroupStatus {
+        let (Group { id, replica, log, .. }, voters) = (&groups[at], &config.voters);
+        let (leader_transfer, now_us) = (&self.leader_transfer, self.step_us);
         let transferring_to = leader_transfer.transferee_of(at);
         let mut led = LedGroupStatus {
             id: *id,
@@ -126,7 +100,7 @@ impl Shard {
             in_sync_count: 0,
             transferring_to,
         };
-        let links = &self.peers.health.links;
+        let links = &self.health.links;
         let reachable =
             voters.members.iter().filter(|node| **node == voters.local_id || links.is_responsive(now_us, **node));
         for lag_entries in reachable.filter_map(|node| replica.lag(*node)) {
@@ -139,13 +113,26 @@ impl Shard {
     }
 
     /// Advances a group's commit index and records the commit latency of the new entries.
-    pub(crate) fn on_committed(&mut self, at: usize, index: u64) {
-        let Group { log, leader_state: lead, committed, .. } = &mut self.state.groups[at];
+    pub(super) fn on_committed(&mut self, config: &ShardConfig, groups: &mut Groups, at: usize, index: u64) {
+        let Group { log, leader_state: lead, committed, .. } = &mut groups[at];
         let before = std::mem::replace(committed, index);
-        if lead.is_some() && !self.config.voters.is_single_node() {
+        if lead.is_some() && !config.voters.is_single_node() {
             for since_us in (before + 1..=index).filter_map(|index| log.submitted_us(index)) {
-                self.peers.waits.quorum.record(self.peers.step_us.saturating_sub(since_us));
+                self.waits.quorum.record(self.step_us.saturating_sub(since_us));
             }
+        }
+    }
+
+    /// Records how long the local disk took to sync the oldest pending entry of a group that this node leads.
+    pub(crate) fn record_local_sync(&mut self, config: &ShardConfig, groups: &Groups, now: Now, group: usize) {
+        let group_state = &groups[group];
+        if !config.voters.is_single_node()
+            && group_state.leader_state.is_some()
+            && let Some(entry) = group_state.log.iter().find(|entry| !entry.is_durable)
+        {
+            let latency_us = now.mono_us.saturating_sub(entry.submitted_us);
+            self.health.record_write(latency_us, entry.index <= group_state.committed);
+            self.waits.local_sync.record(latency_us);
         }
     }
 }

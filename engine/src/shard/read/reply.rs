@@ -7,7 +7,7 @@ use crate::read::collect::CollectedRecords;
 use crate::stream::state::Stream;
 
 /// Returns the reply to a read at the tail: an empty reply if the reader may wait, otherwise an error (HTTP 416).
-pub(crate) fn reply_at_tail(stream: &Stream, may_follow: bool) -> Reply {
+pub(super) fn reply_at_tail(stream: &Stream, may_follow: bool) -> Reply {
     if may_follow {
         Reply::Read(empty_read_reply(stream))
     } else {
@@ -20,13 +20,13 @@ pub(crate) fn busy_reply() -> Reply {
     Reply::Failed(Unavailable::Busy { retry_after_ms: BUSY_RETRY_MS }.into())
 }
 
-pub(crate) fn read_reply(stream: &Stream, collected: CollectedRecords) -> Reply {
+pub(super) fn read_reply(stream: &Stream, collected: CollectedRecords) -> Reply {
     let CollectedRecords { batches, next_seq_num, done, pinned_bytes, .. } = collected;
     let Stream { id, cipher, tail, .. } = *stream;
     Reply::Read(ReadReply { stream: id, cipher, batches, next_seq_num, tail, done, pinned_bytes })
 }
 
-pub(crate) const fn empty_read_reply(stream: &Stream) -> ReadReply {
+pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
     let Stream { id, cipher, tail, .. } = *stream;
     let (next_seq_num, done, pinned_bytes) = (tail.seq_num, false, 0);
     ReadReply { stream: id, cipher, batches: Vec::new(), next_seq_num, tail, done, pinned_bytes }

@@ -2,34 +2,51 @@
 //! changes.
 
 use model::planted_bugs::{Mutation, planted};
-use model::{GroupId, StreamId};
+use model::{BasinId, GroupId, StreamId};
 
-use super::{PendingRead, ReadConsumer, ReadInput};
 use crate::event::{Effects, Follow, Now, Reply, ReplyTo};
 use crate::log::Lsn;
+use crate::read::trim_grace::GRACE_US;
 use crate::read::waiters::Waiter;
-use crate::shard::Shard;
-use crate::shard::raft::replicate::not_leader_reply;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::ApplyPoint;
+use crate::shard::groups::lookup::{not_found, stream_deleting};
+use crate::shard::log::Log;
 use crate::shard::read::reply::busy_reply;
-use crate::shard::state::group::ApplyPoint;
-use crate::shard::write::append::{not_found, stream_deleting};
+use crate::shard::read::{PendingRead, ReadConsumer, Reader};
 use crate::stream::pending::PendingStatus;
 
-impl Shard {
-    pub(crate) fn follow(&mut self, now: Now, to: ReplyTo, follow: Follow, effects: &mut Effects) {
+impl Reader {
+    /// Returns the read if its records have already arrived.
+    pub(crate) fn wait_or_read(
+        &mut self,
+        cx: &mut Context,
+        groups: &mut Groups,
+        now: Now,
+        to: ReplyTo,
+        follow: Follow,
+        effects: &mut Effects,
+    ) -> Option<PendingRead> {
         let Follow { target, from_seq_num, limits } = &follow;
-        let stream_ref = match self.find_stream(target) {
+        let stream_ref = match groups.find_stream(cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
-            Ok(None) => return self.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects),
-            Err(failure) => return self.fail(to, failure, effects),
+            Ok(None) => {
+                groups.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects);
+                return None;
+            }
+            Err(failure) => {
+                groups.fail(to, failure, effects);
+                return None;
+            }
         };
-        self.mark_active_reader(now, stream_ref);
-        let stream = self.stream(stream_ref).applied;
-        if self.stream(stream_ref).status() == PendingStatus::Deleting {
-            return self.fail(to, (stream_deleting(target), ApplyPoint::IMMEDIATE), effects);
+        groups.mark_active_reader(now, stream_ref);
+        let stream = groups.stream(stream_ref).applied;
+        if groups.stream(stream_ref).status() == PendingStatus::Deleting {
+            groups.fail(to, (stream_deleting(target), ApplyPoint::IMMEDIATE), effects);
+            return None;
         }
         if *from_seq_num < stream.tail.seq_num {
-            self.peers.read_index.skip_confirmation(to);
             let read = PendingRead {
                 to,
                 target: target.clone(),
@@ -44,27 +61,28 @@ impl Shard {
                 is_cancelled: false,
                 table_rows: None,
             };
-            return self.advance_read(read, ReadInput::Nothing, effects);
+            return Some(read);
         }
-        if planted!(self.waiters.len() >= self.config.readers_max, ReadersUnbounded => false) {
-            self.stats.rejected_full_total += 1;
-            return effects.reply(to, busy_reply());
+        if planted!(self.waiters.len() >= cx.config.readers_max, ReadersUnbounded => false) {
+            cx.stats.rejected_full_total += 1;
+            effects.reply(to, busy_reply());
+            return None;
         }
         self.waiters.add((target.group, stream_ref.1), Waiter { to, follow });
+        None
     }
 
     /// Cancels a follow, whether it is still waiting or its records are already being fetched.
-    pub(crate) fn cancel_follow(&mut self, to: ReplyTo) {
+    pub(crate) fn cancel_read(&mut self, cx: &mut Context, log: &Log, to: ReplyTo) {
         if !Mutation::FollowNotCancelled.is_on() {
             self.waiters.cancel(to);
             self.woken.retain(|waiter| waiter.to != to);
         }
-        self.peers.repair_fetches.cancel(to);
-        self.work.add(self.reads.len() as u64);
+
+        cx.work.add(log.reads_count());
         for consumer in self.reads.values_mut() {
-            if let ReadConsumer::Log(read) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read) = consumer
-                && read.to == to
-            {
+            let (ReadConsumer::Log(read) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read)) = consumer;
+            if read.to == to {
                 read.is_cancelled = true;
             }
         }
@@ -76,19 +94,8 @@ impl Shard {
         self.woken.extend(self.waiters.take(stream).into_iter().take(woken_max));
     }
 
-    /// Serves woken readers within the step's budget.
-    pub(crate) fn serve_woken(&mut self, now: Now, effects: &mut Effects) {
-        while self.work.units() < WOKEN_WORK_MAX
-            && let Some(Waiter { to, follow }) = self.woken.pop_front()
-        {
-            let group = self.state.group_index(follow.target.group);
-            if group.is_some_and(|at| self.state.groups[at].leader_state.is_some()) {
-                self.follow(now, to, follow, effects);
-            } else {
-                self.work.add(1);
-                effects.reply(to, not_leader_reply());
-            }
-        }
+    pub(crate) fn pop_woken(&mut self) -> Option<Waiter> {
+        self.woken.pop_front()
     }
 
     /// Wakes all readers of a group that this node no longer leads, so that they are redirected. They would miss new
@@ -103,7 +110,56 @@ impl Shard {
             effects.reply(to, Reply::Failed(stream_deleting(&follow.target)));
         }
     }
-}
 
-/// A step serves another woken reader only while its work is below this.
-const WOKEN_WORK_MAX: u64 = 4_096;
+    /// Returns true if woken readers wait to be served.
+    pub(crate) fn has_woken(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
+    /// Immediately fails the readers that wait on a basin's streams, after a group has applied the basin's drop.
+    pub(crate) fn close_basin_readers(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        group: GroupId,
+        basin: BasinId,
+        effects: &mut Effects,
+    ) {
+        let at = groups.group_index(group).expect("applied entries belong to a group of this shard");
+        let catalog = &groups[at].applied.catalog;
+        let waited_on = self.waiters.streams_of(group);
+        let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
+        for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
+            cx.work.add(1);
+            self.close_readers((group, id), effects);
+        }
+    }
+
+    /// Returns true if trimmed records of this stream are retained for the grace period.
+    pub(crate) fn should_retain_trimmed(
+        &self,
+        cx: &mut Context,
+        log: &Log,
+        groups: &Groups,
+        stream_key: (GroupId, StreamId),
+        now_us: u64,
+    ) -> bool {
+        if !self.has_active_reader(groups, stream_key, now_us) {
+            return false;
+        }
+        let needs_space = log.needs_trimmed_space();
+        cx.stats.trim_grace_aborts_total += u64::from(needs_space);
+        !needs_space
+    }
+
+    /// Returns true if a reader is waiting on the stream or has recently continued a read of it.
+    fn has_active_reader(&self, groups: &Groups, stream_key: (GroupId, StreamId), now_us: u64) -> bool {
+        if Mutation::TrimGraceSkipped.is_on() {
+            return false;
+        }
+        let group = groups.group_index(stream_key.0).expect("applied entries belong to a group of this shard");
+        let last_read_s = groups[group].applied.catalog.get(stream_key.1).map_or(0, |stream| stream.last_tailed_s);
+        let recently = last_read_s != 0 && u64::from(last_read_s) * 1_000_000 + GRACE_US > now_us;
+        recently || self.waiters.has_waiters(stream_key)
+    }
+}

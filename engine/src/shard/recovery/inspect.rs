@@ -4,10 +4,12 @@
 use model::{GroupId, ShardId};
 
 use crate::format::extent::{ExtentHeader, verify_frames};
-use crate::log::recovery::{CheckpointCopy, format_of_segment};
+use crate::log::recovery::{CheckpointCopy, LogImage, format_of_segment};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::shard::state::group::AppliedState;
-use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, segment_header};
+use crate::shard::Shard;
+use crate::shard::config::{RecoveryError, ShardConfig, segment_header};
+use crate::shard::groups::group::AppliedState;
+use crate::shard::recovery::recover::RecoverySummary;
 use crate::stream::state::Lifecycle;
 
 /// An extent as stored on disk.
@@ -73,6 +75,55 @@ pub struct ShardReport {
     pub streams: Vec<StreamReport>,
 }
 
+/// The state of a group's replica on this shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// The group.
+    pub group: GroupId,
+    /// The replica's current term.
+    pub term: u64,
+    /// True if the replica is the Raft leader.
+    pub is_leader: bool,
+    /// True if the replica serves requests: it leads and has applied everything that earlier leaders committed.
+    pub is_serving: bool,
+    /// The index of the last applied entry.
+    pub applied_index: u64,
+    /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
+    pub is_exact: bool,
+}
+
+impl Shard {
+    /// Returns the state of each replica on this shard.
+    pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
+        self.groups.iter().map(|group| ReplicaReport {
+            group: group.id,
+            term: group.replica.term(),
+            is_leader: group.replica.is_leader(),
+            is_serving: group.leader_state.is_some(),
+            applied_index: group.applied_index,
+            is_exact: group.is_exact(),
+        })
+    }
+
+    /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as
+    /// record locations and timer deadlines.
+    #[must_use]
+    pub fn digest(&self, group: GroupId) -> u32 {
+        let Some(at) = self.groups.group_index(group) else { return 0 };
+        let AppliedState { catalog, metadata, tokens, tiered } = &self.groups[at].applied;
+        let mut sum = 0;
+        let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
+        for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {
+            add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
+            add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
+        }
+        metadata.iter().for_each(|basin| add(format!("{basin:?}")));
+        tokens.iter().for_each(|token| add(format!("{token:?}")));
+        add(format!("{tiered:?}"));
+        sum
+    }
+}
+
 /// Inspects the log of one shard.
 #[must_use]
 pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
@@ -91,9 +142,9 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
         Err(error) => report.recovery = Err(error),
         Ok((shard, recovered)) => {
             report.recovery = Ok(recovered);
-            let basins = shard.state.groups.iter().flat_map(|group| group.applied.metadata.iter());
+            let basins = shard.groups.iter().flat_map(|group| group.applied.metadata.iter());
             report.basins = basins.map(|b| BasinReport { id: b.info.id.0, name: b.info.name.to_string() }).collect();
-            for group in &shard.state.groups {
+            for group in shard.groups.iter() {
                 report.streams.extend(group.applied.catalog.streams_from_slot(0).map(|(_, stream)| StreamReport {
                     basin_id: stream.basin.0,
                     name: stream.name.to_string(),
@@ -130,53 +181,4 @@ fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentN
         at += if is_intact { header.extent_bytes() } else { BLOCK_BYTES };
     }
     SegmentReport { segment, format, extents }
-}
-
-/// The state of a group's replica on this shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaReport {
-    /// The group.
-    pub group: GroupId,
-    /// The replica's current term.
-    pub term: u64,
-    /// True if the replica is the Raft leader.
-    pub is_leader: bool,
-    /// True if the replica serves requests: it leads and has applied everything that earlier leaders committed.
-    pub is_serving: bool,
-    /// The index of the last applied entry.
-    pub applied_index: u64,
-    /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
-    pub is_exact: bool,
-}
-
-impl Shard {
-    /// Returns the state of each replica on this shard.
-    pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
-        self.state.groups.iter().map(|group| ReplicaReport {
-            group: group.id,
-            term: group.replica.term(),
-            is_leader: group.replica.is_leader(),
-            is_serving: group.leader_state.is_some(),
-            applied_index: group.applied_index,
-            is_exact: group.is_exact(),
-        })
-    }
-
-    /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as
-    /// record locations and timer deadlines.
-    #[must_use]
-    pub fn digest(&self, group: GroupId) -> u32 {
-        let Some(at) = self.state.group_index(group) else { return 0 };
-        let AppliedState { catalog, metadata, tokens, tiered } = &self.state.groups[at].applied;
-        let mut sum = 0;
-        let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
-        for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {
-            add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
-            add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
-        }
-        metadata.iter().for_each(|basin| add(format!("{basin:?}")));
-        tokens.iter().for_each(|token| add(format!("{token:?}")));
-        add(format!("{tiered:?}"));
-        sum
-    }
 }

@@ -3,32 +3,73 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::limits::BATCH_RECORDS_MAX;
 use model::planted_bugs::{Mutation, planted};
-use table::{FileId, Manifest, ManifestEdit, Table, TableInfo, TableSet};
+use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
 use crate::format::checkpoint::TieredSegments;
 use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan};
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::read::cache::TailCache;
-use crate::read::trim_grace::TrimGrace;
-use crate::read::waiters::Waiters;
-use crate::shard::control::METADATA;
-use crate::shard::control::claims::CreateTokens;
+use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
+use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
+use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::METADATA;
+use crate::shard::groups::tiered::SegmentEnds;
+use crate::shard::index::Indexer;
 use crate::shard::index::cleaner::Cleaner;
 use crate::shard::index::tables::Tables;
-use crate::shard::raft::replicate::ReplicationState;
-use crate::shard::recovery::checkpoint::{Checkpointer, LoadedCheckpoint, SkippedCorruption, load, replay_end};
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
+use crate::shard::read::Reader;
 use crate::shard::recovery::replay::{EPOCHS_SKIPPED_AT_TRUNCATION, Replayer};
-use crate::shard::state::ShardState;
-use crate::shard::step_budget::StepBudget;
-use crate::shard::tier::{SegmentEnds, Tier};
-use crate::shard::timer::Timer;
-use crate::shard::write::stage::StagingArea;
-use crate::shard::{GROUPS_MAX, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segment_header};
+use crate::shard::tier::Tier;
+use crate::shard::{Shard, Timer};
 use crate::stream::index::ENTRY_BYTES;
+
+/// The result of recovering a shard, including the work that the driver must do before starting it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecoverySummary {
+    /// The number of log bytes replayed after the checkpoint.
+    pub replayed_bytes: u64,
+    /// The number of extents replayed.
+    pub extents_count: u64,
+    /// The number of torn extents at the end of the log. They were never durable and have been discarded.
+    pub torn_count: u64,
+    /// The number of streams after recovery.
+    pub streams_count: u64,
+    /// The LSN at which writing resumes.
+    pub end: Lsn,
+    /// A description of the corruption that was discarded, if the settings allowed data loss.
+    pub discarded_corruption: Option<String>,
+    /// The segments from which extents were replayed, in order. Their data may have reached only a cache, so the driver
+    /// must sync them before it starts the shard, which treats all of it as durable.
+    pub replayed: Vec<SegmentNo>,
+    /// The segments that the writer will use before it requests another. The driver must open them before it starts the
+    /// shard, so that running out of file descriptors cannot prevent writing accepted requests.
+    pub writable_segments: Vec<SegmentNo>,
+    /// The checkpoint copy that was used, if the two copies differ. The driver must rewrite or remove the other copy
+    /// before it starts the shard, because that copy may refer to parts of the log that are about to be reused.
+    pub checkpoint_repair_source: Option<CheckpointCopy>,
+    /// A one-line description of the defect in the other checkpoint copy, if that copy should have been used.
+    pub checkpoint_corruption: Option<String>,
+    /// A replacement table list, if some tables referred to the discarded part of the log. The driver must install it
+    /// before anything is written.
+    pub new_table_list: Option<Vec<u8>>,
+    /// The active tables. Any other table files are left over from interrupted work.
+    pub tables: Vec<TableId>,
+}
+
+/// The result of loading the two copies of the checkpoint.
+#[derive(Default)]
+struct CheckpointLoad {
+    loaded: Option<LoadedCheckpoint>,
+    used: Option<CheckpointCopy>,
+    /// See [`RecoverySummary::checkpoint_corruption`].
+    checkpoint_corruption: Option<String>,
+}
 
 impl Shard {
     /// Recovers a shard from its log and checkpoint. An image without segments yields a new, empty shard.
@@ -68,12 +109,12 @@ impl Shard {
         }
         let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
         if config.has_tier {
-            let applied = replayer.state.groups.iter().map(|group| group.applied_index).collect();
-            replayer.state.segment_ends = SegmentEnds::new(applied, ends);
+            let applied = replayer.state.iter().map(|group| group.applied_index).collect();
+            replayer.state.track_segment_ends(SegmentEnds::new(applied, ends));
         }
         if !config.voters.is_single_node() {
             // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
-            replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = from.end);
+            replayer.state.iter_mut().for_each(|group| group.overwritten_to = from.end);
         }
         let (mut replayed, mut at, mut discarded, mut cleaner) = (Vec::new(), from, None, Cleaner::default());
         let end = loop {
@@ -119,9 +160,9 @@ impl Shard {
         if skipped == SkippedCorruption::InReplayRange {
             // Later recoveries must ignore everything written so far, too.
             at = end.log;
-            replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = at.end);
+            replayer.state.iter_mut().for_each(|group| group.overwritten_to = at.end);
         }
-        let peers = ReplicationState::new(std::mem::take(&mut replayer.extents), at);
+        let peers = Replicator::new(std::mem::take(&mut replayer.extents), at);
         replayer.check_group_layout();
         if let Some(contradiction) = replayer.inconsistency.take() {
             return Err(config.fatal_error(contradiction));
@@ -145,7 +186,7 @@ impl Shard {
             )));
         }
         let mut state = replayer.finish();
-        if let Some(group) = state.groups.get_mut(METADATA) {
+        if let Some(group) = state.get_mut(METADATA) {
             group.applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
         }
         let streams_count = state.streams_count() as u64;
@@ -169,40 +210,22 @@ impl Shard {
             new_table_list: None,
             tables: tables.ids().collect(),
         };
-        let stage = StagingArea::new();
+
         let all_groups = config.routes.data_groups().len().min(GROUPS_MAX.into()) + 1;
-        let extents = (config.extent_bytes_max, state.groups.len(), all_groups);
+        let extents = (config.extent_bytes_max, state.len(), all_groups);
         let writer = LogWriter::new(geometry, end.log, extents, config.in_flight_max);
         let shard = Self {
-            geometry,
-            state,
-            writer,
-            space,
-            stage,
-            sealed: VecDeque::new(),
+            log: Log::new(&config, writer, space, end.log.end),
+            groups: state,
+            indexer: Indexer::new(tables, cleaner, index_bytes),
+            checkpointer: Checkpointer::new(at.end, skipped),
+            reader: Reader::default(),
+            replicator: peers,
+            tier: Tier::new(SegmentNo(through)),
             deferred: VecDeque::new(),
             poisoned: BTreeSet::new(),
-            cache: TailCache::new(config.cache_bytes_max, config.extent_bytes_max),
-            waiters: Waiters::default(),
-            woken: VecDeque::new(),
-            trim_grace: TrimGrace::default(),
-            reads: BTreeMap::new(),
-            last_read_id: 0,
-            applied_end: end.log.end,
-            index_bytes,
-            tables,
-            tier: Tier::new(SegmentNo(through)),
-            create_tokens: CreateTokens::default(),
-            cleaner,
-            checkpoint: Checkpointer::new(at.end, skipped),
-            peers,
-            background_tasks: VecDeque::new(),
             timer: Timer::default(),
-            is_draining: false,
-            stats: ShardStats::default(),
-            work: StepBudget::default(),
-            timestamps: Box::new([0; BATCH_RECORDS_MAX]),
-            config,
+            cx: Context::new(config),
         };
         Ok((shard, recovered))
     }
@@ -210,15 +233,6 @@ impl Shard {
 
 pub(crate) const fn first_extent(geometry: Geometry) -> LogEnd {
     LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 }
-}
-
-/// The result of loading the two copies of the checkpoint.
-#[derive(Default)]
-struct CheckpointLoad {
-    loaded: Option<LoadedCheckpoint>,
-    used: Option<CheckpointCopy>,
-    /// See [`RecoverySummary::checkpoint_corruption`].
-    checkpoint_corruption: Option<String>,
 }
 
 /// Loads the newer checkpoint copy, or the other one if it is corrupt.
@@ -325,13 +339,13 @@ fn build_segment_manager(
 /// used by the entries.
 fn retain_entries(
     config: &ShardConfig,
-    state: &ShardState,
+    state: &Groups,
     space: &mut SegmentManager,
     tables: &mut Tables,
 ) -> Result<usize, RecoveryError> {
     let geometry = Geometry { segment_bytes: config.segment_bytes };
     let mut index_bytes = 0;
-    for group in &state.groups {
+    for group in state.iter() {
         for (_, stream) in group.applied.catalog.streams_from_slot(0) {
             let mut before = None;
             for entry in stream.index.entries() {

@@ -4,28 +4,24 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
 use model::planted_bugs::{Mutation, planted};
-use model::stored::StoredRecords;
-use model::{GroupId, Position, StreamId};
+use model::{GroupId, StreamId};
 use replication::{Descriptor, HardState, Output, RecoveredRaftState, Replica, ReplicaConfig};
 use table::TableInfo;
 
-use crate::event::AppendTimes;
 use crate::format::checkpoint::GroupRow;
 use crate::format::entry::{EntryPayload, decode_hard_state};
 use crate::format::extent::ExtentHeader;
-use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
+use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::recovery::{CheckpointCopy, Corruption, LogImage, ScanEnd, VerifiedExtent, scan};
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
-use crate::shard::control::METADATA;
-use crate::shard::recovery::checkpoint::LoadedCheckpoint;
-use crate::shard::state::group::{Group, GroupLog, LogEntry, Spans};
-use crate::shard::state::{IndexingParams, ShardState};
-use crate::shard::write::stage::{BatchReply, StagedOp};
-use crate::shard::{RecoveryError, ShardConfig};
-use crate::stream::catalog::generation_of;
-use crate::stream::op::{BatchOp, ControlOp};
+use crate::shard::checkpoint::load::LoadedCheckpoint;
+use crate::shard::config::{RecoveryError, ShardConfig};
+use crate::shard::groups::group::{Group, GroupLog, LogEntry, METADATA};
+use crate::shard::groups::{Groups, IndexingParams};
+use crate::shard::log::decode::decode_op;
+use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::state::Stream;
 
 /// The replay state of one group. The rest of its state is in [`State`]'s group with the same index.
@@ -46,7 +42,7 @@ pub(crate) struct Replayer {
     /// The positions of the replayed extents. Recorded only in a cluster.
     pub(crate) extents: VecDeque<LogEnd>,
     groups: Vec<GroupReplay>,
-    pub(crate) state: ShardState,
+    pub(crate) state: Groups,
     indexing: IndexingParams,
     /// The first inconsistency found, if any. It makes recovery fail.
     pub(crate) inconsistency: Option<String>,
@@ -72,7 +68,7 @@ impl Replayer {
                 ..config.voters.clone()
             },
             extents: VecDeque::new(),
-            state: ShardState { groups, ..ShardState::default() },
+            state: Groups::new(groups),
             indexing: IndexingParams { geometry, window_bytes: REPLAY_WINDOW_BYTES, indexed_through },
             inconsistency: None,
             is_corrupt: false,
@@ -81,13 +77,13 @@ impl Replayer {
         for row in loaded.groups {
             match replayer.group_index(row.id) {
                 Some(at) => {
-                    let catalog = &mut replayer.state.groups[at].applied.catalog;
+                    let catalog = &mut replayer.state[at].applied.catalog;
                     catalog.skip_generations(row.generation);
                     for basin in row.dropped.iter() {
                         catalog.drop_basin(*basin);
                     }
                     replayer.groups[at] = GroupReplay::from_row(&row);
-                    let group = &mut replayer.state.groups[at];
+                    let group = &mut replayer.state[at];
                     (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
                     (group.rows_as_of, group.is_partial, group.log_start) =
                         (row.end_index, row.is_partial, row.valid_from);
@@ -104,11 +100,11 @@ impl Replayer {
             // A segment's table may be newer than this row.
             stream.index.evict_through(indexed_through, geometry);
             if let Some(at) = replayer.group_index(group) {
-                replayer.state.groups[at].applied.catalog.load(stream);
+                replayer.state[at].applied.catalog.load(stream);
             }
         }
-        replayer.state.groups.iter_mut().for_each(|group| group.applied.catalog.finish_load());
-        if let Some(Group { applied, .. }) = replayer.state.groups.get_mut(METADATA) {
+        replayer.state.iter_mut().for_each(|group| group.applied.catalog.finish_load());
+        if let Some(Group { applied, .. }) = replayer.state.get_mut(METADATA) {
             for (info, request_key) in loaded.basins {
                 applied.metadata.put(Basin { info: info.into(), request_key });
             }
@@ -119,12 +115,12 @@ impl Replayer {
         }
         for (id, tiered) in loaded.tiered {
             if let Some(at) = replayer.group_index(id) {
-                replayer.state.groups[at].applied.tiered = tiered;
+                replayer.state[at].applied.tiered = tiered;
             }
         }
         replayer.state.consolidate_all_dropped();
         if let Some(metadata) = replayer.group_index(GroupId::METADATA) {
-            replayer.state.groups[metadata].basins_as_of = loaded.basins_index;
+            replayer.state[metadata].basins_as_of = loaded.basins_index;
         }
         replayer
     }
@@ -176,7 +172,7 @@ impl Replayer {
         for (at, replayed) in self.groups.iter_mut().enumerate().filter(|(_, replayed)| !replayed.pending.is_empty()) {
             // The leader was deposed before it wrote an entry for these frames.
             replayed.pending.clear();
-            self.state.groups[at].overwritten_to = end;
+            self.state[at].overwritten_to = end;
         }
         if !self.voters.is_single_node() {
             let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = replay_extent.header;
@@ -194,7 +190,7 @@ impl Replayer {
     pub(crate) fn discard_after_checkpoint(&mut self) {
         self.is_corrupt = true;
         self.extents.clear();
-        for group in &mut self.state.groups {
+        for group in self.state.iter_mut() {
             (group.log, group.overwritten_range, group.revivable) = (GroupLog::default(), None, None);
         }
     }
@@ -232,7 +228,7 @@ impl Replayer {
                     // Any earlier frames belong to a deposed leader that wrote no entry for them.
                     let orphaned = replayed.pending.len().checked_sub(frames_count as usize)?;
                     if orphaned > 0 {
-                        self.state.groups[group].overwritten_to = lsn;
+                        self.state[group].overwritten_to = lsn;
                     }
                     for (op, at, bytes) in replayed.pending.drain(..).skip(orphaned) {
                         spans.add(at, bytes);
@@ -249,7 +245,7 @@ impl Replayer {
 
     /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
     fn replay_entry(&mut self, at: usize, replay_entry: LogEntry, lsn: Lsn) {
-        let (group, id) = (&mut self.state.groups[at], self.ids[at].0);
+        let (group, id) = (&mut self.state[at], self.ids[at].0);
         if group.is_partial || replay_entry.lsn < group.log_start {
             // The snapshot's source has this entry.
             group.overwritten_to = lsn;
@@ -285,14 +281,14 @@ impl Replayer {
     /// Applies the entries that are known to be committed.
     fn apply_committed(&mut self, at: usize) {
         let commit = planted!(self.groups[at].commit, SuffixCommittedByRecovery => u64::MAX);
-        while let Some(entry) = self.state.groups[at].log.pop_committed(commit) {
+        while let Some(entry) = self.state[at].log.pop_committed(commit) {
             if !self.voters.is_single_node() {
-                self.state.groups[at].log.retain_applied(&entry, self.voters.retained_entries_max);
+                self.state[at].log.retain_applied(&entry, self.voters.retained_entries_max);
             }
-            self.state.groups[at].advance(entry.index, entry.term);
+            self.state[at].advance(entry.index, entry.term);
             // After a snapshot, the rows may be newer than the entries.
-            let is_exact = self.voters.is_single_node() || self.state.groups[at].is_exact();
-            self.state.segment_ends.record(
+            let is_exact = self.voters.is_single_node() || self.state[at].is_exact();
+            self.state.record_segment_end(
                 self.indexing.geometry.segment(entry.lsn),
                 at,
                 Some(entry.index).filter(|_| is_exact),
@@ -311,7 +307,7 @@ impl Replayer {
                 self.apply_committed(at);
                 self.infer_commits_from_recycled_segments(at, segments);
             }
-            let (group, hard_state) = (&mut self.state.groups[at], self.groups[at].hard_state);
+            let (group, hard_state) = (&mut self.state[at], self.groups[at].hard_state);
             let (applied_index, applied_term) = (group.applied_index, group.applied_term);
             group.log.reset_retained_unless_at((applied_index, applied_term));
             let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
@@ -327,7 +323,7 @@ impl Replayer {
                 self.groups[at].commit = self.groups[at].commit.max(commit);
             }
             self.apply_committed(at);
-            let group = &mut self.state.groups[at];
+            let group = &mut self.state[at];
             replica.on_applied(group.applied_index);
             group.written_hard_state = self.groups[at].hard_state;
             group.set_replica(replica);
@@ -344,21 +340,21 @@ impl Replayer {
         let has_missing_segment = |stream: &Stream| {
             stream.index.entries().iter().any(|entry| !segments.contains(&geometry.segment(entry.lsn)))
         };
-        let streams = self.state.groups[at].applied.catalog.streams_from_slot(0);
+        let streams = self.state[at].applied.catalog.streams_from_slot(0);
         let mut affected: Vec<StreamId> =
             streams.filter(|(_, stream)| has_missing_segment(stream)).map(|(_, s)| s.id).collect();
         while !affected.is_empty() {
-            let group = &self.state.groups[at];
+            let group = &self.state[at];
             let Some(next) = group.log.iter().next().map(|entry| entry.index) else { return };
             self.groups[at].commit = next;
             self.apply_committed(at);
-            let catalog = &self.state.groups[at].applied.catalog;
+            let catalog = &self.state[at].applied.catalog;
             affected.retain(|id| catalog.get(*id).is_some_and(has_missing_segment));
         }
     }
 
     fn apply(&mut self, group: usize, index: u64, extent: Lsn, op: &StagedOp) {
-        match self.state.groups[group].should_apply(index, op) {
+        match self.state[group].should_apply(index, op) {
             Ok(true) => {}
             Ok(false) => return,
             Err(inconsistency) => return self.record_inconsistency(inconsistency),
@@ -387,7 +383,7 @@ impl Replayer {
         let mut text = corruption.to_string();
         let mut names = Vec::new();
         for (group, id) in &corruption.streams {
-            let name = self.group_index(*group).and_then(|at| self.state.groups[at].name_of(*id));
+            let name = self.group_index(*group).and_then(|at| self.state[at].name_of(*id));
             names.push(name.map_or_else(|| format!("stream id {}", id.0), |name| format!("`{name}`")));
         }
         if names.is_empty() {
@@ -406,12 +402,12 @@ impl Replayer {
         Ok((end, format!("shard {}: {text}", config.shard.0)))
     }
 
-    pub(crate) fn finish(mut self) -> ShardState {
-        for group in self.state.groups.iter_mut().filter(|_| Mutation::HardStateForgotten.is_on()) {
+    pub(crate) fn finish(mut self) -> Groups {
+        for group in self.state.iter_mut().filter(|_| Mutation::HardStateForgotten.is_on()) {
             let restored = RecoveredRaftState { applied_index: group.applied_index, ..RecoveredRaftState::default() };
             group.replica = Replica::single_node(restored);
         }
-        for group in &mut self.state.groups {
+        for group in self.state.iter_mut() {
             // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
             // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
             if self.voters.is_single_node() || group.rows_as_of.max(group.basins_as_of) <= group.applied_index {
@@ -420,60 +416,6 @@ impl Replayer {
             }
         }
         self.state
-    }
-}
-
-impl Group {
-    /// Returns true if an operation of entry `index` still has to be applied. Rows may be newer than the applied index,
-    /// because checkpoints and snapshots are taken while entries are being applied.
-    ///
-    /// # Errors
-    /// Fails if the operation is inconsistent with the current state.
-    pub(crate) fn should_apply(&self, index: u64, op: &StagedOp) -> Result<bool, String> {
-        let stream = match op {
-            // The chunk list is exact at the applied index, and an origin changes no state.
-            StagedOp::Control(ControlOp::ChangeChunks { .. } | ControlOp::Origin { .. }, _) => return Ok(true),
-            StagedOp::Batch(op, ..) => Some(op.stream),
-            StagedOp::Control(op, _) => op.stream(),
-        };
-        match stream {
-            Some(id) => self.should_apply_to_stream(index, id, op),
-            None => Ok(self.id != GroupId::METADATA || index > self.basins_as_of),
-        }
-    }
-
-    fn should_apply_to_stream(&self, index: u64, id: StreamId, op: &StagedOp) -> Result<bool, String> {
-        let creates = matches!(op, StagedOp::Control(ControlOp::CreateStream { .. }, _));
-        let catalog = &self.applied.catalog;
-        // A stream of a deleted basin does not hold its slot, even if it has not been removed here yet.
-        match catalog.in_slot_of(id).filter(|stream| stream.id == id || !catalog.is_purging(stream.basin)) {
-            Some(stream) if stream.id == id => {
-                let next = stream.tail.seq_num;
-                let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
-                match op {
-                    StagedOp::Batch(op, ..) if applies && op.first.seq_num != next => {
-                        let (name, first) = (&stream.name, op.first.seq_num);
-                        Err(format!("stream `{name}` has a batch at sequence number {first}, but its tail is {next}"))
-                    }
-                    StagedOp::Batch(..) | StagedOp::Control(..) => Ok(applies),
-                }
-            }
-            // A later stream has this name, and its row was written after this stream was deleted.
-            None if self.is_superseded(id, op) => Ok(false),
-            // The slot is free, or was given to a later stream before that stream's row was written.
-            None if creates => Ok(true),
-            Some(_) | None if index <= self.rows_as_of && !Mutation::DeletedStreamFailsReplay.is_on() => Ok(false),
-            Some(_) | None => {
-                Err(format!("group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
-            }
-        }
-    }
-
-    /// Returns true if `op` creates a stream whose name already belongs to a later stream.
-    fn is_superseded(&self, id: StreamId, op: &StagedOp) -> bool {
-        let StagedOp::Control(ControlOp::CreateStream { basin, name, .. }, _) = op else { return false };
-        let holder = self.applied.catalog.find(*basin, name);
-        holder.is_some_and(|holder| generation_of(holder) > generation_of(id))
     }
 }
 
@@ -522,48 +464,13 @@ impl LogImage for TruncatedImage<'_> {
     }
 }
 
-/// Decodes the operation in a frame. Returns `None` if the frame holds no operation or cannot be decoded.
-pub(crate) fn decode_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<StagedOp> {
-    match frame.kind {
-        FrameKind::Batch => {
-            Some(StagedOp::Batch(batch_op(frame, payload, offset)?, BatchReply::NoReply, AppendTimes::default()))
-        }
-        FrameKind::Control => Some(StagedOp::Control(ControlOp::decode(payload).ok()?, None)),
-        FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => None,
-    }
-}
-
-/// Decodes a batch frame. Returns `None` if the header and payload are inconsistent, or if the frame uses a feature of
-/// a newer version, such as producer sequence numbers.
-pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
-    let is_known = frame.is_plain() || frame.is_tiered() || frame.is_gap();
-    let end_seq_num = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|_| is_known)?;
-    let mut commands = Vec::new();
-    if frame.flags & FLAG_COMMANDS != 0 {
-        for record in StoredRecords::new(payload) {
-            let record = record.ok()?;
-            commands.extend(record.command().map(|command| (record.position.seq_num, command)));
-        }
-    }
-    Some(BatchOp {
-        stream: frame.stream,
-        first: Position { seq_num: frame.first_seq_num, timestamp: frame.first_timestamp },
-        end: Position { seq_num: end_seq_num, timestamp: frame.last_timestamp },
-        metered_bytes: frame.metered_bytes,
-        arrived_s: frame.arrived_s,
-        offset: u32::try_from(offset).ok()?,
-        frame_bytes: u32::try_from(frame.frame_bytes()).ok()?,
-        commands,
-    })
-}
-
 /// The message for an intact frame that this version cannot interpret.
 const UNKNOWN_FRAME: &str =
     "this version does not know how to read it: a newer version of Millrace wrote it, so run that version";
 /// The span of an index entry during replay. It equals the initial span in normal operation.
 const REPLAY_WINDOW_BYTES: u32 = 256 << 10;
 /// The number of epochs skipped at a truncation, so that no discarded extent can pass as a continuation of the log.
-pub(crate) const EPOCHS_SKIPPED_AT_TRUNCATION: u32 = 1000;
+pub(super) const EPOCHS_SKIPPED_AT_TRUNCATION: u32 = 1000;
 
 #[cfg(test)]
 mod tests {
@@ -575,6 +482,7 @@ mod tests {
     use super::*;
     use crate::format::checkpoint::{ColdSegments, TieredSegments};
     use crate::shard::test_harness::config;
+    use crate::stream::op::ControlOp;
     use crate::stream::state::Stream;
 
     fn stream(generation: u64, slot: u64, name: &str) -> Stream {
@@ -620,8 +528,7 @@ mod tests {
 
     fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
         let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
-        let id =
-            replayer.state.groups[at].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
+        let id = replayer.state[at].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
         Some(id.0 >> 32)
     }
 
@@ -653,7 +560,7 @@ mod tests {
         replayer.state.apply_control(at, 110, &ControlOp::DropBasin { basin: BasinId(1) });
         let mut next = stream(4, 5, "c");
         next.basin = BasinId(2);
-        assert_eq!(replayer.state.groups[at].should_apply(120, &creation(&next)), Ok(true));
+        assert_eq!(replayer.state[at].should_apply(120, &creation(&next)), Ok(true));
     }
 
     #[test]
@@ -665,7 +572,7 @@ mod tests {
             let entry =
                 LogEntry { index: 101, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
             replayer.replay_entry(at, entry, lsn);
-            replayer.state.groups[at].last().0
+            replayer.state[at].last().0
         };
         assert_eq!([4096, 8192].map(&mut last_index_after), [100, 101]);
     }

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use model::{BasinInfo, GroupId, Position, StreamId};
 use replication::HardState;
 use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
-pub use tiering::inventory::TieredGroup;
 use tiering::lineage::{RESTORE_TERM_STEP, restores_between};
 use tiering::{Chunk, ChunkId};
 
@@ -28,15 +27,16 @@ use crate::format::checkpoint::{
 use crate::format::codec::{Reader, Writer};
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::shard::ShardConfig;
-use crate::shard::raft::snapshot::SnapshotPage;
-use crate::shard::recovery::checkpoint::put_tiered;
+use crate::shard::checkpoint::page::SnapshotPage;
+use crate::shard::checkpoint::rows::put_tiered;
+use crate::shard::config::ShardConfig;
 use crate::shard::recovery::restore::adopt::{AdoptedRows, Candidate, Losses, adopt};
 use crate::shard::recovery::restore::gaps::GapWriter;
 use crate::stream::catalog::{generation_of, slot_of};
 use crate::stream::checkpoint_row::put_row;
 use crate::stream::op::basins_payload;
 use crate::stream::state::{Lifecycle, Stream};
+pub use tiering::inventory::TieredGroup;
 
 /// The files of a shard's log.
 #[derive(Debug)]
@@ -71,6 +71,35 @@ pub struct RestoredStream {
     pub abandoned_end: Option<u64>,
     /// The arrival time of the newest restored record in Unix seconds, or 0 if there is none.
     pub arrived_s: u32,
+}
+
+/// Encodes stream rows into checkpoint pieces of bounded size.
+struct RowEncoder {
+    group: GroupId,
+    index: u64,
+    count: u32,
+    rows: Writer,
+}
+
+impl RowEncoder {
+    const fn new(group: GroupId, index: u64) -> Self {
+        Self { group, index, count: 0, rows: Writer::new() }
+    }
+
+    fn push(&mut self, stream: &Stream, to: &mut PieceWriter) {
+        put_row(&mut self.rows, stream);
+        self.count += 1;
+        if self.rows.len() >= PIECE_BYTES {
+            self.end(to);
+        }
+    }
+
+    fn end(&mut self, to: &mut PieceWriter) {
+        let mut w = Writer::new();
+        let rows = std::mem::take(&mut self.rows).finish();
+        w.u32(self.group.0).u64(self.index).u32(std::mem::take(&mut self.count)).raw(&rows);
+        to.push(PieceKind::Rows, w);
+    }
 }
 
 /// Returns the basins of the streams in the groups' notes, which may be newer than the metadata catalog. If several
@@ -303,35 +332,6 @@ fn skip_seq_nums(stream: &mut Stream, catalog_tail: u64, skipped: u32) -> Option
     }
     (stream.trim_point, stream.tail.seq_num) = (end, end);
     None
-}
-
-/// Encodes stream rows into checkpoint pieces of bounded size.
-struct RowEncoder {
-    group: GroupId,
-    index: u64,
-    count: u32,
-    rows: Writer,
-}
-
-impl RowEncoder {
-    const fn new(group: GroupId, index: u64) -> Self {
-        Self { group, index, count: 0, rows: Writer::new() }
-    }
-
-    fn push(&mut self, stream: &Stream, to: &mut PieceWriter) {
-        put_row(&mut self.rows, stream);
-        self.count += 1;
-        if self.rows.len() >= PIECE_BYTES {
-            self.end(to);
-        }
-    }
-
-    fn end(&mut self, to: &mut PieceWriter) {
-        let mut w = Writer::new();
-        let rows = std::mem::take(&mut self.rows).finish();
-        w.u32(self.group.0).u64(self.index).u32(std::mem::take(&mut self.count)).raw(&rows);
-        to.push(PieceKind::Rows, w);
-    }
 }
 
 /// The maximum number of sequence numbers that a stream skips at once. The gap and the following records in the same

@@ -4,11 +4,11 @@
 use model::Failure;
 use model::config::BasinConfig;
 
-use crate::event::ReadStart;
+use crate::event::{Effects, Op, ReadStart, Reply};
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{FrameHeader, FrameKind};
-use crate::log::BLOCK_BYTES;
-use crate::shard::recovery::replay;
+use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::shard::log::decode;
 use crate::shard::test_harness::*;
 use crate::shard::*;
 
@@ -42,9 +42,9 @@ fn maximum_epoch_on_disk_does_not_prevent_startup() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     rig.settle();
-    let end = rig.shard.writer.end();
-    let offset = usize::try_from(rig.shard.geometry.offset(end)).expect("a segment is small");
-    let file = rig.disk.segments.get_mut(&rig.shard.geometry.segment(end)).expect("written");
+    let end = rig.shard.log.writer().end();
+    let offset = usize::try_from(rig.shard.log.geometry().offset(end)).expect("a segment is small");
+    let file = rig.disk.segments.get_mut(&rig.shard.log.geometry().segment(end)).expect("written");
     let (mut orphan, _) = ExtentHeader::decode(&file[BLOCK_BYTES..]).expect("the first extent");
     (orphan.epoch, orphan.lsn, orphan.durable_lsn) = (u32::MAX, end, Lsn(0));
     file[offset..offset + EXTENT_HEADER_BYTES].copy_from_slice(&orphan.encode().0);
@@ -56,9 +56,9 @@ fn maximum_epoch_on_disk_does_not_prevent_startup() {
 fn batch_with_overflowing_sequence_numbers_is_invalid() {
     let mut frame = FrameHeader { payload_kind: 1, ..FrameHeader::new(FrameKind::Batch, model::GroupId(0)) };
     (frame.first_seq_num, frame.numbers_count) = (u64::MAX - 1, 1);
-    assert!(replay::batch_op(&frame, &[], 0).is_some());
+    assert!(decode::batch_op(&frame, &[], 0).is_some());
     frame.numbers_count = 2;
-    assert_eq!(replay::batch_op(&frame, &[], 0), None);
+    assert_eq!(decode::batch_op(&frame, &[], 0), None);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn corruption_of_durable_data_fails_with_file_and_stream_names() {
 #[test]
 fn corruption_at_a_segment_start_is_attributed_to_that_segment() {
     let mut rig = Rig::new();
-    while rig.shard.space.current() < Some(SegmentNo(2)) {
+    while rig.shard.log.segments().current() < Some(SegmentNo(2)) {
         rig.append("s", &[&vec![7; 900_000]]);
     }
     rig.append("s", &[b"behind"]);
@@ -106,12 +106,12 @@ fn corruption_at_a_segment_start_is_attributed_to_that_segment() {
 #[test]
 fn log_can_be_truncated_in_an_indexed_segment() {
     let mut rig = Rig::new();
-    rig.shard.config.checkpoint_log_bytes = u64::MAX;
+    rig.shard.cx.config.checkpoint_log_bytes = u64::MAX;
     for number in 0..30 {
         rig.append("s", &[&vec![number; 900_000]]);
         rig.settle();
     }
-    assert!(rig.disk.list.is_some() && rig.shard.space.current() > Some(SegmentNo(3)));
+    assert!(rig.disk.list.is_some() && rig.shard.log.segments().current() > Some(SegmentNo(3)));
     let mut disk = rig.disk;
     disk.segments.get_mut(&SegmentNo(2)).expect("the segment exists")[4 << 20] ^= 1;
     let accepting = ShardConfig { accept_data_loss: true, ..config() };
@@ -162,11 +162,11 @@ fn corruption_of_the_last_extent_is_detected_once_an_idle_extent_follows() {
 #[test]
 fn missing_segment_fails_with_its_name() {
     let mut rig = Rig::new();
-    rig.shard.config.checkpoint_log_bytes = u64::MAX;
+    rig.shard.cx.config.checkpoint_log_bytes = u64::MAX;
     for _ in 0..20 {
         rig.append("s", &[&vec![7; 900_000]]);
     }
-    assert!(rig.shard.space.current() > Some(SegmentNo(2)));
+    assert!(rig.shard.log.segments().current() > Some(SegmentNo(2)));
     rig.disk.segments.remove(&SegmentNo(2));
     let error = Rig::recover(rig.disk).err().expect("recovery should fail").text;
     assert!(error.contains("0000000000000002.seg is missing"), "{error}");
@@ -232,7 +232,7 @@ fn corrupt_extent_header_fails_the_read_but_not_the_shard() {
     let body = vec![b'x'; 60 << 10];
     let mut extents = Vec::new();
     while rig.disk.checkpoint.is_none() {
-        extents.push(rig.shard.geometry.offset(rig.shard.writer.end()) as usize);
+        extents.push(rig.shard.log.geometry().offset(rig.shard.log.writer().end()) as usize);
         rig.append("s", &[&body]);
         rig.settle();
     }
@@ -241,7 +241,7 @@ fn corrupt_extent_header_fails_the_read_but_not_the_shard() {
         rig.settle();
     }
     rig.advance_time(50);
-    let segment = rig.shard.space.current().expect("written");
+    let segment = rig.shard.log.segments().current().expect("written");
     let mut corrupt_count = 0;
     for extent in extents {
         let mut disk = rig.disk.clone();

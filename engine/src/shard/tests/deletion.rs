@@ -83,7 +83,7 @@ fn an_idle_class_journal_drops_its_old_segments_and_then_stays_idle() {
         // The stream is deleted before its segment is due for upload.
         let gone = write(&mut rig, "gone");
         rig.request(Op::DeleteStream { target: gone });
-        let written = rig.shard.space.current().unwrap();
+        let written = rig.shard.log.segments().current().unwrap();
         rig.advance_time(11 * MINUTE_MS);
         assert!(rig.disk.segments.keys().all(|segment| *segment > written), "{}", rig.shard.debug_state());
     }

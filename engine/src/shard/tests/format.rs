@@ -13,8 +13,9 @@ use crate::format::frame::{FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::format::segment::SegmentHeader;
 use crate::log::recovery::scan;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::shard::config::segment_header;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config};
-use crate::shard::{GROUPS_MAX, ShardConfig, inspect, segment_header};
+use crate::shard::{GROUPS_MAX, ShardConfig, inspect};
 
 /// Rewrites the log of `disk` in segments of `format`. `change` receives each frame with its extent's ordinal and LSN.
 fn rewrite_log(

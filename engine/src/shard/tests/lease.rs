@@ -258,8 +258,9 @@ fn lease_round_trips_through_a_checkpoint_row() {
         for line in script {
             rig = run_command(rig, line).0;
         }
-        let stream_ref = rig.shard.find_stream(&target("s")).ok().flatten().expect("the stream exists");
-        let stream = rig.shard.stream(stream_ref).applied;
+        let stream_ref =
+            rig.shard.groups.find_stream(&rig.shard.cx, &target("s")).ok().flatten().expect("the stream exists");
+        let stream = rig.shard.groups.stream(stream_ref).applied;
         let read = round_trip_row(stream);
         assert_eq!(read.lease, stream.lease);
         assert_eq!((&read.token, read.cipher, read.tail), (&stream.token, stream.cipher, stream.tail));

@@ -1,9 +1,10 @@
 //! Tests of recovery with an uncommitted log suffix, on a single node and after another leader has overwritten it.
 
+use model::limits::BATCH_RECORDS_MAX;
 use model::{BasinId, StreamId, StreamName, stored};
 use replication::{Descriptor, HardState, RecoveredRaftState, Replica};
 
-use crate::event::*;
+use crate::event::{Effects, Event, Now, Op};
 use crate::format::entry::{EntryPayload, encode_hard_state};
 use crate::format::extent::ExtentHeader;
 use crate::format::frame::{FrameHeader, FrameKind};
@@ -11,6 +12,8 @@ use crate::log::buffer::BufferPool;
 use crate::log::extent::OpenExtent;
 use crate::log::recovery::scan;
 use crate::log::writer::LogEnd;
+use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::shard::groups::group::Group;
 use crate::shard::test_harness::*;
 use crate::shard::*;
 
@@ -84,7 +87,7 @@ fn sole_voter_applies_all_durable_entries_at_startup() {
     shard.start(Now { mono_us: 1, wall_ms: 1 }, &mut Effects::default());
     shard.check_invariants();
     let id = log_tail(&disk).batch.stream;
-    let stream = shard.state.groups.iter().find_map(|group| group.applied.catalog.get(id));
+    let stream = shard.groups.iter().find_map(|group| group.applied.catalog.get(id));
     assert_eq!((stream.map(|stream| stream.tail.seq_num), recovered.streams_count), (Some(2), 1));
 }
 
@@ -122,13 +125,13 @@ fn committed_entry_is_not_overwritten() {
 fn new_term_starts_without_pending_state() {
     let mut rig = Rig::new();
     rig.append("s", &[b"x"]);
-    let lsn = rig.shard.applied_end;
+    let lsn = rig.shard.log.applied_end();
     rig.send(Op::Append(append_op("s", batch(&[b"y"]))));
     let neighbour = (0..).map(|n| format!("new{n}")).find(|name| target(name).group == target("s").group);
     let neighbour = neighbour.expect("there are few groups");
     rig.send(Op::Append(append_op(&neighbour, batch(&[b"z"]))));
-    let at = rig.shard.state.group_index(target("s").group).expect("the group is on this shard");
-    let group = &mut rig.shard.state.groups[at];
+    let at = rig.shard.groups.group_index(target("s").group).expect("the group is on this shard");
+    let group = &mut rig.shard.groups[at];
     let seen = |group: &Group| {
         let id = |name: &str| group.find(BasinId(1), &StreamName::try_from(name).expect("valid"));
         let next = |id: StreamId| group.view(id).expect("the stream exists").next().seq_num;

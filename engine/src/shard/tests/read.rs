@@ -1,6 +1,6 @@
 //! Tests of the read path. The cost of a read is measured in frames scanned, not in time.
 
-use crate::event::{Read, ReadLimits, ReadStart, StreamSpec};
+use crate::event::{Op, Read, ReadLimits, ReadStart, Reply, StreamSpec};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::BLOCK_BYTES;
 use crate::shard::test_harness::*;
@@ -8,12 +8,12 @@ use crate::shard::*;
 
 /// Performs one read from `start`. Returns the number of frames scanned and of records returned.
 fn measure_read(rig: &mut Rig, stream: &str, start: u64) -> (u64, usize) {
-    let before = rig.shard.stats.read_frames_scanned_total;
+    let before = rig.shard.cx.stats.read_frames_scanned_total;
     let found = match rig.read(stream, ReadStart::SeqNum(start)) {
         Reply::Read(read) => records_of(&read).len(),
         other => panic!("{other:?}"),
     };
-    (rig.shard.stats.read_frames_scanned_total - before, found)
+    (rig.shard.cx.stats.read_frames_scanned_total - before, found)
 }
 
 /// Appends small batches to an unrelated stream, many per extent.
@@ -41,9 +41,9 @@ fn read_of_one_record_does_not_scan_later_frames_of_other_streams() {
         let mut rig = rig(cache_bytes_max);
         rig.append("one", &[b"a"]);
         append_unrelated(&mut rig, 2000);
-        let reads_before = rig.shard.stats.log_reads_total;
+        let reads_before = rig.shard.cx.stats.log_reads_total;
         assert_eq!(measure_read(&mut rig, "one", 0), (1 + search_cost(cache_bytes_max), 1), "cache {cache_bytes_max}");
-        assert_eq!(rig.shard.stats.log_reads_total - reads_before, u64::from(cache_bytes_max == 1));
+        assert_eq!(rig.shard.cx.stats.log_reads_total - reads_before, u64::from(cache_bytes_max == 1));
     }
 }
 
@@ -83,16 +83,16 @@ fn span_that_exceeds_the_scan_budget_is_read_in_several_steps() {
         rig.append(stream, &[b"a"]);
     }
     // Low index memory makes the entries wide.
-    rig.shard.config.index_bytes_max = 512;
+    rig.shard.cx.config.index_bytes_max = 512;
     append_unrelated(&mut rig, 9000);
     rig.append("wide", &[b"b"]);
     rig.append("wide", &[b"c"]);
-    assert_eq!(rig.shard.index_bytes, 448, "no entry was added");
-    let reads_before = rig.shard.stats.log_reads_total;
+    assert_eq!(rig.shard.indexer.index_bytes(), 448, "no entry was added");
+    let reads_before = rig.shard.cx.stats.log_reads_total;
     let (many, found) = measure_read(&mut rig, "wide", 1);
     assert_eq!(found, 2);
     assert!(many > 8192, "{many}");
-    assert_eq!(rig.shard.stats.log_reads_total, reads_before + 1, "the rest is read from disk in a separate step");
+    assert_eq!(rig.shard.cx.stats.log_reads_total, reads_before + 1, "the rest is read from disk in a separate step");
     let (few, found) = measure_read(&mut rig, "wide", 2);
     assert_eq!(found, 1);
     assert!(few < 10, "a tailing read starts at the newest frame: {few}");
@@ -152,7 +152,7 @@ fn limits() -> ReadLimits {
 fn active_reader_gets_trimmed_records_during_the_grace_period() {
     for cache_bytes_max in [64 << 20, 1] {
         let mut rig = ended_chat(cache_bytes_max);
-        assert_eq!(rig.shard.index_bytes, crate::stream::index::ENTRY_BYTES);
+        assert_eq!(rig.shard.indexer.index_bytes(), crate::stream::index::ENTRY_BYTES);
         assert_eq!(rig.read_all("chat", 0).len(), 1, "a new reader sees the trim");
         assert_eq!(seq_nums(rig.request(Op::Read(read_from("chat", 2, limits())))), [2, 3, 4, 5, 6]);
         let few = ReadLimits { count: Some(2), ..limits() };
@@ -163,7 +163,10 @@ fn active_reader_gets_trimmed_records_during_the_grace_period() {
         assert_eq!(seq_nums(rig.request(Op::Read(read_from("chat", 2, limits())))), [2, 3, 4, 5, 6, 7, 8]);
         rig.advance_time(10_001);
         assert_eq!(seq_nums(rig.request(Op::Read(read_from("chat", 2, limits())))), [8], "the grace period has ended");
-        assert_eq!((rig.shard.trim_grace.next_us(), rig.shard.index_bytes), (None, crate::stream::index::ENTRY_BYTES));
+        assert_eq!(
+            (rig.shard.indexer.trim_grace().next_us(), rig.shard.indexer.index_bytes()),
+            (None, crate::stream::index::ENTRY_BYTES)
+        );
     }
 }
 
@@ -199,20 +202,20 @@ fn trim_grace_ends_when_space_is_needed() {
     rig.append("s", &[&vec![7; 900_000]]);
     rig.send(Op::Follow(crate::event::Follow { target: target("s"), from_seq_num: 1, limits: limits() }));
     rig.request(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.trim_grace.next_us().is_some(), "the trimmed records are retained");
+    assert!(rig.shard.indexer.trim_grace().next_us().is_some(), "the trimmed records are retained");
     while matches!(rig.append("s", &[&vec![7; 900_000]]), Reply::Appended(_)) {}
-    assert_eq!((rig.shard.stats.trim_grace_aborts_total, rig.shard.trim_grace.next_us()), (1, None));
+    assert_eq!((rig.shard.cx.stats.trim_grace_aborts_total, rig.shard.indexer.trim_grace().next_us()), (1, None));
     rig.request(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.trim_grace.next_us().is_none(), "nothing is retained while space is low");
+    assert!(rig.shard.indexer.trim_grace().next_us().is_none(), "nothing is retained while space is low");
 }
 
 #[test]
 fn trim_grace_ends_when_the_stream_is_deleted() {
     let mut rig = ended_chat(64 << 20);
     rig.request(Op::DeleteStream { target: target("chat") });
-    assert!(rig.shard.trim_grace.get((target("chat").group, model::StreamId(1 << 32)), 2).is_none());
+    assert!(rig.shard.indexer.trim_grace().get((target("chat").group, model::StreamId(1 << 32)), 2).is_none());
     rig.advance_time(20_000);
-    assert_eq!((rig.shard.index_bytes, rig.shard.state.streams_count()), (0, 0));
+    assert_eq!((rig.shard.indexer.index_bytes(), rig.shard.groups.streams_count()), (0, 0));
 }
 
 #[test]
@@ -293,6 +296,6 @@ fn disk_reads_are_bounded_by_the_record_limit_of_the_reply() {
         rig.append("small", &[&[7; 100][..]; 1000]);
     }
     assert_eq!(rig.read_all("small", 0).len(), 60_000);
-    let written = rig.shard.stats.extent_bytes_total;
+    let written = rig.shard.cx.stats.extent_bytes_total;
     assert!(rig.read_bytes < 2 * written, "{} bytes were read of {written}", rig.read_bytes);
 }

@@ -1,12 +1,16 @@
 //! Replication tests with two of three replicas; the third is always down. The cluster simulator covers crashes and all
 //! three nodes.
 
+use model::config::MeteredClass;
 use model::placement::Placement;
 use model::stored::StoredRecords;
 use model::{Failure, GroupId, Routes, Unavailable};
 use replication::{Message, MessageKind, ReplicaConfig, ReplicaId};
 
 use crate::event::*;
+use crate::event::{Effects, Event, Op, Reply, ReplyTo};
+use crate::log::SegmentNo;
+use crate::shard::raft::disk_pressure::has_space_to_replicate;
 use crate::shard::test_harness::*;
 use crate::shard::*;
 
@@ -239,7 +243,7 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
         assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[&body])))), Some(Reply::Appended(_))));
     }
     let leader = &mut pair.0[0];
-    for group in &mut leader.shard.state.groups {
+    for group in leader.shard.groups.iter_mut() {
         group.replica.on_entry_unavailable(group.applied_index, ReplicaId(3));
     }
     let config = ShardConfig { voters: ReplicaConfig::new(ReplicaId(3), (1..=3).map(ReplicaId).collect()), ..config };
@@ -247,8 +251,13 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
     let deliver = |from: &mut Rig, to: &mut Rig| {
         from.advance_time(5);
         for (recipient, group, message, frames) in std::mem::take(&mut from.to_peers) {
-            if recipient == to.shard.config.voters.local_id {
-                to.step(Event::Peer { from: from.shard.config.voters.local_id, group, message, frames: frames.into() });
+            if recipient == to.shard.cx.config.voters.local_id {
+                to.step(Event::Peer {
+                    from: from.shard.cx.config.voters.local_id,
+                    group,
+                    message,
+                    frames: frames.into(),
+                });
             }
         }
         to.settle();
@@ -258,10 +267,10 @@ fn crash_loses_no_snapshot_record_that_is_in_a_table() {
         deliver(&mut third, leader);
         assert!(third.now.mono_us < 60_000_000, "no table was written in time");
     }
-    assert!(third.shard.peers.snapshots.is_installing());
-    let in_table: u64 = third.shard.tables.tallies().map(|(_, rows_count)| rows_count).sum();
+    assert!(third.shard.replicator.snapshots().is_installing());
+    let in_table: u64 = third.shard.indexer.tables().tallies().map(|(_, rows_count)| rows_count).sum();
     let restarted = Rig::recover_with(config, third.disk).expect("intact").0;
-    let streams = restarted.shard.state.groups.iter().flat_map(|group| group.applied.catalog.streams_from_slot(0));
+    let streams = restarted.shard.groups.iter().flat_map(|group| group.applied.catalog.streams_from_slot(0));
     assert!(in_table > 0 && streams.map(|(_, stream)| stream.tail.seq_num).sum::<u64>() >= in_table);
 }
 
@@ -314,7 +323,7 @@ fn waiting_readers_do_not_attract_leadership() {
     let at_tail = Read::continuation(target("s"), 1, ReadLimits::default());
     let open = Op::Read(Read { is_continuation: false, ..at_tail.clone() });
     let (leader, home, other) = (&mut pair.0[0], ReplicaId(1), ReplicaId(2));
-    let group = leader.shard.state.group_index(target("s").group).expect("the shard has all groups");
+    let group = leader.shard.groups.group_index(target("s").group).expect("the shard has all groups");
     let mut now_us = leader.now.mono_us;
     let mut preferred_after = |op: &Op| {
         for _ in 0..30 {
@@ -323,8 +332,7 @@ fn waiting_readers_do_not_attract_leadership() {
             let request = Request { reply_to, arrived_us: 0, forwarded_by: Some(other), op: op.clone() };
             leader.shard.reject_if_not_leader(&request, &mut Effects::default());
         }
-        let locality =
-            &mut leader.shard.state.groups[group].leader_state.as_mut().expect("it is the leader").client_locality;
+        let locality = &mut leader.shard.groups[group].leader_state.as_mut().expect("it is the leader").client_locality;
         locality.preferred_leader(now_us, home);
         now_us += 2_000_000;
         locality.preferred_leader(now_us, home)
@@ -338,7 +346,7 @@ fn leader_rejects_appends_but_accepts_trims_when_no_quorum_has_space() {
     let mut pair = Pair::unequal(&[]);
     let reply = pair.fill();
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::LogFull)))), "{reply:?}");
-    assert!(!pair.0[0].shard.is_full());
+    assert!(!is_full(&pair.0[0].shard));
     let trim = append_op("s", command("trim", &10u64.to_be_bytes()));
     assert!(matches!(pair.request(Op::Append(trim)), Some(Reply::Appended(_))));
 }
@@ -348,10 +356,10 @@ fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
     let mut pair = Pair::unequal(&[]);
     let body = vec![7; 900_000];
     let append = || Op::Append(append_op("s", batch(&[&body])));
-    while pair.0[1].shard.has_space_to_replicate(0) {
+    while has_space_to_replicate(&pair.0[1].shard.log, 0) {
         assert!(matches!(pair.request(append()), Some(Reply::Appended(_))));
-        for at in 0..pair.0[0].shard.state.groups.len() {
-            let group = &pair.0[0].shard.state.groups[at];
+        for at in 0..pair.0[0].shard.groups.len() {
+            let group = &pair.0[0].shard.groups[at];
             let ack = Message {
                 index: group.applied_index,
                 ..Message::new(MessageKind::AppendEntriesResponse, group.applied_term)
@@ -380,7 +388,7 @@ fn full_replica_receives_the_deletion_that_frees_its_space() {
     assert!(!pair.has_caught_up());
     pair.request(Op::DeleteStream { target: target("s") });
     pair.advance_time(100);
-    assert!(pair.has_caught_up() && !pair.0[1].shard.is_full(), "{}", pair.0[1].shard.debug_state());
+    assert!(pair.has_caught_up() && !is_full(&pair.0[1].shard), "{}", pair.0[1].shard.debug_state());
 }
 
 /// Recovery would treat all entries below that commit index as committed, including those of a deposed leader.
@@ -388,21 +396,21 @@ fn full_replica_receives_the_deletion_that_frees_its_space() {
 fn commit_index_in_the_log_excludes_a_snapshot_that_is_not_checkpointed() {
     let mut pair = Pair::unequal(&[2, 3]);
     pair.advance_time(5);
-    let at = pair.0[0].shard.state.group_index(target("s").group).expect("the shard has all groups");
-    let before = pair.0[1].shard.state.groups[at].applied_index;
+    let at = pair.0[0].shard.groups.group_index(target("s").group).expect("the shard has all groups");
+    let before = pair.0[1].shard.groups[at].applied_index;
     pair.0[0].append("s", &[b"never replicated"]);
     pair.0[0].to_peers.clear();
-    let group = &mut pair.0[0].shard.state.groups[at];
+    let group = &mut pair.0[0].shard.groups[at];
     group.replica.on_entry_unavailable(group.applied_index, ReplicaId(2));
     pair.0[1].no_checkpoints = true;
     pair.advance_time(20);
     let Pair([_, mut installer]) = pair;
-    assert!(installer.shard.peers.snapshots.is_complete(at));
+    assert!(installer.shard.replicator.snapshots().completed_group() == Some(at));
     // The shard does this before it writes each table list.
-    (installer.shard.stage.records_applied, installer.shard.stage.must_seal) = (true, true);
+    installer.shard.log.request_applied_indexes();
     installer.settle();
-    let (restarted, _) = Shard::recover(installer.shard.config.clone(), &installer.disk).expect("intact");
-    assert!(restarted.state.groups[at].written_hard_state.commit <= before);
+    let (restarted, _) = Shard::recover(installer.shard.cx.config.clone(), &installer.disk).expect("intact");
+    assert!(restarted.groups[at].written_hard_state.commit <= before);
 }
 
 #[test]
@@ -454,7 +462,11 @@ fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
         assert!(replies.iter().any(|reply| matches!(reply, Some(Reply::Appended(_)))), "{n}: {replies:?}");
     }
     for rig in &mut pair.0 {
-        assert!(rig.shard.space.current().is_some_and(|current| current.0 <= 5), "{}", rig.shard.debug_state());
+        assert!(
+            rig.shard.log.segments().current().is_some_and(|current| current.0 <= 5),
+            "{}",
+            rig.shard.debug_state()
+        );
         rig.is_tier_down = false;
     }
     pair.advance_time(100);
@@ -595,7 +607,7 @@ fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
     let applied =
         pair.0.each_ref().map(|rig| rig.shard.replicas().map(|replica| replica.applied_index).collect::<Vec<_>>());
     assert_eq!(applied[0], applied[1]);
-    pair.0[1].shard.stats.snapshots_installed_total
+    pair.0[1].shard.cx.stats.snapshots_installed_total
 }
 
 /// The needed entries are in no segment any more, although their headers are still retained.
@@ -627,7 +639,7 @@ fn corrupt_records_are_read_from_another_replica() {
             .for_each(|byte| *byte = 99);
         let expected: Vec<_> = (0..8).flat_map(|number| [number, b's']).collect();
         assert_eq!(pair.read_to(16), expected);
-        assert!(std::mem::take(&mut pair.0[0].shard.stats.peer_served_reads_total) > 0);
+        assert!(std::mem::take(&mut pair.0[0].shard.cx.stats.peer_served_reads_total) > 0);
     }
     // Now the follower's copy is corrupt too.
     pair.0[1].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists").fill(99);
@@ -651,23 +663,23 @@ fn corrupt_records_are_repaired_from_another_replica() {
     corrupt[1 << 20..3 << 20].fill(99);
     let expected: Vec<u8> = (0..40).collect();
     assert_eq!(pair.read_to(40), expected);
-    assert!(pair.0[0].shard.stats.peer_served_reads_total > 0);
+    assert!(pair.0[0].shard.cx.stats.peer_served_reads_total > 0);
     pair.advance_time(400);
-    let stats = pair.0[0].shard.stats;
+    let stats = pair.0[0].shard.cx.stats;
     assert!(
         (3..=10).contains(&stats.repaired_rows_total),
         "{} {}",
         stats.repaired_rows_total,
-        pair.0[0].shard.cleaner.debug_state()
+        pair.0[0].shard.indexer.cleaner().debug_state()
     );
     assert!(
         stats.cleaner_moved_bytes_total < 9 << 20,
         "records are relocated only once: {}",
         stats.cleaner_moved_bytes_total
     );
-    pair.0[0].shard.stats.peer_served_reads_total = 0;
+    pair.0[0].shard.cx.stats.peer_served_reads_total = 0;
     assert_eq!(pair.read_to(40), expected);
-    assert_eq!(pair.0[0].shard.stats.peer_served_reads_total, 0, "all records are readable locally again");
+    assert_eq!(pair.0[0].shard.cx.stats.peer_served_reads_total, 0, "all records are readable locally again");
 }
 
 #[test]
@@ -715,7 +727,7 @@ fn single_node_that_joins_a_cluster_recovers_all_entries_that_its_tables_cover()
     let config = ShardConfig { checkpoint_log_bytes: 1 << 30, ..config() };
     let (mut rig, _) = Rig::recover_with(config.clone(), MemoryDisk::default()).expect("an empty log");
     rig.request(Op::CreateBasin { basin: basin(), config: model::config::BasinConfig::default(), request_key: None });
-    let applied = |shard: &Shard| -> Vec<u64> { shard.state.groups.iter().map(|group| group.applied_index).collect() };
+    let applied = |shard: &Shard| -> Vec<u64> { shard.groups.iter().map(|group| group.applied_index).collect() };
     let mut before = applied(&rig.shard);
     for i in 0..=u8::MAX {
         rig.append("s", &[&vec![i; 50_000]]);
@@ -740,8 +752,13 @@ fn entry_size_limit_is_independent_of_the_shard_count() {
         Shard::recover(ShardConfig { routes, ..config() }, &MemoryDisk::default())
             .expect("an empty log")
             .0
-            .writer
+            .log
+            .writer()
             .frames_bytes_max()
     });
     assert!(capacity.iter().all(|bytes| *bytes == capacity[0]), "{capacity:?}");
+}
+
+fn is_full(shard: &Shard) -> bool {
+    shard.indexer.is_full(&shard.cx.config, &shard.log)
 }

@@ -80,7 +80,7 @@ impl Pair {
         self.append_unseen(50);
         self.link =
             |message| Some(message).filter(|it| !matches!(it, PeerMessage::Snapshot(SnapshotMessage::Ranges { .. })));
-        while !self.learner.shard.state.groups[GROUP.0 as usize].is_partial {
+        while !self.learner.shard.groups[GROUP.0 as usize].is_partial {
             self.tick();
         }
         for _ in 0..count {
@@ -95,7 +95,7 @@ impl Pair {
         for rig in [&mut self.leader, &mut self.learner] {
             rig.advance_time(1);
             rig.settle();
-            let (from, due_us) = (rig.shard.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
+            let (from, due_us) = (rig.shard.cx.config.voters.local_id, rig.now.mono_us + self.latency_ms * 1000);
             for (to, group, message, frames) in std::mem::take(&mut rig.to_peers) {
                 let Some(message) = (self.link)(message) else { continue };
                 let bytes = Bytes::from(message.encode());
@@ -112,12 +112,12 @@ impl Pair {
 
     /// Returns the number of entries that the leader has applied and the learner has not.
     fn lag(&self) -> u64 {
-        let applied = |rig: &Rig| rig.shard.state.groups[GROUP.0 as usize].applied_index;
+        let applied = |rig: &Rig| rig.shard.groups[GROUP.0 as usize].applied_index;
         applied(&self.leader) - applied(&self.learner)
     }
 
     fn snapshots_count(&self) -> u64 {
-        self.learner.shard.stats.snapshots_installed_total
+        self.learner.shard.cx.stats.snapshots_installed_total
     }
 
     /// Calls `each_ms` once per millisecond until the learner has installed a snapshot and is close to the leader.
@@ -218,7 +218,7 @@ fn the_leader_retains_trimmed_segments_until_the_snapshot_is_installed() {
     pair.catch_up(3000, |_| {});
     assert_eq!(pair.snapshots_count(), 1);
     (0..100).for_each(|_| pair.tick());
-    assert!(pair.leader.shard.peers.retention.is_empty(), "the leader has released its log");
+    assert!(pair.leader.shard.replicator.retains_no_log(), "the leader has released its log");
     pair.assert_replicas_match();
 }
 
@@ -242,11 +242,11 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             tail_bytes: 4096,
             arrived_s: (number, number),
         };
-        let chunks_of = |shard: &Shard| shard.state.groups[GROUP.0 as usize].applied.tiered.chunks.snapshot();
+        let chunks_of = |shard: &Shard| shard.groups[GROUP.0 as usize].applied.tiered.chunks.snapshot();
         let mut pair = Pair::new(&ShardConfig { has_tier: true, ..config() }, 8);
         pair.latency_ms = 1;
         pair.append_unseen(50);
-        let list = &mut pair.leader.shard.state.groups[GROUP.0 as usize].applied.tiered.chunks;
+        let list = &mut pair.leader.shard.groups[GROUP.0 as usize].applied.tiered.chunks;
         list.extend((0..1_000_000).map(|number| chunk(0, number)));
         // The list changes at both ends while its pages are sent.
         let mut number = 0;
@@ -255,14 +255,20 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             if number % 200 == 0 {
                 let gone = vec![chunk(0, number).id, chunk(0, 1_000_000 - number).id];
                 let change = ControlOp::ChangeChunks { put: Some(chunk(9, number)), up_to: 0, removed: gone };
-                pair.leader.shard.stage_control(GROUP.0 as usize, change, None);
+                pair.leader.shard.groups.stage_control(
+                    &mut pair.leader.shard.cx,
+                    &mut pair.leader.shard.log,
+                    GROUP.0 as usize,
+                    change,
+                    None,
+                );
             }
         });
         (0..200).for_each(|_| pair.tick());
         let expected = chunks_of(&pair.leader.shard);
         assert!(expected.len() < 1_000_000 - 3 && expected.get(200) == Some(&chunk(9, 200)));
         assert!(pair.snapshots_count() == 1 && chunks_of(&pair.learner.shard) == expected);
-        let (restarted, _) = Shard::recover(pair.learner.shard.config.clone(), &pair.learner.disk).expect("intact");
+        let (restarted, _) = Shard::recover(pair.learner.shard.cx.config.clone(), &pair.learner.disk).expect("intact");
         assert!(chunks_of(&restarted) == expected);
         let listed = catalog::chunks(&pair.leader.disk.catalogs[&GROUP]).expect("a complete catalog");
         assert!(listed.len() > 999_000 && listed[500_000].id.number >= 500_000);

@@ -120,7 +120,7 @@ fn restore_reports_a_lost_chunk_and_restores_everything_else() {
 fn tiered_log_stores_and_serves_more_than_its_capacity() {
     let mut rig = rig();
     fill(&mut rig, 200);
-    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    assert!(!rig.shard.log.segments().evicted().is_empty(), "{}", rig.shard.debug_state());
     for _ in 0..2 {
         assert_eq!(numbers(&mut rig, SMALL, 0), (0..200).collect::<Vec<_>>());
         assert_eq!(numbers(&mut rig, "bulk", 0), (0..200).collect::<Vec<_>>());
@@ -207,7 +207,7 @@ fn existing_log_with_recycled_segments_can_be_tiered() {
     }
     let mut rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
     fill(&mut rig, 100);
-    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    assert!(!rig.shard.log.segments().evicted().is_empty(), "{}", rig.shard.debug_state());
     assert_eq!(rig.read_all("bulk", tail).len(), 100);
 }
 
@@ -385,7 +385,7 @@ fn basin_known_only_from_notes_is_restored_unless_deleted() {
     let basins = |rig: &Rig| {
         let (disk, _) = restored(&rig.disk, 0);
         let restored_rig = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
-        let all = restored_rig.shard.state.groups.iter().flat_map(|group| group.applied.metadata.iter());
+        let all = restored_rig.shard.groups.iter().flat_map(|group| group.applied.metadata.iter());
         all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
     };
     for id in 1..4 {
@@ -423,8 +423,8 @@ fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
     let chunks = disk.tier.load_chunks(group).expect("intact");
     let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
     append(&mut rig, &new, b"new");
-    let at = rig.shard.state.group_index(group).expect("the group is on this shard");
-    let id = rig.shard.state.groups[at].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
+    let at = rig.shard.groups.group_index(group).expect("the group is on this shard");
+    let id = rig.shard.groups[at].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
     let id = id.expect("the stream was created");
     assert!(chunks.iter().flat_map(|(_, rows)| rows).all(|row| row.key.stream != id));
     let config = BasinConfig::default();
@@ -444,7 +444,7 @@ fn tier_outage_does_not_fill_a_nearly_idle_log() {
         assert!(matches!(reply, Reply::Appended(_)), "{n}: {reply:?}");
         rig.advance_time(10_000);
     }
-    assert!(rig.shard.space.current().is_some_and(|current| current.0 < 6), "{}", rig.shard.debug_state());
+    assert!(rig.shard.log.segments().current().is_some_and(|current| current.0 < 6), "{}", rig.shard.debug_state());
     rig.is_tier_down = false;
     rig.advance_time(60_000);
     assert_eq!(
@@ -531,7 +531,7 @@ fn corrupt_and_check(body: &[u8], corrupt_seq_num: u64) {
     rig.advance_time(60_000);
     assert_eq!(rig.shard.stats().tier_lost_rows_total, 0, "the row is not given up while the log has space");
     fill(&mut rig, 80);
-    assert!(!rig.shard.space.evicted().is_empty(), "{}", rig.shard.debug_state());
+    assert!(!rig.shard.log.segments().evicted().is_empty(), "{}", rig.shard.debug_state());
     assert_eq!(rig.shard.stats().tier_lost_rows_total, 1);
     assert_only_lost(&mut rig, corrupt_seq_num);
     let mut other = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
@@ -584,10 +584,10 @@ fn memory_stays_bounded_during_a_long_tier_outage() {
         }
         rig.settle();
         rig.advance_time(11_000);
-        assert!(rig.shard.tier.write_through.bytes() < 4_000_000, "{n}");
+        assert!(rig.shard.tier.write_through_bytes() < 4_000_000, "{n}");
     }
     rig.is_tier_down = false;
     rig.advance_time(60_000);
     assert!(matches!(append(&mut rig, "bulk", b"after"), Reply::Appended(_)));
-    assert_eq!(rig.shard.tier.write_through.bytes(), 0, "no frames are buffered any more");
+    assert_eq!(rig.shard.tier.write_through_bytes(), 0, "no frames are buffered any more");
 }

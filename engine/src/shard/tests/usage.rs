@@ -76,7 +76,7 @@ fn basin_usage_is_paged_without_duplicates() {
         for group in [1, 2] {
             // Not every group has every basin.
             if basin % 3 != group {
-                let group = &mut rig.shard.state.groups[usize::try_from(group).expect("small")];
+                let group = &mut rig.shard.groups[usize::try_from(group).expect("small")];
                 group.applied.catalog.usage.add(BasinId(basin), basin);
             }
         }
@@ -85,7 +85,12 @@ fn basin_usage_is_paged_without_duplicates() {
     loop {
         let mut effects = Effects::default();
         // Call the method directly, because a step would check invariants and these basins have no streams.
-        rig.shard.meter_storage(ReplyTo { worker: 0, token: 1 }, UsageScope::BasinsAfter(after), &mut effects);
+        rig.shard.groups.meter_storage(
+            &mut rig.shard.cx,
+            ReplyTo { worker: 0, token: 1 },
+            UsageScope::BasinsAfter(after),
+            &mut effects,
+        );
         let page = effects.drain().find_map(|effect| match effect {
             Effect::Reply { reply: Reply::StorageUsage(page), .. } => Some(page),
             _ => None,

@@ -9,8 +9,12 @@ use std::collections::BTreeMap;
 use model::{GroupId, StreamId};
 
 use crate::event::{Effects, Now, Reply, ReplyTo};
-use crate::shard::Shard;
-use crate::shard::write::append::full_threshold_bytes;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::log::Log;
+use crate::shard::log::space::full_threshold_bytes;
+use crate::shard::raft::Replicator;
+use crate::shard::tier::Tier;
 
 /// The state of append throttling.
 #[derive(Debug, Default)]
@@ -45,57 +49,68 @@ impl TierBackpressure {
     }
 }
 
-impl Shard {
+impl Tier {
     /// Returns the percentage of the log's usable capacity that is occupied only because it is not uploaded yet.
-    fn upload_backlog_percent(&self) -> u64 {
-        let segment_bytes = self.geometry.segment_bytes;
-        let (end, stored_to) = (self.writer.end(), (self.tier.uploaded_through().0 + 1) * segment_bytes);
-        let capacity =
-            (self.config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
+    fn upload_backlog_percent(&self, config: &ShardConfig, log: &Log) -> u64 {
+        let segment_bytes = log.geometry().segment_bytes;
+        let (end, stored_to) = (log.writer().end(), (self.uploaded_through().0 + 1) * segment_bytes);
+        let capacity = (config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes)).max(1);
         // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
-        let free_bytes = self.space.free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
+        let free_bytes = log.segments().free_bytes(end).saturating_sub(full_threshold_bytes(segment_bytes));
         end.0.saturating_sub(stored_to).min(capacity.saturating_sub(free_bytes)) * 100 / capacity
     }
 
     /// Returns true if the upload backlog is large enough to postpone other tier work.
-    pub(super) fn is_upload_urgent(&self) -> bool {
-        self.upload_backlog_percent() >= URGENT_PERCENT
+    pub(super) fn is_upload_urgent(&self, config: &ShardConfig, log: &Log) -> bool {
+        self.upload_backlog_percent(config, log) >= URGENT_PERCENT
     }
 
     /// Acknowledges an append, immediately or after its stream's throttling delay.
     pub(crate) fn ack_with_backpressure(
         &mut self,
+        cx: &mut Context,
+        log: &Log,
+        replicator: &mut Replicator,
         now: Now,
-        (stream, bytes): ((GroupId, StreamId), u32),
-        (to, reply): (ReplyTo, Reply),
+        ((stream, bytes), (to, reply)): (((GroupId, StreamId), u32), (ReplyTo, Reply)),
         effects: &mut Effects,
     ) {
         // Send the due replies first, so that this one overtakes none of its stream.
-        self.release_throttled_acks(now, effects);
-        let percent = if self.config.has_tier && !self.is_draining { self.upload_backlog_percent() } else { 0 };
-        let Some(over) = percent.checked_sub(THROTTLE_PERCENT) else { return self.reply_committed(to, reply, effects) };
+        self.release_throttled_acks(cx, log, replicator, now, effects);
+        let percent =
+            if cx.config.has_tier && !cx.is_draining { self.upload_backlog_percent(&cx.config, log) } else { 0 };
+        let Some(over) = percent.checked_sub(THROTTLE_PERCENT) else {
+            return replicator.reply_committed(&cx.config, to, reply, effects);
+        };
         let bytes_per_s = (BYTES_PER_S >> over.min(u64::from(u64::BITS - 1))).max(BYTES_PER_S_MIN);
-        let due_us = self.tier.backpressure.charge(now.mono_us, stream, bytes, bytes_per_s);
+        let due_us = self.backpressure.charge(now.mono_us, stream, bytes, bytes_per_s);
         if due_us <= now.mono_us {
-            return self.reply_committed(to, reply, effects);
+            return replicator.reply_committed(&cx.config, to, reply, effects);
         }
-        self.stats.tier_throttled_appends_total += 1;
-        self.tier.backpressure.held.insert((due_us, self.stats.tier_throttled_appends_total), (to, reply));
+        cx.stats.tier_throttled_appends_total += 1;
+        self.backpressure.held.insert((due_us, cx.stats.tier_throttled_appends_total), (to, reply));
     }
 
     /// Sends the delayed replies that are due, or all of them once the tier has caught up.
-    pub(super) fn release_throttled_acks(&mut self, now: Now, effects: &mut Effects) {
-        if self.tier.backpressure.is_idle() {
+    pub(crate) fn release_throttled_acks(
+        &mut self,
+        cx: &Context,
+        log: &Log,
+        replicator: &mut Replicator,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if self.backpressure.is_idle() {
             return;
         }
-        let is_throttling = !self.is_draining && self.upload_backlog_percent() >= THROTTLE_PERCENT;
+        let is_throttling = !cx.is_draining && self.upload_backlog_percent(&cx.config, log) >= THROTTLE_PERCENT;
         let up_to_us = if is_throttling { now.mono_us } else { u64::MAX };
         if !is_throttling {
-            self.tier.backpressure.paid_until_us = BTreeMap::new();
+            self.backpressure.paid_until_us = BTreeMap::new();
         }
-        while let Some(due) = self.tier.backpressure.held.first_entry().filter(|held| held.key().0 <= up_to_us) {
+        while let Some(due) = self.backpressure.held.first_entry().filter(|held| held.key().0 <= up_to_us) {
             let (to, reply) = due.remove();
-            self.reply_committed(to, reply, effects);
+            replicator.reply_committed(&cx.config, to, reply, effects);
         }
     }
 }

@@ -12,8 +12,12 @@ use crate::event::{CatalogPart, Effect, Effects, Now, TierJob};
 use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
-use crate::shard::Shard;
+use crate::shard::checkpoint::Checkpointer;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
+use crate::shard::tier::Tier;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
@@ -48,15 +52,22 @@ impl CatalogUploads {
     }
 }
 
-impl Shard {
+impl Tier {
     /// Starts the next catalog upload if a group has changed.
-    pub(super) fn poll_catalogs(&mut self, now: Now, effects: &mut Effects) {
-        let catalogs = &mut self.tier.catalogs;
+    pub(crate) fn poll_catalogs(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        checkpointer: &Checkpointer,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        let catalogs = &mut self.catalogs;
         if catalogs.upload.is_some() || now.mono_us < catalogs.at_us {
             return;
         }
         catalogs.at_us = now.mono_us + CHECK_INTERVAL_US;
-        let is_due = |(at, group): &(usize, &crate::shard::state::group::Group)| {
+        let is_due = |(at, group): &(usize, &Group)| {
             let (index, at_us) = catalogs.last.get(at).copied().unwrap_or((0, 0));
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
@@ -64,10 +75,10 @@ impl Shard {
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
         let due_us = |(at, _): &(usize, _)| catalogs.last.get(at).map(|(_, at_us)| *at_us);
-        let groups = || self.state.groups.iter().enumerate();
-        let Some((at, group)) = groups().filter(is_due).min_by_key(due_us) else {
+        let all_groups = || groups.iter().enumerate();
+        let Some((at, group)) = all_groups().filter(is_due).min_by_key(due_us) else {
             // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
-            if groups().any(|(at, group)| group.leader_state.is_some() && !catalogs.last.contains_key(&at)) {
+            if all_groups().any(|(at, group)| group.leader_state.is_some() && !catalogs.last.contains_key(&at)) {
                 catalogs.at_us = now.mono_us + FIRST_CHECK_INTERVAL_US;
             }
             return;
@@ -76,30 +87,30 @@ impl Shard {
         let mut chunks = ChunkListEncoder::default();
         chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
         catalogs.upload = Some(CatalogUpload { at, term, index, next: Some(SnapshotCursor::Start), chunks, bytes: 0 });
-        self.write_catalog(effects);
+        self.write_catalog(cx, groups, checkpointer, effects);
     }
 
-    fn write_catalog(&mut self, effects: &mut Effects) {
-        let Some(mut upload) = self.tier.catalogs.upload.take() else { return };
+    fn write_catalog(&mut self, cx: &mut Context, groups: &Groups, checkpointer: &Checkpointer, effects: &mut Effects) {
+        let Some(mut upload) = self.catalogs.upload.take() else { return };
         let Some(from) = upload.next.take() else { return };
-        let group = self.state.groups[upload.at].id;
+        let group = groups[upload.at].id;
         let is_within_chunks = from != SnapshotCursor::Start && !upload.chunks.is_done();
         let rows = if is_within_chunks {
             Some((Bytes::new(), Some(from.clone())))
         } else {
-            self.encode_rows_from(upload.at, &from)
+            checkpointer.encode_rows_from(cx, groups, upload.at, &from)
         };
         let Some((pieces, next)) = rows else { return };
         let mut bytes = Vec::new();
         if from == SnapshotCursor::Start {
-            bytes = catalog::begin(self.config.routes.data_groups().len());
+            bytes = catalog::begin(cx.config.routes.data_groups().len());
         }
         bytes.extend_from_slice(&pieces);
         let (chunks, processed_bytes) = upload.chunks.next_part();
         bytes.extend_from_slice(&chunks);
-        self.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
+        cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
         if next.is_none() {
-            bytes.extend_from_slice(&catalog::end(group, upload.index, self.config.segment_bytes));
+            bytes.extend_from_slice(&catalog::end(group, upload.index, cx.config.segment_bytes));
         }
         upload.bytes += bytes.len() as u64;
         effects.push(Effect::Tier(TierJob::Catalog(CatalogPart {
@@ -110,22 +121,30 @@ impl Shard {
             is_first: from == SnapshotCursor::Start,
             is_last: next.is_none(),
         })));
-        self.tier.catalogs.upload = Some(CatalogUpload { next, ..upload });
+        self.catalogs.upload = Some(CatalogUpload { next, ..upload });
     }
 
     /// Handles the completion or failure of a catalog part.
-    pub(super) fn on_catalog_written(&mut self, now: Now, result: Result<(), TierError>, effects: &mut Effects) {
-        let Some(CatalogUpload { at, term, index, next, bytes, .. }) = &self.tier.catalogs.upload else { return };
-        if result.is_ok() && next.is_some() && self.leads_in(*at, *term) {
-            return self.write_catalog(effects);
+    pub(crate) fn on_catalog_written(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        checkpointer: &Checkpointer,
+        now: Now,
+        result: Result<(), TierError>,
+        effects: &mut Effects,
+    ) {
+        let Some(CatalogUpload { at, term, index, next, bytes, .. }) = &self.catalogs.upload else { return };
+        if result.is_ok() && next.is_some() && groups.leads_in(cx, *at, *term) {
+            return self.write_catalog(cx, groups, checkpointer, effects);
         }
         // Rate-limit large catalogs.
-        let pause_us = self.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
+        let pause_us = cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
-        self.tier.catalogs.last.insert(*at, (index, now.mono_us + pause_us));
-        self.tier.catalogs.upload = None;
+        self.catalogs.last.insert(*at, (index, now.mono_us + pause_us));
+        self.catalogs.upload = None;
         // Another group may have changed too.
-        self.tier.catalogs.at_us = now.mono_us + GROUP_PAUSE_US;
+        self.catalogs.at_us = now.mono_us + GROUP_PAUSE_US;
     }
 }
 

@@ -12,11 +12,14 @@ use std::ops::Range;
 
 use model::StreamId;
 use model::planted_bugs::Mutation;
-use tiering::{Chunk, ChunkId, TierError};
+use tiering::{Chunk, ChunkId};
 
 use crate::event::{ChunkMergeJob, Effect, Effects, Now, TierJob};
-use crate::shard::timer::earliest;
-use crate::shard::{CONTROL_BYTES_MAX, Shard};
+use crate::shard::context::Context;
+use crate::shard::deadline::earliest;
+use crate::shard::groups::Groups;
+use crate::shard::log::Log;
+use crate::shard::tier::Tier;
 use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
 
 /// The state of chunk compaction. A shard runs one merge at a time.
@@ -84,29 +87,36 @@ impl Compactor {
     }
 }
 
-impl Shard {
+impl Tier {
     /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
-    pub(super) fn merge_chunks(&mut self, now: Now, effects: &mut Effects) {
-        if let Some(MergeInProgress { at, merge, entry_index: Some(index) }) = &self.tier.compaction.current
-            && (self.state.groups[*at].applied_index >= *index || !self.leads_in(*at, merge.id.term))
+    pub(crate) fn merge_chunks(
+        &mut self,
+        cx: &Context,
+        log: &Log,
+        groups: &mut Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if let Some(MergeInProgress { at, merge, entry_index: Some(index) }) = &self.compaction.current
+            && (groups[*at].applied_index >= *index || !groups.leads_in(cx, *at, merge.id.term))
         {
-            self.tier.compaction.current = None;
+            self.compaction.current = None;
         }
-        let compactor = &mut self.tier.compaction;
+        let compactor = &mut self.compaction;
         if compactor.current.is_some()
             || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at| at <= now.mono_us))
         {
             return;
         }
         (compactor.is_due, compactor.retry_at_us) = (true, None);
-        if self.is_upload_urgent() {
+        if self.is_upload_urgent(&cx.config, log) {
             // Uploads have priority. Compaction resumes when they have caught up.
             return;
         }
-        let compactor = &mut self.tier.compaction;
+        let compactor = &mut self.compaction;
         compactor.is_due = false;
         let mut pending_rewrite = compactor.pending_rewrite.take();
-        for (at, group) in self.state.groups.iter_mut().enumerate() {
+        for (at, group) in groups.iter_mut().enumerate() {
             if group.leader_state.is_none() {
                 continue;
             }
@@ -145,26 +155,42 @@ impl Shard {
     }
 
     /// Handles the result of a merge.
-    pub(super) fn on_merge_done(&mut self, now: Now, result: Result<Chunk, TierError>, effects: &mut Effects) {
-        let MergeInProgress { at, merge, .. } = self.tier.compaction.current.take().expect("a merge is in progress");
-        self.tier.compaction.is_due = true;
-        let Ok(chunk) = result else {
-            return self.tier.compaction.back_off(now, at);
+    ///
+    /// `chunk` is `None` if the merge failed or cannot be recorded. Otherwise the open extent must have space.
+    pub(crate) fn on_merge_done(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        now: Now,
+        chunk: Option<Chunk>,
+    ) {
+        let MergeInProgress { at, merge, .. } = self.compaction.current.take().expect("a merge is in progress");
+        self.compaction.is_due = true;
+        let Some(chunk) = chunk else {
+            // A merged object that is not recorded becomes an orphan.
+            return self.compaction.back_off(now, at);
         };
-        // Otherwise the new object is an orphan.
-        if self.leads_in(at, merge.id.term) && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
-            self.stats.tier_merged_total += merge.chunks.len() as u64;
-            if merge.live_streams.is_some() {
-                self.tier.garbage.note_rewrite(now, at, merge.chunks[0].id, chunk.id);
-            }
-            let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
-            let index = self.state.groups[at].next_index();
-            self.stage_control(at, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);
-            self.tier.compaction.current = Some(MergeInProgress { at, merge, entry_index: Some(index) });
-            self.tier.compaction.backoffs.remove(&at);
-        } else {
-            self.tier.compaction.back_off(now, at);
+        cx.stats.tier_merged_total += merge.chunks.len() as u64;
+        if merge.live_streams.is_some() {
+            self.garbage.note_rewrite(now, at, merge.chunks[0].id, chunk.id);
         }
+        let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
+        let index = groups[at].next_index();
+        groups.stage_control(
+            cx,
+            log,
+            at,
+            ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced },
+            None,
+        );
+        self.compaction.current = Some(MergeInProgress { at, merge, entry_index: Some(index) });
+        self.compaction.backoffs.remove(&at);
+    }
+
+    /// Returns true if this node still leads the group of the merge in progress, in the same term.
+    pub(crate) fn leads_merge(&self, cx: &Context, groups: &Groups) -> bool {
+        self.compaction.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.at, current.merge.id.term))
     }
 }
 

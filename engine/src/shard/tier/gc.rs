@@ -23,9 +23,14 @@ use tiering::lineage::{awaits_confirmation, restores_between};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange, TierError};
 
 use crate::event::{ChunkStreams, Effect, Effects, Listing, Now, TierJob};
-use crate::shard::state::group::Group;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
-use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
 /// The progress of garbage collection.
@@ -94,246 +99,313 @@ impl GarbageCollector {
     }
 }
 
-impl Shard {
+/// Objects that are in no chunk list of group `at`, as seen by its leader in `term`.
+#[derive(Debug)]
+pub(crate) struct Orphans {
+    at: usize,
+    term: u64,
+    ids: Vec<ChunkId>,
+}
+
+impl Tier {
     /// Advances garbage collection if its next step is due.
-    pub(super) fn collect_garbage(&mut self, now: Now, effects: &mut Effects) {
-        self.delete_dropped(effects);
-        if let Some(GcCheck { phase: GcPhase::ConfirmOrphans(..), .. }) = self.tier.garbage.check {
-            return self.drop_orphans(now);
+    ///
+    /// Returns orphans whose deletion must be confirmed.
+    pub(crate) fn collect_garbage(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        indexer: &Indexer,
+        now: Now,
+        effects: &mut Effects,
+    ) -> Option<Orphans> {
+        self.delete_dropped(cx, groups, effects);
+        if let Some(GcCheck { phase: GcPhase::ConfirmOrphans(..), .. }) = self.garbage.check {
+            self.drop_orphans(cx, groups, now);
+            return None;
         }
-        if let Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }) = self.tier.garbage.check
-            && now.mono_us >= self.tier.garbage.at_us
-            && let Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) = self.take_gc_check(now)
+        if let Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }) = self.garbage.check
+            && now.mono_us >= self.garbage.at_us
+            && let Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) =
+                self.take_gc_check(cx, groups, now)
         {
-            return self.check_listing(now, (at, term), (unchecked, orphans), effects);
+            return self.check_listing(groups, (at, term), (unchecked, orphans));
         }
-        if self.tier.garbage.at_us == 0 {
-            self.tier.garbage.at_us = now.mono_us + FIRST_US;
+        if self.garbage.at_us == 0 {
+            self.garbage.at_us = now.mono_us + FIRST_US;
         }
-        if self.tier.garbage.check.is_some() || now.mono_us < self.tier.garbage.at_us {
-            return;
+        if self.garbage.check.is_some() || now.mono_us < self.garbage.at_us {
+            return None;
         }
         for _ in 0..CHUNKS_PER_STEP {
-            let (at, position) = self.tier.garbage.next;
-            let Some(group) = self.state.groups.get(at) else {
-                let garbage = &mut self.tier.garbage;
+            let (at, position) = self.garbage.next;
+            let Some(group) = groups.get(at) else {
+                let garbage = &mut self.garbage;
                 (garbage.next, garbage.rounds) = ((0, 0), garbage.rounds + 1);
                 garbage.at_us = now.mono_us + ROUND_US;
-                return;
+                return None;
             };
             let term = group.replica.term();
             let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.leader_state.is_some()).copied();
             let Some(chunk) = chunk else {
-                self.tier.garbage.next = (at + 1, 0);
-                if group.leader_state.is_some() && self.tier.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
+                self.garbage.next = (at + 1, 0);
+                if group.leader_state.is_some() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
                     effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
-                    self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ListObjects });
-                    return;
+                    self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ListObjects });
+                    return None;
                 }
                 continue;
             };
-            self.tier.garbage.next = (at, position + 1);
-            let live_ref = self.tier.garbage.live_refs.get(&(at, chunk.id)).copied();
-            let phase = match live_ref.filter(|live_ref| self.needed_from(at, live_ref.stream, live_ref.end).is_some())
+            self.garbage.next = (at, position + 1);
+            let live_ref = self.garbage.live_refs.get(&(at, chunk.id)).copied();
+            let phase = match live_ref
+                .filter(|live_ref| needed_from(groups, indexer, at, live_ref.stream, live_ref.end).is_some())
             {
                 Some(live_ref) if !live_ref.purge.is_due(now) => continue,
-                Some(_) if self.tier.compaction.is_rewriting() => {
+                Some(_) if self.compaction.is_rewriting() => {
                     // Chunks are rewritten one at a time. This one is next.
-                    self.tier.garbage.next = (at, position);
+                    self.garbage.next = (at, position);
                     break;
                 }
                 Some(_) => GcPhase::MeasureUsage(chunk, ChunkUsage::default()),
                 None => GcPhase::FindLiveStream(chunk),
             };
             effects.push(Effect::Tier(TierJob::ListStreams(group.id, chunk, None)));
-            self.tier.garbage.check = Some(GcCheck { at, term, phase });
-            return;
+            self.garbage.check = Some(GcCheck { at, term, phase });
+            return None;
         }
-        self.tier.garbage.at_us = now.mono_us + PAUSE_US;
-    }
-
-    /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
-    fn needed_from(&self, at: usize, stream: StreamId, end: u64) -> Option<u64> {
-        let Group { id, applied: agreed, .. } = &self.state.groups[at];
-        let live_from = self.trim_grace.first_readable_seq_num((*id, stream), agreed.catalog.get(stream)?.trim_point);
-        (live_from < end).then_some(live_from)
+        self.garbage.at_us = now.mono_us + PAUSE_US;
+        None
     }
 
     /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
-    fn take_gc_check(&mut self, now: Now) -> Option<GcCheck> {
-        self.tier.garbage.at_us = now.mono_us + PAUSE_US;
-        let check = self.tier.garbage.check.take()?;
-        self.leads_in(check.at, check.term).then_some(check)
+    fn take_gc_check(&mut self, cx: &Context, groups: &Groups, now: Now) -> Option<GcCheck> {
+        self.garbage.at_us = now.mono_us + PAUSE_US;
+        let check = self.garbage.check.take()?;
+        groups.leads_in(cx, check.at, check.term).then_some(check)
     }
 
     /// Handles a page of the streams that have records in the chunk being checked.
-    pub(super) fn on_chunk_index_page(
+    ///
+    /// Returns the group and the chunk if it has no live records.
+    pub(crate) fn on_chunk_index_page(
         &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        indexer: &Indexer,
         now: Now,
         result: Result<ChunkStreams, TierError>,
         effects: &mut Effects,
-    ) {
-        let Some(GcCheck { at, term, phase }) = self.take_gc_check(now) else { return };
+    ) -> Option<(usize, ChunkId)> {
+        let GcCheck { at, term, phase } = self.take_gc_check(cx, groups, now)?;
         let (chunk, needed) = match phase {
             GcPhase::FindLiveStream(chunk) => (chunk, None),
             GcPhase::MeasureUsage(chunk, usage) => (chunk, Some(usage)),
-            GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return,
+            GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return None,
         };
-        let Ok(ChunkStreams { streams, has_more }) = result else { return };
-        if !self.state.groups[at].applied.tiered.chunks.contains(chunk.id) {
-            return;
+        let Ok(ChunkStreams { streams, has_more }) = result else { return None };
+        if !groups[at].applied.tiered.chunks.contains(chunk.id) {
+            return None;
         }
-        self.work.add(streams.len() as u64);
+        cx.work.add(streams.len() as u64);
         if let Some(needed) = needed {
-            return self.measure_chunk_usage(now, (at, term, chunk), needed, (&streams, has_more), effects);
+            self.measure_chunk_usage(groups, indexer, now, ((at, term, chunk), needed), (&streams, has_more), effects);
+            return None;
         }
         // Remember the newest stream, which is likely to be deleted last.
-        let live_ref = streams.iter().rfind(|slice| self.needed_from(at, slice.stream, slice.end_seq_num).is_some());
+        let live_ref =
+            streams.iter().rfind(|slice| needed_from(groups, indexer, at, slice.stream, slice.end_seq_num).is_some());
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
             let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
-            let live_ref = self.tier.garbage.live_refs.entry((at, chunk.id)).or_insert(first);
+            let live_ref = self.garbage.live_refs.entry((at, chunk.id)).or_insert(first);
             (live_ref.stream, live_ref.end) = (*stream, *end);
-            return;
+            return None;
         }
-        let group = self.state.groups[at].id;
+        let group = groups[at].id;
         if let Some(last) = streams.last().filter(|_| has_more) {
             effects.push(Effect::Tier(TierJob::ListStreams(group, chunk, Some(last.stream))));
-            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindLiveStream(chunk) });
-        } else if self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
-            self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk.id] }, None);
-            // The next chunk moves to this position in the list.
-            let next = &mut self.tier.garbage.next;
-            next.1 = next.1.saturating_sub(1);
+            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindLiveStream(chunk) });
+            return None;
         }
+        Some((at, chunk.id))
+    }
+
+    /// Stages the removal of a chunk without live records. The open extent must have space for it.
+    pub(crate) fn stage_chunk_removal(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        at: usize,
+        chunk: ChunkId,
+    ) {
+        groups.stage_control(cx, log, at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk] }, None);
+        // The next chunk moves to this position in the list.
+        let next = &mut self.garbage.next;
+        next.1 = next.1.saturating_sub(1);
     }
 
     /// Adds a page of a chunk's index to its usage. After the last page, has the chunk rewritten if that is due.
     fn measure_chunk_usage(
         &mut self,
+        groups: &Groups,
+        indexer: &Indexer,
         now: Now,
-        (at, term, chunk): (usize, u64, Chunk),
-        mut usage: ChunkUsage,
+        ((at, term, chunk), mut usage): ((usize, u64, Chunk), ChunkUsage),
         (streams, has_more): (&[StreamRange], bool),
         effects: &mut Effects,
     ) {
         for slice in streams {
-            usage.add(slice, self.needed_from(at, slice.stream, slice.end_seq_num));
+            usage.add(slice, needed_from(groups, indexer, at, slice.stream, slice.end_seq_num));
         }
         if let Some(last) = streams.last().filter(|_| has_more) {
-            effects.push(Effect::Tier(TierJob::ListStreams(self.state.groups[at].id, chunk, Some(last.stream))));
-            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::MeasureUsage(chunk, usage) });
+            effects.push(Effect::Tier(TierJob::ListStreams(groups[at].id, chunk, Some(last.stream))));
+            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::MeasureUsage(chunk, usage) });
             return;
         }
-        let live_ref = self.tier.garbage.live_refs.get_mut(&(at, chunk.id));
+        let live_ref = self.garbage.live_refs.get_mut(&(at, chunk.id));
         if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(now, &chunk, &usage)) {
-            self.tier.compaction.queue_rewrite(at, chunk, usage.into_live_starts());
+            self.compaction.queue_rewrite(at, chunk, usage.into_live_starts());
         }
     }
 
     /// Handles the listing of a group's objects in the bucket.
-    pub(super) fn on_bucket_listed(&mut self, now: Now, result: Result<Listing, TierError>, effects: &mut Effects) {
-        let Some(GcCheck { at, term, phase: GcPhase::ListObjects }) = self.take_gc_check(now) else { return };
-        let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return };
+    pub(crate) fn on_bucket_listed(
+        &mut self,
+        cx: &Context,
+        log: &Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        now: Now,
+        result: Result<Listing, TierError>,
+    ) -> Option<Orphans> {
+        let Some(GcCheck { at, term, phase: GcPhase::ListObjects }) = self.take_gc_check(cx, groups, now) else {
+            return None;
+        };
+        let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return None };
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
-        let Group { leader_state: lead, applied: agreed, .. } = &self.state.groups[at];
+        let Group { leader_state: lead, applied: agreed, .. } = &groups[at];
         let has_all = lead.as_ref().is_some_and(|lead| lead.write_through.start_index() <= agreed.tiered.up_to);
-        let is_hot = self.space.current().is_some_and(|current| self.tables.has_unflushed_entries(current));
-        if !has_all && (is_hot || self.tier.uploaded_through < self.tables.indexed_through()) {
-            return;
+        let is_hot = log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
+        if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
+            return None;
         }
-        self.check_listing(now, (at, term), (orphans, Vec::new()), effects);
+        self.check_listing(groups, (at, term), (orphans, Vec::new()))
     }
 
     /// Checks one page of a listing against the chunk list. After the last page, proposes the entry that confirms
     /// leadership before the orphans are deleted.
+    ///
+    /// Returns the orphans once the check is complete.
     fn check_listing(
         &mut self,
-        now: Now,
+        groups: &Groups,
         (at, term): (usize, u64),
         (mut unchecked, mut orphans): (Vec<ChunkId>, Vec<ChunkId>),
-        effects: &mut Effects,
-    ) {
+    ) -> Option<Orphans> {
         let mut page = unchecked.split_off(unchecked.len().saturating_sub(LISTING_PAGE));
-        self.retain_orphans(at, &mut page);
+        self.retain_orphans(groups, at, &mut page);
         orphans.append(&mut page);
         if !unchecked.is_empty() && orphans.len() < ORPHANS_MAX {
-            self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
-            return;
+            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
+            return None;
         }
-        if orphans.is_empty() || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
-            return;
-        }
-        // Another node may have become the leader and uploaded some of these objects.
-        let index = self.state.groups[at].next_index();
-        self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
-        self.tier.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
+        // Another node may have become the leader and uploaded some of these objects, so they need confirmation.
+        (!orphans.is_empty()).then_some(Orphans { at, term, ids: orphans })
+    }
+
+    /// Stages the empty entry that must commit before orphans are deleted. The open extent must have space for it.
+    pub(crate) fn stage_orphan_check(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        Orphans { at, term, ids: orphans }: Orphans,
+    ) {
+        let index = groups[at].next_index();
+        groups.stage_control(cx, log, at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
+        self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
     }
 
     /// Retains only the objects that are neither in the chunk list nor otherwise in use.
-    fn retain_orphans(&self, at: usize, objects: &mut Vec<ChunkId>) {
-        let chunks = &self.state.groups[at].applied.tiered.chunks;
+    fn retain_orphans(&self, groups: &Groups, at: usize, objects: &mut Vec<ChunkId>) {
+        let chunks = &groups[at].applied.tiered.chunks;
         let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
         let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
-        let in_flight = self.tier.in_flight_chunks(at).chain(self.tier.compaction.in_flight_chunk(at));
-        let dropped = self.tier.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
-        let known = in_flight.chain(self.tier.write_through.objects(at)).chain(dropped);
+        let in_flight = self.in_flight_chunks(at).chain(self.compaction.in_flight_chunk(at));
+        let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
+        let known = in_flight.chain(self.write_through.objects(at)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
         objects.retain(|id| !is_listed(*id) && !known.contains(id));
     }
 
     /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has
     /// an up-to-date chunk list.
-    fn drop_orphans(&mut self, now: Now) {
-        if let Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.tier.garbage.check
-            && self.leads_in(*at, *term)
-            && self.state.groups[*at].applied_index < *index
+    fn drop_orphans(&mut self, cx: &Context, groups: &Groups, now: Now) {
+        if let Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.garbage.check
+            && groups.leads_in(cx, *at, *term)
+            && groups[*at].applied_index < *index
         {
             return;
         }
-        let Some(GcCheck { at, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) = self.take_gc_check(now)
+        let Some(GcCheck { at, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) =
+            self.take_gc_check(cx, groups, now)
         else {
             return;
         };
-        self.retain_orphans(at, &mut orphans);
+        self.retain_orphans(groups, at, &mut orphans);
         orphans.truncate(ORPHANS_MAX);
-        self.tier.garbage.drop_objects(at, index, orphans);
+        self.garbage.drop_objects(at, index, orphans);
     }
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
-    fn delete_dropped(&mut self, effects: &mut Effects) {
-        let Self { tier, state, stats, .. } = self;
-        let catalogs = &tier.catalogs;
-        for (at, _, chunks) in tier.garbage.dropped.extract_if(.., |(at, index, _)| catalogs.index(*at) >= *index) {
+    fn delete_dropped(&mut self, cx: &mut Context, groups: &Groups, effects: &mut Effects) {
+        let catalogs = &self.catalogs;
+        for (at, _, chunks) in self.garbage.dropped.extract_if(.., |(at, index, _)| catalogs.index(*at) >= *index) {
             // Otherwise the current leader finds them as orphans.
-            if state.groups[at].leader_state.is_some() && !chunks.is_empty() {
-                stats.tier_deleted_total += chunks.len() as u64;
-                effects.push(Effect::Tier(TierJob::Delete(state.groups[at].id, chunks)));
+            if groups[at].leader_state.is_some() && !chunks.is_empty() {
+                cx.stats.tier_deleted_total += chunks.len() as u64;
+                effects.push(Effect::Tier(TierJob::Delete(groups[at].id, chunks)));
             }
         }
     }
 
     /// Handles the removal of chunks from a group's list. The leader deletes the objects; any that it misses are later
     /// found as orphans.
-    pub(crate) fn on_chunks_dropped(&mut self, group: GroupId, chunks: &[ChunkId], effects: &mut Effects) {
-        if !self.config.has_tier || chunks.is_empty() {
+    pub(crate) fn on_chunks_dropped(
+        &mut self,
+        config: &ShardConfig,
+        groups: &Groups,
+        group: GroupId,
+        chunks: &[ChunkId],
+        effects: &mut Effects,
+    ) {
+        if !config.has_tier || chunks.is_empty() {
             return;
         }
         effects.push(Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Remove(chunks.to_vec()))));
-        let at = self.state.group_index(group).expect("applied entries belong to a group of this shard");
+        let at = groups.group_index(group).expect("applied entries belong to a group of this shard");
         for chunk in chunks {
-            self.tier.garbage.live_refs.remove(&(at, *chunk));
+            self.garbage.live_refs.remove(&(at, *chunk));
         }
-        if self.state.groups[at].leader_state.is_some() {
-            let (index, term) = (self.state.groups[at].applied_index, self.state.groups[at].replica.term());
+        if groups[at].leader_state.is_some() {
+            let (index, term) = (groups[at].applied_index, groups[at].replica.term());
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
-            self.tier.garbage.drop_objects(at, index, written_since.collect());
+            self.garbage.drop_objects(at, index, written_since.collect());
         }
     }
+}
+
+/// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
+fn needed_from(groups: &Groups, indexer: &Indexer, at: usize, stream: StreamId, end: u64) -> Option<u64> {
+    let Group { id, applied: agreed, .. } = &groups[at];
+    let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), agreed.catalog.get(stream)?.trim_point);
+    (live_from < end).then_some(live_from)
 }
 
 /// The delay of the first round after startup, when the shard is busy with other work.
@@ -366,12 +438,12 @@ mod tests {
         let is_orphan = |id: &ChunkId| id.number.is_multiple_of(3000);
         let chunk =
             |id: &ChunkId| Chunk { id: *id, bytes: 0, frames_bytes: u32::MAX, tail_bytes: 0, arrived_s: (0, 0) };
-        rig.shard.state.groups[at].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
+        rig.shard.groups[at].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
         // The synthetic chunks cannot be opened, so the round skips them.
         rig.shard.tier.garbage.next = (usize::MAX, 0);
         rig.shard.tier.garbage.at_us = rig.now.mono_us;
-        let term = rig.shard.state.groups[at].replica.term();
-        rig.shard.check_listing(rig.now, (at, term), (listing.clone(), Vec::new()), &mut Effects::default());
+        let term = rig.shard.groups[at].replica.term();
+        assert!(rig.shard.tier.check_listing(&rig.shard.groups, (at, term), (listing.clone(), Vec::new())).is_none());
         assert!(matches!(rig.shard.tier.garbage.check, Some(GcCheck { phase: GcPhase::FindOrphans(..), .. })));
         rig.settle();
         rig.advance_time(8_000);

@@ -4,9 +4,12 @@
 //! when new appends need the space. An idle journal would therefore keep deleted records indefinitely. A scrub closes
 //! the current segment, waits until its live records are in chunks, and recycles it together with all earlier ones.
 
-use crate::event::{Effects, Now};
+use crate::event::Now;
 use crate::log::SegmentNo;
-use crate::shard::Shard;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::log::Log;
+use crate::shard::tier::Tier;
 
 /// The progress of scrubbing.
 #[derive(Debug, Default)]
@@ -19,49 +22,40 @@ pub(super) struct Scrub {
     records_total: Option<u64>,
 }
 
-impl Shard {
-    /// Starts or continues a scrub if one is due.
-    pub(super) fn scrub_journal(&mut self, now: Now, effects: &mut Effects) {
-        if self.config.class_group().is_none()
-            || now.mono_us < *self.tier.scrub.at_us.get_or_insert(now.mono_us + PERIOD_US)
-        {
-            return;
-        }
-        let is_done = match self.tier.scrub.last_segment {
-            Some(last) => self.release_segments(last, effects),
-            None if self.tier.scrub.records_total == Some(self.stats.records_total) => true,
-            None => {
-                let current = self.space.current().filter(|_| self.space.has_ready() && self.writer.may_seal());
-                if current.is_some() && self.close_segment(now, effects) {
-                    let scrub = &mut self.tier.scrub;
-                    (scrub.last_segment, scrub.records_total) = (current, Some(self.stats.records_total));
-                }
-                false
-            }
-        };
-        let scrub = &mut self.tier.scrub;
+impl Tier {
+    pub(crate) fn is_scrub_due(&mut self, config: &ShardConfig, now: Now) -> bool {
+        config.class_group().is_some() && now.mono_us >= *self.scrub.at_us.get_or_insert(now.mono_us + PERIOD_US)
+    }
+
+    /// Returns the last segment that the scrub in progress removes.
+    pub(crate) fn scrubbed_segment(&self) -> Option<SegmentNo> {
+        self.scrub.last_segment
+    }
+
+    /// Returns true if nothing was appended since the last scrub started.
+    pub(crate) fn is_scrubbed(&self, cx: &Context) -> bool {
+        self.scrub.records_total == Some(cx.stats.records_total)
+    }
+
+    pub(crate) fn begin_scrub(&mut self, cx: &Context, last: Option<SegmentNo>) {
+        let scrub = &mut self.scrub;
+        (scrub.last_segment, scrub.records_total) = (last, Some(cx.stats.records_total));
+    }
+
+    /// Sets the time of the next scrub, or of the next step of the one in progress.
+    pub(crate) fn schedule_scrub(&mut self, now: Now, is_done: bool) {
+        let scrub = &mut self.scrub;
         scrub.at_us = Some(now.mono_us + if is_done { PERIOD_US } else { POLL_US });
         scrub.last_segment = scrub.last_segment.filter(|_| !is_done);
     }
 
-    /// Moves the segments up to `last` towards being recycled. Returns true once none of them exists.
-    fn release_segments(&mut self, last: SegmentNo, effects: &mut Effects) -> bool {
-        if self.space.oldest().is_none_or(|oldest| oldest > last) {
-            return true;
-        }
-        if self.tier.uploaded_through < last {
-            return false;
-        }
-        while let Some(next) = self.space.next_in_use(self.tier.evicted_through).filter(|next| *next <= last)
-            && self.space.evict(next)
+    /// Evicts the segments up to `last`, which must be in the tier.
+    pub(crate) fn evict_through(&mut self, log: &mut Log, last: SegmentNo) {
+        while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last)
+            && log.evict_segment(next)
         {
-            self.tier.evicted_through = next;
+            self.evicted_through = next;
         }
-        self.space.recycle_through(last);
-        if self.space.waits_for_checkpoint() && !self.checkpoint.is_in_progress() {
-            self.begin_checkpoint(effects);
-        }
-        false
     }
 }
 

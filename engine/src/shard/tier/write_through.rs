@@ -18,25 +18,28 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::config::{BasinConfig, MeteredClass, ResolvedStreamConfig};
+use model::config::{BasinConfig, MeteredClass};
 use model::planted_bugs::planted;
-use model::{BasinId, BasinInfo, BasinName, GroupId, StreamId, Unavailable};
+use model::{BasinInfo, GroupId, StreamId, Unavailable};
 use smallvec::SmallVec;
 use table::Row;
 use tiering::ChunkId;
 
-use crate::event::{CatalogNote, Effect, Effects, Now, Reply, ReplyTo, Target, TierJob, WriteThrough};
+use crate::event::{CatalogNote, Effect, Effects, Now, Reply, ReplyTo, TierJob, WriteThrough};
 use crate::format::catalog;
 use crate::format::checkpoint::{PieceKind, PieceWriter};
 use crate::format::codec::Writer;
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::read::chunk_writer::row_for_frame;
-use crate::shard::raft::forwarded_appends::outcome_unknown;
-use crate::shard::state::ShardState;
-use crate::shard::state::group::Group;
-use crate::shard::write::append::StreamRef;
-use crate::shard::{Shard, ShardConfig};
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::{Group, outcome_unknown};
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
+use crate::shard::tier::Tier;
 use crate::stream::checkpoint_row::put_row_without_index;
 use crate::stream::op::{BatchOp, ControlOp, basins_payload};
 
@@ -105,28 +108,6 @@ struct InFlightObject {
     is_uploaded: bool,
 }
 
-/// A leader's record of the write-through streams of its group.
-#[derive(Debug)]
-pub(crate) struct WriteThroughStreams {
-    /// The applied index when this node became the leader, or when `streams` was last reset.
-    start_index: u64,
-    /// The streams that this leader has described to the tier, each with its class and the entry up to which the tier
-    /// must first have the log.
-    streams: BTreeMap<StreamId, (MeteredClass, u64)>,
-    basins: BTreeMap<BasinId, BasinName>,
-}
-
-impl WriteThroughStreams {
-    pub(crate) const fn new(applied_index: u64) -> Self {
-        Self { start_index: applied_index, streams: BTreeMap::new(), basins: BTreeMap::new() }
-    }
-
-    /// Returns the last entry from before this leader's tracking started.
-    pub(super) const fn start_index(&self) -> u64 {
-        self.start_index
-    }
-}
-
 impl WaitingReplies {
     fn take_timed_out(&mut self, before_us: u64) -> Vec<(ReplyTo, Reply)> {
         if self.since_us <= before_us { std::mem::take(&mut self.list) } else { Vec::new() }
@@ -166,22 +147,16 @@ impl WriteThroughState {
         self.flows.values().all(|flow| flow.replies().next().is_none())
     }
 
-    /// Returns the total bytes of buffered frames.
-    #[cfg(test)]
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
     /// Records a successful upload, which shows that the tier is available.
     pub(super) const fn on_upload_succeeded(&mut self) {
         self.is_tier_down = false;
     }
 
-    /// Returns the time at which [`Shard::poll_write_through`] next has work.
-    pub(super) fn next_us(&self, state: &ShardState, is_draining: bool) -> Option<u64> {
+    /// Returns the time at which [`Tier::poll_write_through`] next has work.
+    pub(super) fn next_us(&self, groups: &Groups, is_draining: bool) -> Option<u64> {
         let next = self.flows.iter().flat_map(|((at, _), flow)| {
             let late_us = flow.replies().next().map(|first| first.since_us + wait_us(is_draining));
-            [flow.is_ready(state.groups[*at].applied.tiered.up_to).then_some(flow.next_us), late_us]
+            [flow.is_ready(groups[*at].applied.tiered.up_to).then_some(flow.next_us), late_us]
         });
         next.flatten().min()
     }
@@ -203,94 +178,76 @@ impl WriteThroughState {
     }
 
     /// Returns true if a reply is waiting for the current segment to be uploaded.
-    pub(super) fn wants_segment(&self, state: &ShardState) -> bool {
+    pub(super) fn wants_segment(&self, groups: &Groups) -> bool {
         self.flows.iter().any(|((at, _), flow)| {
-            flow.required_index > state.groups[*at].applied.tiered.up_to.max(flow.closed_at)
+            flow.required_index > groups[*at].applied.tiered.up_to.max(flow.closed_at)
                 && flow.replies().next().is_some()
         })
     }
 
     /// Records that a segment was closed early.
-    pub(super) fn on_segment_closed(&mut self, state: &ShardState) {
+    pub(super) fn on_segment_closed(&mut self, groups: &Groups) {
         for ((at, _), flow) in &mut self.flows {
-            flow.closed_at = state.groups[*at].applied_index;
+            flow.closed_at = groups[*at].applied_index;
         }
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let bytes_of =
+            |flow: &WriteThroughFlow| flow.buffered.bytes + flow.in_flight.as_ref().map_or(0, |object| object.bytes);
+        assert_eq!(self.bytes, self.flows.values().map(bytes_of).sum::<usize>(), "buffered frames must be counted");
+        assert!(self.bytes <= BYTES_MAX, "buffered frames must stay within their limit");
     }
 }
 
-impl ShardConfig {
-    /// Returns a stream's storage class, or the default class if it has none.
-    pub(crate) fn class_of(&self, config: &ResolvedStreamConfig) -> MeteredClass {
-        let class = config.storage_class.as_deref();
-        class.map_or(self.default_class, MeteredClass::from_name)
-    }
-
-    /// Returns a stream's storage class if its appends are written through.
-    pub(crate) fn writes_through(&self, config: &ResolvedStreamConfig) -> Option<MeteredClass> {
-        if self.class_group().is_some() {
-            return None;
-        }
-        let class = if config.claimed_by().is_some() { MeteredClass::Standard } else { self.class_of(config) };
-        let is_available = match class {
-            MeteredClass::Native => false,
-            MeteredClass::Standard => true,
-            MeteredClass::Express => self.has_express,
-        };
-        (self.has_tier && is_available).then_some(class)
-    }
-}
-
-impl Shard {
-    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
-    /// reach the tier before the metadata catalog does.
-    pub(crate) fn remember_basin_name(&mut self, stream_ref: StreamRef, target: &Target) {
-        if self.config.writes_through(self.stream(stream_ref).config()).is_some() {
-            let basins = &mut self.state.groups[stream_ref.0].leader_state().write_through.basins;
-            basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
-        }
+impl Tier {
+    #[cfg(test)]
+    pub(crate) const fn write_through_bytes(&self) -> usize {
+        self.write_through.bytes
     }
 
     /// Returns true if appends to a stream must be rejected, because the tier is unavailable and earlier appends of its
     /// class are still waiting.
-    pub(crate) fn is_write_through_blocked(&self, stream_ref: StreamRef) -> bool {
-        let through = &self.tier.write_through;
+    pub(crate) fn is_write_through_blocked(
+        &self,
+        config: &ShardConfig,
+        groups: &Groups,
+        stream_ref: StreamRef,
+    ) -> bool {
+        let through = &self.write_through;
         let waits =
             |class| through.flows.get(&(stream_ref.0, class)).is_some_and(|flow| flow.replies().next().is_some());
-        through.is_tier_down && self.config.writes_through(self.stream(stream_ref).config()).is_some_and(waits)
-    }
-
-    /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
-    /// such a stream.
-    pub(crate) fn is_write_through(&self, (at, stream): StreamRef) -> bool {
-        let stream = self.state.groups[at].applied.catalog.get(stream);
-        self.config.has_tier && stream.is_none_or(|stream| self.config.writes_through(&stream.config).is_some())
+        through.is_tier_down && config.writes_through(groups.stream(stream_ref).config()).is_some_and(waits)
     }
 
     /// Buffers the frame of an applied batch, if its stream is written through and this node leads its group. Returns
     /// when to reply.
     pub(crate) fn buffer_write_through_batch(
         &mut self,
+        config: &ShardConfig,
+        log: &Log,
+        groups: &mut Groups,
         (at, index): (usize, u64),
         op: &BatchOp,
         lsn: Lsn,
     ) -> AckTiming {
-        if !self.config.has_tier {
+        if !config.has_tier {
             return AckTiming::Now;
         }
-        let stream = self.state.groups[at].applied.catalog.get(op.stream);
-        let Some(class) = stream.and_then(|stream| self.config.writes_through(&stream.config)) else {
+        let stream = groups[at].applied.catalog.get(op.stream);
+        let Some(class) = stream.and_then(|stream| config.writes_through(&stream.config)) else {
             return AckTiming::Now;
         };
         let is_changed = !op.commands.is_empty();
-        if self.track_write_through_stream((at, index), class, op.stream, None, is_changed).is_none() {
+        if self.track_write_through_stream(groups, (at, index), class, op.stream, None, is_changed).is_none() {
             return AckTiming::OutcomeUnknown;
         }
-        let frame = self.cache.at(lsn, usize::MAX).and_then(|cached| {
+        let frame = log.cache().at(lsn, usize::MAX).and_then(|cached| {
             let start = usize::try_from(lsn.0 - cached.start.0).ok()?;
             let frame = Bytes::copy_from_slice(cached.extent.get(start..start + op.frame_bytes as usize)?);
             Some((row_for_frame(&FrameHeader::decode(&frame).ok()?), frame))
         });
-        let WriteThroughState { flows, bytes, .. } = &mut self.tier.write_through;
+        let WriteThroughState { flows, bytes, .. } = &mut self.write_through;
         let flow = flows.entry((at, class)).or_default();
         match frame.filter(|(_, frame)| *bytes + frame.len() <= BYTES_MAX) {
             Some(frame) => {
@@ -304,28 +261,34 @@ impl Shard {
     }
 
     /// Buffers the stream metadata that an applied control operation changed. Returns when to reply.
-    pub(crate) fn buffer_write_through_change(&mut self, (at, index): (usize, u64), op: &ControlOp) -> AckTiming {
+    pub(crate) fn buffer_write_through_change(
+        &mut self,
+        config: &ShardConfig,
+        groups: &mut Groups,
+        (at, index): (usize, u64),
+        op: &ControlOp,
+    ) -> AckTiming {
         if let ControlOp::TrimStream { id, .. } = op
             && let Some((class, _)) =
-                self.state.groups[at].leader_state.as_ref().and_then(|lead| lead.write_through.streams.get(id))
+                groups[at].leader_state.as_ref().and_then(|lead| lead.write_through.streams.get(id))
         {
             // Records that expire before they are uploaded leave a gap. The next note must record the trim, or a
             // restore would end the stream there.
-            self.tier.write_through.flows.entry((at, *class)).or_default().buffered.streams.insert(*id);
+            self.write_through.flows.entry((at, *class)).or_default().buffered.streams.insert(*id);
         }
         let (creates, configures) =
             (matches!(op, ControlOp::CreateStream { .. }), matches!(op, ControlOp::ConfigureStream { .. }));
         let needs_note = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
-        let id = op.stream().filter(|_| self.config.has_tier && needs_note);
-        let Some(stream) = id.and_then(|id| self.state.groups[at].applied.catalog.get(id)) else {
+        let id = op.stream().filter(|_| config.has_tier && needs_note);
+        let Some(stream) = id.and_then(|id| groups[at].applied.catalog.get(id)) else {
             return AckTiming::Now;
         };
         if !creates && stream.config.claimed_by().is_some() {
             // If a restore brings the claim back, it has no stream and is removed again.
             return AckTiming::Now;
         }
-        let (id, class) = (stream.id, self.config.writes_through(&stream.config));
-        let Some(lead) = &mut self.state.groups[at].leader_state else {
+        let (id, class) = (stream.id, config.writes_through(&stream.config));
+        let Some(lead) = &mut groups[at].leader_state else {
             return class.map_or(AckTiming::Now, |_| AckTiming::OutcomeUnknown);
         };
         let tracked = &mut lead.write_through.streams;
@@ -339,7 +302,7 @@ impl Shard {
             None
         };
         let Some(class) = class else { return AckTiming::Now };
-        self.track_write_through_stream((at, index), class, id, required_index, true)
+        self.track_write_through_stream(groups, (at, index), class, id, required_index, true)
             .map_or(AckTiming::OutcomeUnknown, |()| AckTiming::AfterUpload((at, class)))
     }
 
@@ -347,13 +310,14 @@ impl Shard {
     /// group.
     fn track_write_through_stream(
         &mut self,
+        groups: &mut Groups,
         (at, index): (usize, u64),
         class: MeteredClass,
         stream: StreamId,
         required_index: Option<u64>,
         is_changed: bool,
     ) -> Option<()> {
-        let tracked = &mut self.state.groups[at].leader_state.as_mut()?.write_through;
+        let tracked = &mut groups[at].leader_state.as_mut()?.write_through;
         if tracked.streams.len() >= TRACKED_STREAMS_MAX {
             tracked.streams.clear();
             tracked.start_index = index;
@@ -361,7 +325,7 @@ impl Shard {
         let is_new = !tracked.streams.contains_key(&stream);
         let (_, needed) = tracked.streams.entry(stream).or_insert((class, tracked.start_index));
         *needed = required_index.unwrap_or(*needed);
-        let flow = self.tier.write_through.flows.entry((at, class)).or_default();
+        let flow = self.write_through.flows.entry((at, class)).or_default();
         flow.required_index = flow.required_index.max(*needed);
         if is_new || is_changed {
             flow.buffered.streams.insert(stream);
@@ -372,17 +336,19 @@ impl Shard {
     /// Sends the reply to an applied operation, or holds it until the tier has the operation.
     pub(crate) fn reply_applied(
         &mut self,
+        config: &ShardConfig,
+        replicator: &mut Replicator,
         now: Now,
         timing: AckTiming,
         (to, reply): (ReplyTo, Reply),
         effects: &mut Effects,
     ) {
         let key = match planted!(timing, AckBeforeWriteThrough => AckTiming::Now) {
-            AckTiming::Now => return self.reply_committed(to, reply, effects),
-            AckTiming::OutcomeUnknown => return self.reply_committed(to, outcome_unknown(), effects),
+            AckTiming::Now => return replicator.reply_committed(config, to, reply, effects),
+            AckTiming::OutcomeUnknown => return replicator.reply_committed(config, to, outcome_unknown(), effects),
             AckTiming::AfterUpload(key) => key,
         };
-        let replies = &mut self.tier.write_through.flows.entry(key).or_default().buffered.replies;
+        let replies = &mut self.write_through.flows.entry(key).or_default().buffered.replies;
         if replies.list.is_empty() {
             replies.since_us = now.mono_us;
         }
@@ -390,22 +356,37 @@ impl Shard {
     }
 
     /// Sends the replies whose records are uploaded, and starts uploading the buffered data.
-    pub(super) fn poll_write_through(&mut self, now: Now, effects: &mut Effects) {
-        if self.tier.write_through.flows.is_empty() {
+    pub(crate) fn poll_write_through(
+        &mut self,
+        cx: &mut Context,
+        groups: &mut Groups,
+        replicator: &mut Replicator,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if self.write_through.flows.is_empty() {
             return;
         }
-        let keys: SmallVec<[FlowKey; 8]> = self.tier.write_through.flows.keys().copied().collect();
+        let keys: SmallVec<[FlowKey; 8]> = self.write_through.flows.keys().copied().collect();
         for key in keys {
-            self.release_write_through_replies(now, key, effects);
-            self.start_write_through(now, key, effects);
+            self.release_write_through_replies(cx, groups, replicator, now, key, effects);
+            self.start_write_through(cx, groups, replicator, now, key, effects);
         }
     }
 
-    fn release_write_through_replies(&mut self, now: Now, key: FlowKey, effects: &mut Effects) {
-        let Group { applied: agreed, applied_index, .. } = &self.state.groups[key.0];
+    fn release_write_through_replies(
+        &mut self,
+        cx: &Context,
+        groups: &Groups,
+        replicator: &mut Replicator,
+        now: Now,
+        key: FlowKey,
+        effects: &mut Effects,
+    ) {
+        let Group { applied: agreed, applied_index, .. } = &groups[key.0];
         let up_to = agreed.tiered.up_to;
-        let before_us = now.mono_us.checked_sub(wait_us(self.is_draining));
-        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.tier.write_through;
+        let before_us = now.mono_us.checked_sub(wait_us(cx.is_draining));
+        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         let flow = flows.get_mut(&key).expect("the key was just listed");
         let uploaded = flow.in_flight.take_if(|in_flight| in_flight.is_uploaded);
         flow.uploaded.extend(uploaded.iter().map(|in_flight| (in_flight.index, in_flight.id)));
@@ -413,7 +394,7 @@ impl Shard {
         let covered = flow.uploaded.iter().take_while(|(index, _)| *index <= up_to).count();
         if covered > 0 {
             let objects = flow.uploaded.drain(..covered).map(|(_, id)| id).collect();
-            self.tier.garbage.drop_objects(key.0, *applied_index, objects);
+            self.garbage.drop_objects(key.0, *applied_index, objects);
         }
         let mut late = Vec::new();
         if let Some(before_us) = before_us {
@@ -427,36 +408,44 @@ impl Shard {
             *bytes -= flow.drop_frames(*applied_index);
         }
         for (to, reply) in uploaded.into_iter().flat_map(|in_flight| in_flight.replies.list) {
-            self.reply_committed(to, reply, effects);
+            replicator.reply_committed(&cx.config, to, reply, effects);
         }
         for (to, _) in late {
             // The write is in the log and will reach the tier, but that cannot be confirmed yet.
-            self.reply_committed(to, Reply::Failed(Unavailable::TierTimeout.into()), effects);
+            replicator.reply_committed(&cx.config, to, Reply::Failed(Unavailable::TierTimeout.into()), effects);
         }
     }
 
-    fn start_write_through(&mut self, now: Now, key: FlowKey, effects: &mut Effects) {
+    fn start_write_through(
+        &mut self,
+        cx: &mut Context,
+        groups: &mut Groups,
+        replicator: &mut Replicator,
+        now: Now,
+        key: FlowKey,
+        effects: &mut Effects,
+    ) {
         let (at, class) = key;
-        let (flow, up_to) = (&self.tier.write_through.flows[&key], self.state.groups[at].applied.tiered.up_to);
-        if !flow.is_ready(up_to) || (now.mono_us < flow.next_us && !self.is_draining) {
+        let (flow, up_to) = (&self.write_through.flows[&key], groups[at].applied.tiered.up_to);
+        if !flow.is_ready(up_to) || (now.mono_us < flow.next_us && !cx.is_draining) {
             return;
         }
-        let busy_count = self.tier.write_through.busy_count(now, class);
-        let flow = self.tier.write_through.flows.get_mut(&key).expect("the key was just looked up");
+        let busy_count = self.write_through.busy_count(now, class);
+        let flow = self.write_through.flows.get_mut(&key).expect("the key was just looked up");
         let WriteThroughBuffer { frames, bytes, streams, replies } = std::mem::take(&mut flow.buffered);
         flow.next_us = now.mono_us + pause_us(class, busy_count);
-        let Some(id) = self.state.groups[at].allocate_chunk_id() else {
-            self.tier.write_through.bytes -= bytes;
+        let Some(id) = groups[at].allocate_chunk_id() else {
+            self.write_through.bytes -= bytes;
             // Another node now leads, and it does not know about these requests.
             for (to, _) in replies.list {
-                self.reply_committed(to, outcome_unknown(), effects);
+                replicator.reply_committed(&cx.config, to, outcome_unknown(), effects);
             }
             return;
         };
-        let index = self.state.groups[at].applied_index;
-        let note = (!streams.is_empty()).then(|| self.encode_note(at, &streams));
-        let group = self.state.groups[at].id;
-        self.stats.tier_write_through_total += 1;
+        let index = groups[at].applied_index;
+        let note = (!streams.is_empty()).then(|| encode_note(cx, groups, at, &streams));
+        let group = groups[at].id;
+        cx.stats.tier_write_through_total += 1;
         effects.push(Effect::Tier(TierJob::WriteThrough(WriteThrough {
             group,
             id,
@@ -465,41 +454,13 @@ impl Shard {
             note,
         })));
         let in_flight = InFlightObject { id, bytes, index, streams, replies, is_uploaded: false };
-        self.tier.write_through.flows.entry(key).or_default().in_flight = Some(in_flight);
-    }
-
-    /// Encodes a note with the current rows of these streams and the names of their basins.
-    fn encode_note(&self, at: usize, streams: &BTreeSet<StreamId>) -> CatalogNote {
-        let group = &self.state.groups[at];
-        let mut pieces = PieceWriter::default();
-        let mut basins = BTreeMap::new();
-        for stream in streams.iter().filter_map(|id| group.applied.catalog.get(*id)) {
-            let mut w = Writer::new();
-            w.u32(group.id.0).u64(group.row_as_of(stream)).u32(1);
-            put_row_without_index(&mut w, stream);
-            pieces.push(PieceKind::Rows, w);
-            let name = group.leader_state.as_ref().and_then(|lead| lead.write_through.basins.get(&stream.basin));
-            if let Some(name) = name {
-                basins.entry(stream.basin).or_insert_with(|| BasinInfo {
-                    id: stream.basin,
-                    name: name.clone(),
-                    config: BasinConfig::default(),
-                    created_at_ms: stream.created_ms,
-                    deleted_at_ms: None,
-                });
-            }
-        }
-        pieces.push(PieceKind::Basins, basins_payload((0, 0), basins.values()));
-        let begin = catalog::begin(self.config.routes.data_groups().len());
-        let end = catalog::end(group.id, group.applied_index, self.config.segment_bytes);
-        let bytes = [begin, pieces.finish().to_vec(), end.to_vec()].concat();
-        CatalogNote { index: group.applied_index, bytes: bytes.into() }
+        self.write_through.flows.entry(key).or_default().in_flight = Some(in_flight);
     }
 
     /// Handles the completion or failure of a write-through upload.
-    pub(super) fn on_write_through_done(&mut self, group: GroupId, id: ChunkId, is_uploaded: bool) {
-        let at = self.state.group_index(group).expect("the upload belongs to a group of this shard");
-        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.tier.write_through;
+    pub(crate) fn on_write_through_done(&mut self, groups: &Groups, group: GroupId, id: ChunkId, is_uploaded: bool) {
+        let at = groups.group_index(group).expect("the upload belongs to a group of this shard");
+        let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         for (_, flow) in flows.range_mut((at, MeteredClass::Native)..(at + 1, MeteredClass::Native)) {
             let Some(mut in_flight) = flow.in_flight.take_if(|in_flight| in_flight.id == id) else { continue };
             if is_uploaded {
@@ -520,6 +481,34 @@ impl Shard {
             }
         }
     }
+}
+
+/// Encodes a note with the current rows of these streams and the names of their basins.
+fn encode_note(cx: &Context, groups: &Groups, at: usize, streams: &BTreeSet<StreamId>) -> CatalogNote {
+    let group = &groups[at];
+    let mut pieces = PieceWriter::default();
+    let mut basins = BTreeMap::new();
+    for stream in streams.iter().filter_map(|id| group.applied.catalog.get(*id)) {
+        let mut w = Writer::new();
+        w.u32(group.id.0).u64(group.row_as_of(stream)).u32(1);
+        put_row_without_index(&mut w, stream);
+        pieces.push(PieceKind::Rows, w);
+        let name = group.leader_state.as_ref().and_then(|lead| lead.write_through.basins.get(&stream.basin));
+        if let Some(name) = name {
+            basins.entry(stream.basin).or_insert_with(|| BasinInfo {
+                id: stream.basin,
+                name: name.clone(),
+                config: BasinConfig::default(),
+                created_at_ms: stream.created_ms,
+                deleted_at_ms: None,
+            });
+        }
+    }
+    pieces.push(PieceKind::Basins, basins_payload((0, 0), basins.values()));
+    let begin = catalog::begin(cx.config.routes.data_groups().len());
+    let end = catalog::end(group.id, group.applied_index, cx.config.segment_bytes);
+    let bytes = [begin, pieces.finish().to_vec(), end.to_vec()].concat();
+    CatalogNote { index: group.applied_index, bytes: bytes.into() }
 }
 
 const fn wait_us(is_draining: bool) -> u64 {

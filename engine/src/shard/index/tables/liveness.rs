@@ -9,13 +9,15 @@ use bytes::Bytes;
 use model::planted_bugs::Mutation;
 use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 
-use super::{RETRY_US, SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES, Tables};
 use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
-use crate::shard::Shard;
-use crate::shard::index::cleaner::{RelocationBatch, SegmentLiveness};
-use crate::shard::read::ReadConsumer;
-use crate::shard::write::append::full_threshold_bytes;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
+use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES, Tables};
+use crate::shard::index::{IndexRead, Indexer};
+use crate::shard::log::Log;
 
 /// A liveness scan in progress.
 #[derive(Debug)]
@@ -67,9 +69,9 @@ impl LivenessScan {
     }
 }
 
-impl Shard {
+impl Indexer {
     /// Returns true if a liveness scan is due, because enough data has died or the cleaner needs rows.
-    pub(super) fn is_liveness_scan_due(&self, now: Now) -> bool {
+    pub(super) fn is_liveness_scan_due(&self, log: &Log, now: Now) -> bool {
         let dead_bytes = self.tables.dead_bytes;
         let (began_us, ended_us) = self.tables.last_scan_us;
         let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
@@ -77,9 +79,9 @@ impl Shard {
         if (dead_bytes == 0 && !wants_rows) || now.mono_us < ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us) {
             return false;
         }
-        self.is_space_low()
+        log.is_space_low()
             || wants_rows
-            || dead_bytes >= self.geometry.segment_bytes / 2
+            || dead_bytes >= log.geometry().segment_bytes / 2
             || now.mono_us >= ended_us + SCAN_INTERVAL_US
     }
 
@@ -90,13 +92,6 @@ impl Shard {
         if let Some(scan) = &mut self.tables.scan {
             scan.collected = RelocationBatch::default();
         }
-    }
-
-    /// Returns true if the log is low on space.
-    pub(crate) fn is_space_low(&self) -> bool {
-        let segment_bytes = self.geometry.segment_bytes;
-        self.space.free_bytes(self.writer.end())
-            < full_threshold_bytes(segment_bytes) + LOW_SPACE_SEGMENTS * segment_bytes
     }
 
     pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
@@ -126,17 +121,24 @@ impl Shard {
         self.yield_step(effects);
     }
 
-    pub(super) fn advance_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn advance_liveness_scan(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        now: Now,
+        effects: &mut Effects,
+    ) {
         let Some(mut scan) = self.tables.scan.take() else { return };
         let mut scan_budget = SCAN_BATCH_ROWS;
-        self.work.add(u64::from(SCAN_BATCH_ROWS));
+        cx.work.add(u64::from(SCAN_BATCH_ROWS));
         loop {
             let LivenessScan { rows, readahead, .. } = &mut *scan;
             match rows.step(|at| readahead.get(&at).cloned(), |_| true, &mut scan_budget) {
-                CursorStep::Found(row) => self.scan_row(&mut scan, &row),
+                CursorStep::Found(row) => self.scan_row(&cx.config, log, groups, &mut scan, &row),
                 CursorStep::Done => {
-                    self.finish_scanned_stream(&mut scan);
-                    return self.finish_liveness_scan(now, *scan);
+                    finish_scanned_stream(groups, &mut scan);
+                    return self.finish_liveness_scan(&cx.config, log, now, *scan);
                 }
                 CursorStep::Paused => {
                     self.tables.scan = Some(scan);
@@ -150,22 +152,24 @@ impl Shard {
                     scan.is_waiting = true;
                     self.tables.scan = Some(scan);
                     let bytes = blocks * TABLE_BLOCK_BYTES;
-                    return self.read_table(ReadConsumer::LivenessScan(at), (at.table, offset, bytes), effects);
+                    let id = log.read_table(cx, (at.table, offset, bytes), effects);
+                    self.index_reads.insert(id, IndexRead::LivenessScan(at));
+                    return;
                 }
             }
         }
     }
 
-    fn scan_row(&mut self, scan: &mut LivenessScan, row: &Row) {
+    fn scan_row(&self, config: &ShardConfig, log: &Log, groups: &mut Groups, scan: &mut LivenessScan, row: &Row) {
         let stream_key = (row.key.group, row.key.stream);
         if scan.current.is_none_or(|current| current.stream_key != stream_key) {
-            self.finish_scanned_stream(scan);
-            let group = self.state.group_index(stream_key.0);
-            let stream = group.and_then(|at| self.state.groups[at].applied.catalog.get(stream_key.1));
+            finish_scanned_stream(groups, scan);
+            let group = groups.group_index(stream_key.0);
+            let stream = group.and_then(|at| groups[at].applied.catalog.get(stream_key.1));
             let trim_point = stream.map_or(0, |stream| stream.trim_point);
             let live_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
             let first_hot = stream.map_or(0, |stream| stream.index.first_hot(stream.tail.seq_num));
-            let ceiling = if self.config.voters.is_single_node() {
+            let ceiling = if config.voters.is_single_node() {
                 u64::MAX
             } else {
                 scan.ceilings.remove(&stream_key).unwrap_or(first_hot)
@@ -182,7 +186,7 @@ impl Shard {
         let Some(current) = &mut scan.current else { return };
         let segment = SegmentNo(row.location.file.0);
         let is_live = current.live_from.is_some_and(|live_from| row.end_seq_num > live_from)
-            && self.space.is_local_or_evicted(segment);
+            && log.segments().is_local_or_evicted(segment);
         if is_live && (!Mutation::LivenessScanMissesRow.is_on() || scan.live.contains_key(&segment)) {
             let live = scan.live.entry(segment).or_default();
             live.rows_count += 1;
@@ -203,33 +207,15 @@ impl Shard {
         }
     }
 
-    /// Finishes the current stream after all of its rows were scanned.
-    fn finish_scanned_stream(&mut self, scan: &mut LivenessScan) {
-        let Some(ScannedStream { stream_key, metered_bytes, last, .. }) = scan.current.take() else { return };
-        let Some(group) = self.state.group_index(stream_key.0) else { return };
-        let catalog = &mut self.state.groups[group].applied.catalog;
-        let Some(stream) = catalog.get_mut(stream_key.1) else { return };
-        // A checkpoint older than a table does not know about the rows relocated to that table's segment.
-        if !Mutation::RelocatedFramesNotSearched.is_on() {
-            stream.index.widen_cold(last);
-        }
-        // Recount only if the scanned tables cover all of the stream's flushed entries.
-        if scan.skipped_tables.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= scan.through) {
-            let basin = stream.basin;
-            let removed_bytes = stream.index.recount_cold(metered_bytes);
-            catalog.usage.subtract(basin, removed_bytes);
-        }
-    }
-
-    fn finish_liveness_scan(&mut self, now: Now, mut scan: LivenessScan) {
+    fn finish_liveness_scan(&mut self, config: &ShardConfig, log: &mut Log, now: Now, mut scan: LivenessScan) {
         scan.live.retain(|segment, _| !scan.unknown.contains(segment));
-        for segment in self.space.files().into_iter().take_while(|segment| *segment <= scan.through) {
+        for segment in log.segments().files().into_iter().take_while(|segment| *segment <= scan.through) {
             if !scan.unknown.contains(&segment) {
-                self.space.set_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
+                log.set_segment_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
             }
         }
         if scan.collected.is_empty() {
-            self.choose_cleaner_victims(&scan.live);
+            self.choose_cleaner_victims(config, log, &scan.live);
         } else {
             self.cleaner.enqueue_batch(scan.collected);
         }
@@ -247,9 +233,11 @@ impl Shard {
     /// Handles a completed read of table blocks for the scan.
     pub(crate) fn on_scan_blocks_read(
         &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
         now: Now,
-        first: BlockId,
-        result: Result<Bytes, ReadFailure>,
+        (first, result): (BlockId, Result<Bytes, ReadFailure>),
         effects: &mut Effects,
     ) {
         let Some(scan) = &mut self.tables.scan else { return };
@@ -277,7 +265,7 @@ impl Shard {
             return;
         }
         scan.readahead.extend(blocks);
-        self.advance_liveness_scan(now, effects);
+        self.advance_liveness_scan(cx, log, groups, now, effects);
     }
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.
@@ -290,11 +278,26 @@ impl Shard {
     }
 }
 
+/// Finishes the current stream after all of its rows were scanned.
+fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
+    let Some(ScannedStream { stream_key, metered_bytes, last, .. }) = scan.current.take() else { return };
+    let Some(group) = groups.group_index(stream_key.0) else { return };
+    let catalog = &mut groups[group].applied.catalog;
+    let Some(stream) = catalog.get_mut(stream_key.1) else { return };
+    // A checkpoint older than a table does not know about the rows relocated to that table's segment.
+    if !Mutation::RelocatedFramesNotSearched.is_on() {
+        stream.index.widen_cold(last);
+    }
+    // Recount only if the scanned tables cover all of the stream's flushed entries.
+    if scan.skipped_tables.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= scan.through) {
+        let basin = stream.basin;
+        let removed_bytes = stream.index.recount_cold(metered_bytes);
+        catalog.usage.subtract(basin, removed_bytes);
+    }
+}
+
 /// The number of blocks of one table that a scan reads at once.
 const READAHEAD_BLOCKS: u32 = 16;
-/// Space is low when fewer than this many segments remain before appends are rejected. Any dead data then triggers a
-/// scan, because the scan and the following checkpoint take a while.
-const LOW_SPACE_SEGMENTS: u64 = 3;
 /// The pause after a scan, as a multiple of its duration.
 const SCAN_PAUSE_FACTOR: u64 = 4;
 /// The maximum interval between scans while there is dead data.

@@ -89,7 +89,7 @@ impl PeerConnections {
 }
 
 /// Silence of this length means a broken connection, and a health report of this age has expired.
-pub(super) const TIMEOUT_US: u64 = 1_500_000;
+pub(crate) const TIMEOUT_US: u64 = 1_500_000;
 /// Four heartbeats, or two health reports.
 const SILENCE_US_MAX: u64 = 500_000;
 const STEADY_US: u64 = 3_000_000;

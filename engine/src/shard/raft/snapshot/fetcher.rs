@@ -15,7 +15,7 @@ use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::{RANGES_MAX, RecordRange};
 use crate::read::collect::Collector;
 use crate::read::raw_frames::batches_to_frames;
-use crate::shard::recovery::replay::batch_op;
+use crate::shard::log::decode::batch_op;
 
 /// Tracks the records that are missing from one page of streams.
 #[derive(Debug)]

@@ -17,12 +17,12 @@ use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// The kind of request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    /// [`Copy::FetchRanges`].
+pub(crate) enum RequestKind {
+    /// [`SnapshotMessage::FetchRanges`].
     Ranges,
-    /// [`Copy::FetchRecordsOrPlaceholders`], which gets the result of a single read.
+    /// [`SnapshotMessage::FetchRecordsOrPlaceholders`], which gets the result of a single read.
     Placeholders,
-    /// [`Copy::FetchRecords`], which gets the result of a single read, and no placeholders.
+    /// [`SnapshotMessage::FetchRecords`], which gets the result of a single read, and no placeholders.
     Records,
 }
 

@@ -2,23 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use model::{BasinName, GroupId, Position, StreamId};
 use replication::ReplicaId;
 use tiering::{Chunk, ChunkList};
 
-use super::PAGE_SLOTS;
-use super::response::{RecordsResponse, RequestKind};
 use crate::event::{Effects, Now, Read, ReadLimits, ReadStart, ReplyTo, Target};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter};
 use crate::format::chunk_list::PAGE_CHUNKS;
 use crate::format::frame::{FrameHeader, FrameKind, TIERED};
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
-use crate::shard::Shard;
-use crate::shard::read::PendingRead;
-use crate::shard::recovery::checkpoint::put_tiered;
-use crate::shard::step_budget::{ENCODED_BYTES_PER_UNIT, READ_COST, StepKind};
-use crate::stream::checkpoint_row::put_row_without_index;
+use crate::log::SegmentNo;
+use crate::shard::checkpoint::Checkpointer;
+use crate::shard::checkpoint::rows::{first_rows, put_tiered};
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::log::Log;
+use crate::shard::raft::Replicator;
+use crate::shard::raft::snapshot::response::{RecordsResponse, RequestKind};
+use crate::shard::raft::snapshot::send_snapshot_message;
+use crate::shard::read::{PendingRead, SNAPSHOT_WORKER, is_peer_read};
+use crate::shard::step_budget::{ENCODED_BYTES_PER_UNIT, READ_COST};
 use crate::stream::index::IndexEntry;
 
 /// The requests of other replicas that this shard is serving.
@@ -57,58 +60,28 @@ impl SnapshotSource {
     }
 }
 
-impl Shard {
-    /// Handles a snapshot request or response from another replica.
-    pub(crate) fn on_snapshot_message(
+impl Replicator {
+    pub(crate) fn send_snapshot_rows(
         &mut self,
-        now: Now,
-        from: ReplicaId,
-        at: usize,
-        (message, frames): (SnapshotMessage, &Bytes),
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        checkpointer: &Checkpointer,
+        (to, at, from): (ReplicaId, usize, SnapshotCursor),
         effects: &mut Effects,
     ) {
-        if let SnapshotMessage::Records(stream, first) = message {
-            self.on_repair_response((at, stream, first), frames, effects);
-        }
-        let is_exact = self.state.groups[at].is_exact();
-        let open_range = |stream, from| vec![RecordRange { stream, from, end: u64::MAX }];
-        match message {
-            SnapshotMessage::FetchRows(cursor) if is_exact => self.send_snapshot_rows(from, at, cursor, effects),
-            SnapshotMessage::FetchRanges(ranges) if is_exact => {
-                self.begin_response(now, (from, at), RequestKind::Ranges, ranges)
-            }
-            SnapshotMessage::FetchRecordsOrPlaceholders(stream, first) if is_exact => {
-                self.begin_response(now, (from, at), RequestKind::Placeholders, open_range(stream, first));
-            }
-            SnapshotMessage::FetchRecords(stream, first) if is_exact => {
-                self.begin_response(now, (from, at), RequestKind::Records, open_range(stream, first));
-            }
-            SnapshotMessage::FetchRows(_)
-            | SnapshotMessage::FetchRanges(_)
-            | SnapshotMessage::FetchRecords(..)
-            | SnapshotMessage::FetchRecordsOrPlaceholders(..) => {}
-            SnapshotMessage::Rows { .. } | SnapshotMessage::Records(..) | SnapshotMessage::Ranges { .. }
-                if self.peers.snapshots.is_installing_group(at) =>
-            {
-                // Late and duplicate responses are ignored.
-                let _ = self.on_snapshot_response(now, from, (message, frames), effects);
-            }
-            SnapshotMessage::Rows { .. } | SnapshotMessage::Records(..) | SnapshotMessage::Ranges { .. } => {}
-        }
-    }
-
-    fn send_snapshot_rows(&mut self, to: ReplicaId, at: usize, from: SnapshotCursor, effects: &mut Effects) {
         if matches!(from, SnapshotCursor::Start | SnapshotCursor::Chunks { .. }) {
-            return self.send_snapshot_head(to, at, from, effects);
+            return self.send_snapshot_head(cx, log, groups, checkpointer, (to, at, from), effects);
         }
-        self.peers.snapshots.source.heads.remove(&(to, at));
-        let Some((rows, next)) = self.encode_rows_from(at, &from) else { return };
+        self.snapshots.source.heads.remove(&(to, at));
+        let Some((rows, next)) = checkpointer.encode_rows_from(cx, groups, at, &from) else { return };
         // The group's row carries the term in which the rows were read.
         let mut head = PieceWriter::default();
-        head.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
+        head.push(PieceKind::Group, checkpointer.group_row(groups, &groups[at]).encode());
         let pieces = [head.finish(), rows].concat().into();
-        let applied_index = self.state.groups[at].applied_index;
-        self.send_snapshot_message(
+        let applied_index = groups[at].applied_index;
+        send_snapshot_message(
+            groups,
             to,
             at,
             SnapshotMessage::Rows { from, next, applied_index, pieces },
@@ -117,11 +90,19 @@ impl Shard {
         );
     }
 
-    /// Sends the group's row with a page of its chunk list, or with the whole list for [`Cursor::Start`].
-    fn send_snapshot_head(&mut self, to: ReplicaId, at: usize, from: SnapshotCursor, effects: &mut Effects) {
+    /// Sends the group's row with a page of its chunk list, or with the whole list for [`SnapshotCursor::Start`].
+    fn send_snapshot_head(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &mut Groups,
+        checkpointer: &Checkpointer,
+        (to, at, from): (ReplicaId, usize, SnapshotCursor),
+        effects: &mut Effects,
+    ) {
         // A leader never moves a follower's match index back, so the snapshot must not end before it. Only the leader
         // is certain to have applied more than that, or no snapshot would be needed.
-        let group = &self.state.groups[at];
+        let group = &groups[at];
         if !group.replica.is_leader() {
             return;
         }
@@ -133,15 +114,15 @@ impl Shard {
         let (id, tiered) = (group.id, &group.applied.tiered);
         if position == 0 {
             let head = SnapshotHead {
-                row: self.group_row(group),
+                row: checkpointer.group_row(groups, group),
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
             };
-            self.peers.snapshots.source.heads.insert((to, at), head);
-            self.retain_log_for(at, to);
+            self.snapshots.source.heads.insert((to, at), head);
+            self.retain_log_for(&cx.config, log, groups, at, to);
         }
         let is_requested = |head: &&SnapshotHead| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
-        let Some(head) = self.peers.snapshots.source.heads.get(&(to, at)).filter(is_requested) else { return };
+        let Some(head) = self.snapshots.source.heads.get(&(to, at)).filter(is_requested) else { return };
         let (applied_index, end) = (head.row.applied_index, position.saturating_add(chunks_max));
         let next = match (end < head.chunks.len(), &from) {
             (false, _) => first_rows(id),
@@ -154,8 +135,9 @@ impl Shard {
         pieces.push(PieceKind::Group, head.row.encode());
         put_tiered(&mut pieces, id, head.tiered_up_to, &page);
         let pieces = pieces.finish();
-        self.work.add((pieces.len() / ENCODED_BYTES_PER_UNIT) as u64);
-        self.send_snapshot_message(
+        cx.work.add((pieces.len() / ENCODED_BYTES_PER_UNIT) as u64);
+        send_snapshot_message(
+            groups,
             to,
             at,
             SnapshotMessage::Rows { from, next: Some(next), applied_index, pieces },
@@ -164,104 +146,83 @@ impl Shard {
         );
     }
 
-    /// Encodes a page of the group's applied state, excluding the chunk list, and returns it with the next cursor.
-    /// Returns `None` if the cursor does not apply to this group.
-    pub(crate) fn encode_rows_from(
+    pub(crate) fn begin_response(
         &mut self,
-        at: usize,
-        from: &SnapshotCursor,
-    ) -> Option<(Bytes, Option<SnapshotCursor>)> {
-        let is_metadata = self.state.groups[at].id == GroupId::METADATA;
-        let mut file = PieceWriter::default();
-        let next = match from {
-            SnapshotCursor::Start => {
-                file.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
-                Some(first_rows(self.state.groups[at].id))
-            }
-            SnapshotCursor::Basins(after) if is_metadata => {
-                let as_of = self.state.groups[at].metadata_as_of();
-                let last = self.put_basins(&mut file, as_of, after.as_ref());
-                Some(last.map_or(SnapshotCursor::Tokens(None), |last| SnapshotCursor::Basins(Some(last))))
-            }
-            SnapshotCursor::Tokens(after) if is_metadata => {
-                let last = self.put_tokens(&mut file, after.as_ref());
-                Some(last.map_or(SnapshotCursor::Streams(0), |last| SnapshotCursor::Tokens(Some(last))))
-            }
-            SnapshotCursor::Streams(slot) => {
-                let slot = usize::try_from(*slot).unwrap_or(usize::MAX);
-                let slots = slot..slot.saturating_add(PAGE_SLOTS);
-                self.put_rows(&mut file, at, slots, put_row_without_index)
-                    .map(|next| SnapshotCursor::Streams(next as u64))
-            }
-            SnapshotCursor::Basins(_) | SnapshotCursor::Tokens(_) | SnapshotCursor::Chunks { .. } => return None,
-        };
-        Some((file.finish(), next))
-    }
-
-    fn begin_response(&mut self, now: Now, (to, at): (ReplicaId, usize), kind: RequestKind, ranges: Vec<RecordRange>) {
-        let source = &mut self.peers.snapshots.source;
+        groups: &Groups,
+        now: Now,
+        (to, at): (ReplicaId, usize),
+        kind: RequestKind,
+        ranges: Vec<RecordRange>,
+    ) {
+        let source = &mut self.snapshots.source;
         if source.responses.len() < RESPONSES_MAX {
             source.last_id += 1;
-            let response = RecordsResponse::new(kind, self.state.groups[at].id, ranges, now.mono_us);
+            let response = RecordsResponse::new(kind, groups[at].id, ranges, now.mono_us);
             source.responses.insert(source.last_id, (to, at, response));
         }
     }
 
-    /// Starts reads for other replicas as far as this step has work left, and sends the responses that are complete.
-    pub(crate) fn poll_snapshot_responses(&mut self, now: Now, effects: &mut Effects) {
-        if self.peers.snapshots.source.responses.is_empty() {
-            return;
-        }
-        self.collect_snapshot_reads(effects);
-        // The budget of a checkpoint step has no room for a read.
-        while self.work.last().0 != StepKind::Checkpoint
-            && self.work.units() < READING_WORK_MAX
-            && let Some(id) = self.peers.snapshots.source.next_to_read(now.mono_us)
-        {
-            self.start_snapshot_read(now, id, effects);
-            self.collect_snapshot_reads(effects);
-        }
+    pub(crate) fn has_snapshot_responses(&self) -> bool {
+        !self.snapshots.source.responses.is_empty()
+    }
+
+    /// Returns the ID of a response that should start another read.
+    pub(crate) fn next_snapshot_read(&self, now: Now) -> Option<u64> {
+        self.snapshots.source.next_to_read(now.mono_us)
+    }
+
+    /// Sends the responses that need no further reads.
+    pub(crate) fn send_complete_responses(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
         let is_complete = |response: &RecordsResponse| response.is_idle() && !response.wants_read(now.mono_us);
-        let responses = &mut self.peers.snapshots.source.responses;
+        let responses = &mut self.snapshots.source.responses;
         let complete: Vec<_> = responses.extract_if(.., |_, (.., response)| is_complete(response)).collect();
         for (_, (to, at, response)) in complete {
             if let Some((message, frames)) = response.finish() {
-                self.send_snapshot_message(to, at, message, frames, effects);
+                send_snapshot_message(groups, to, at, message, frames, effects);
             }
         }
     }
 
     /// Returns true if reads for other replicas wait only for a step with work left.
     pub(crate) fn has_snapshot_reads_to_start(&self) -> bool {
-        self.peers.snapshots.source.next_to_read(self.peers.step_us).is_some()
+        self.snapshots.source.next_to_read(self.step_us).is_some()
     }
 
     /// Moves the replies to reads for other replicas from `effects` into their responses.
     pub(crate) fn collect_snapshot_reads(&mut self, effects: &mut Effects) {
-        let source = &mut self.peers.snapshots.source;
+        let source = &mut self.snapshots.source;
         if source.reads.is_empty() {
             return;
         }
-        for (to, reply) in effects.extract_replies(|to, _| Self::is_peer_read(to)) {
+        for (to, reply) in effects.extract_replies(|to, _| is_peer_read(to)) {
             if let Some((response, part)) = source.end_read(to.token) {
                 response.add_reply(part, reply);
             }
         }
     }
 
-    fn start_snapshot_read(&mut self, now: Now, id: u64, effects: &mut Effects) {
-        self.work.add(READ_COST);
-        let source = &mut self.peers.snapshots.source;
-        let Some((_, at, response)) = source.responses.get_mut(&id) else { return };
-        let Some((part, range, limits)) = response.start_read() else { return };
-        let group = &self.state.groups[*at];
+    /// Returns the read, which the caller must start.
+    pub(crate) fn start_snapshot_read(
+        &mut self,
+        cx: &mut Context,
+        groups: &Groups,
+        id: u64,
+    ) -> Option<(ReplyTo, Read)> {
+        cx.work.add(READ_COST);
+        let source = &mut self.snapshots.source;
+        let (_, at, response) = source.responses.get_mut(&id)?;
+        let (part, range, limits) = response.start_read()?;
+        let group = &groups[*at];
         // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
         // later. Otherwise it might never get the first record of a stream that is trimmed continuously.
         let sends_gaps = response.kind == RequestKind::Ranges;
         let stream = group.applied.catalog.get(range.stream).filter(|stream| {
             group.is_exact() && range.from < stream.tail.seq_num && (sends_gaps || range.from >= stream.trim_point)
         });
-        let Some(stream) = stream else { return response.add_unavailable(part) };
+        let Some(stream) = stream else {
+            response.add_unavailable(part);
+            return None;
+        };
         let target = Target {
             group: group.id,
             basin_id: stream.basin,
@@ -274,14 +235,14 @@ impl Shard {
         source.last_id += 1;
         let token = source.last_id;
         source.reads.insert(token, (id, part));
-        self.read(now, ReplyTo { worker: SNAPSHOT_WORKER, token }, snapshot_read(target, range.from, limits), effects);
+        Some((ReplyTo { worker: SNAPSHOT_WORKER, token }, snapshot_read(target, range.from, limits)))
     }
 
     /// Completes a snapshot's read of tiered records with placeholders, so that the receiver needs no more disk space
     /// than the sender. Returns false if the read must continue: it is not for a snapshot, or needs only part of a row.
-    pub(crate) fn send_placeholders(&mut self, read: &mut PendingRead) -> bool {
-        let source = &mut self.peers.snapshots.source;
-        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| Self::is_peer_read(read.to())) else {
+    pub(crate) fn send_placeholders(&mut self, log: &Log, read: &mut PendingRead, uploaded_through: SegmentNo) -> bool {
+        let source = &mut self.snapshots.source;
+        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| is_peer_read(read.to())) else {
             return false;
         };
         let Some((.., response)) = source.responses.get(id) else { return false };
@@ -295,7 +256,7 @@ impl Shard {
             }
             return false;
         }
-        let is_tiered = |row: &IndexEntry| self.geometry.segment(row.lsn) <= self.tier.uploaded_through();
+        let is_tiered = |row: &IndexEntry| log.geometry().segment(row.lsn) <= uploaded_through;
         let rows = read.rows().take_while(|(row, end)| is_tiered(row) && end.seq_num <= range.end);
         let stream_key = (read.target().group, range.stream);
         let placeholders: Vec<_> = rows.map(|(row, end)| tier_placeholder(stream_key, row, end)).collect();
@@ -304,16 +265,6 @@ impl Shard {
         }
         true
     }
-
-    /// Returns true if a reply belongs to a read on behalf of another replica.
-    pub(crate) const fn is_peer_read(to: ReplyTo) -> bool {
-        to.worker == SNAPSHOT_WORKER
-    }
-}
-
-/// Returns the cursor that follows the row and the chunk list of a group.
-fn first_rows(group: GroupId) -> SnapshotCursor {
-    if group == GroupId::METADATA { SnapshotCursor::Basins(None) } else { SnapshotCursor::Streams(0) }
 }
 
 const fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
@@ -335,13 +286,9 @@ fn tier_placeholder((group, stream): (GroupId, StreamId), row: &IndexEntry, end:
     FrameHeader { metered_bytes: row.metered_bytes, arrived_s: row.last_arrived_s, ..header }
 }
 
-/// The pseudo worker ID that marks reads on behalf of other replicas.
-const SNAPSHOT_WORKER: u16 = u16::MAX;
 /// Responses that are assembled at a time. Further requests are dropped, and their senders retry.
 const RESPONSES_MAX: usize = 16;
 /// Outstanding reads of all responses, beyond the first read of each.
 const READS_MAX: usize = 32;
-/// A step that has done this much work starts no more reads for other replicas.
-const READING_WORK_MAX: u64 = 2048;
 /// The most chunks that fit into one message, for a receiver that does not page.
 const UNPAGED_CHUNKS_MAX: usize = 520_000;

@@ -49,6 +49,30 @@ pub(super) struct AdoptedRows {
     pub(super) abandoned: Vec<Row>,
 }
 
+impl Losses {
+    /// Returns an arrival time and the place of a missing chunk with records from between two times (Unix seconds).
+    fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, FileOffset)> {
+        let since_s = from_s.min(to_s).saturating_sub(CLOCK_SKEW_S);
+        let until_s = from_s.max(to_s).saturating_add(CLOCK_SKEW_S);
+        let found = self.chunks.iter().find(|((first_s, last_s), _)| *first_s <= until_s && *last_s >= since_s);
+        found.map(|((_, last_s), place)| (until_s.min(*last_s), *place))
+    }
+}
+
+impl AdoptedRows {
+    /// Adds placeholder rows for lost records. No intact chunk contains these records, so reading them fails.
+    fn add_lost(
+        &mut self,
+        owner: (GroupId, StreamId),
+        (from, to): (Position, u64),
+        (arrived_s, place): (u32, FileOffset),
+    ) {
+        self.lost_count += to - from.seq_num;
+        let gaps = raw_frames::gap_frames(owner, from, Position { seq_num: to, ..from });
+        self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap) }));
+    }
+}
+
 /// Selects the rows of `stream`, and sets its tail and index accordingly.
 pub(super) fn adopt(
     group: GroupId,
@@ -96,30 +120,6 @@ pub(super) fn adopt(
     }
     stream.index = index_of(&adopted.rows);
     adopted
-}
-
-impl Losses {
-    /// Returns an arrival time and the place of a missing chunk with records from between two times (Unix seconds).
-    fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, FileOffset)> {
-        let since_s = from_s.min(to_s).saturating_sub(CLOCK_SKEW_S);
-        let until_s = from_s.max(to_s).saturating_add(CLOCK_SKEW_S);
-        let found = self.chunks.iter().find(|((first_s, last_s), _)| *first_s <= until_s && *last_s >= since_s);
-        found.map(|((_, last_s), place)| (until_s.min(*last_s), *place))
-    }
-}
-
-impl AdoptedRows {
-    /// Adds placeholder rows for lost records. No intact chunk contains these records, so reading them fails.
-    fn add_lost(
-        &mut self,
-        owner: (GroupId, StreamId),
-        (from, to): (Position, u64),
-        (arrived_s, place): (u32, FileOffset),
-    ) {
-        self.lost_count += to - from.seq_num;
-        let gaps = raw_frames::gap_frames(owner, from, Position { seq_num: to, ..from });
-        self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap) }));
-    }
 }
 
 fn index_of(rows: &[Row]) -> StreamIndex {

@@ -18,7 +18,7 @@ use crate::log::buffer::BufferPool;
 use crate::log::extent::OpenExtent;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, SegmentNo};
-use crate::shard::{EXTENT_BYTES_MIN, ShardConfig, segment_header};
+use crate::shard::config::{EXTENT_BYTES_MIN, ShardConfig, segment_header};
 
 /// Builds the start of a log that contains only gap batches.
 pub(super) struct GapWriter {

@@ -6,14 +6,12 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 
 use model::planted_bugs::{Mutation, planted};
-use model::{BasinId, BasinName, GroupId, StreamId, StreamName};
+use model::{BasinId, BasinName, GroupId, StreamId, StreamName, Unavailable};
 use replication::{Descriptor, EntryHeader, HardState, Replica, ReplicaId};
-use smallvec::{SmallVec, smallvec};
 use table::Key;
-use tiering::ChunkId;
+use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effects, Reply, ReplyTo, SessionId};
 use crate::log::{Lsn, SegmentNo};
@@ -21,13 +19,11 @@ use crate::metadata::basin_deletion::BasinDeletions;
 use crate::metadata::pending::{PendingBasins, PendingTokens};
 use crate::metadata::tokens::AccessTokens;
 use crate::metadata::{Basin, Metadata};
-use crate::shard::raft::client_locality::ClientLocality;
-use crate::shard::raft::early_ack::EarlyAcks;
-use crate::shard::raft::replicate::not_leader_reply;
-use crate::shard::raft::retained_entries::{RetainedEntries, RetainedEntry};
-use crate::shard::tier::TieredState;
-use crate::shard::tier::write_through::WriteThroughStreams;
-use crate::shard::write::stage::StagedOp;
+use crate::shard::groups::client_locality::ClientLocality;
+use crate::shard::groups::early_ack::EarlyAcks;
+use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
+use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
+use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::catalog::Catalog;
 use crate::stream::lease::LeaseDeadlines;
 use crate::stream::op::ControlOp;
@@ -165,28 +161,6 @@ pub(crate) struct GroupLog {
     unapplied: VecDeque<LogEntry>,
 }
 
-/// The byte ranges within an extent that hold an entry's frames, in order.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Spans(SmallVec<[Range<u32>; 2]>);
-
-impl Spans {
-    pub(crate) fn add(&mut self, offset: u32, bytes: u32) {
-        match self.0.last_mut() {
-            Some(last) if last.end == offset => last.end += bytes,
-            Some(_) | None => self.0.push(offset..offset + bytes),
-        }
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Range<usize>> + '_ {
-        self.0.iter().map(|span| span.start as usize..span.end as usize)
-    }
-
-    /// Returns the smallest range that contains all spans.
-    fn hull(&self) -> Range<u32> {
-        self.0.first().zip(self.0.last()).map_or(0..0, |(first, last)| first.start..last.end)
-    }
-}
-
 /// A Raft entry with its decoded operations.
 #[derive(Debug)]
 pub(crate) struct LogEntry {
@@ -296,7 +270,7 @@ impl GroupLog {
         let retained = || {
             self.retained
                 .get(head)
-                .map(|retained| (retained.lsn, Cow::Owned(Spans(smallvec![retained.frames_range.clone()]))))
+                .map(|retained| (retained.lsn, Cow::Owned(Spans::single(retained.frames_range.clone()))))
         };
         let (lsn, spans) = unapplied().map(|entry| (entry.lsn, Cow::Borrowed(&entry.spans))).or_else(retained)?;
         (lsn != UNPLACED).then_some((lsn, spans))
@@ -604,8 +578,27 @@ impl Group {
         }
         replies_count
     }
+
+    /// Applies a change that a leader made to the group's chunks.
+    pub(crate) fn change_chunks(&mut self, put: Option<Chunk>, up_to: u64, removed: &[ChunkId]) {
+        let tiered = &mut self.applied.tiered;
+        tiered.chunks.replace(removed, put);
+        tiered.up_to = tiered.up_to.max(up_to);
+    }
 }
 
+/// Returns the reply for a request that may or may not have taken effect.
+pub(crate) fn outcome_unknown() -> Reply {
+    Reply::Failed(Unavailable::LeaderUnreachable.into())
+}
+
+/// Returns the reply for a request that did not take effect and can be retried at another replica.
+pub(crate) fn not_leader_reply() -> Reply {
+    Reply::Failed(Unavailable::NotLeader.into())
+}
+
+/// The index of the metadata group on its shard. It comes first because it has the lowest group ID.
+pub(crate) const METADATA: usize = 0;
 /// The placeholder LSN of entries in the open extent.
 pub(crate) const UNPLACED: Lsn = Lsn(u64::MAX);
 /// The maximum lag of the written commit index. It bounds the entries that recovery holds back as possibly uncommitted.

@@ -5,25 +5,26 @@ use std::collections::BTreeMap;
 use model::BasinId;
 
 use crate::event::{Effects, Reply, ReplyTo, UsageScope};
-use crate::shard::Shard;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
 
-impl Shard {
+impl Groups {
     /// Replies with the stored metered bytes. Only applied records count.
-    pub(crate) fn meter_storage(&mut self, to: ReplyTo, scope: UsageScope, effects: &mut Effects) {
-        let groups = self.state.groups.iter();
+    pub(crate) fn meter_storage(&mut self, cx: &mut Context, to: ReplyTo, scope: UsageScope, effects: &mut Effects) {
+        let groups = self.groups.iter();
         let stored = match scope {
             UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
                 // A basin on the merged page is also on the first page of every group that has it.
                 for (basin, stored) in groups.flat_map(|g| g.applied.catalog.usage.basins_after(basin).take(BASINS_MAX))
                 {
-                    self.work.add(1);
+                    cx.work.add(1);
                     *sums.entry(basin).or_default() += stored;
                 }
                 sums.into_iter().take(BASINS_MAX).collect()
             }
             UsageScope::Basin(basin) => vec![(basin, groups.map(|group| group.applied.catalog.usage.get(basin)).sum())],
-            UsageScope::Stream(target) => match self.require_stream(&target) {
+            UsageScope::Stream(target) => match self.require_stream(cx, &target) {
                 Err(failure) => return self.fail(to, failure, effects),
                 Ok(stream_ref) => {
                     let stream = self.stream(stream_ref);

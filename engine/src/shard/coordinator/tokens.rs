@@ -6,18 +6,17 @@
 use std::sync::Arc;
 
 use model::limits::TOKENS_MAX;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{AccessToken, Rejected, TokenId, Unavailable};
 
-use crate::event::{Effect, Effects, LastAdministrator, Now, Reply, ReplyTo, TokenChange};
+use crate::event::{Effects, LastAdministrator, Now, Reply, ReplyTo, TokenChange};
 use crate::shard::Shard;
-use crate::shard::control::{METADATA, metadata_apply_point};
-use crate::shard::state::group::ApplyPoint;
-use crate::shard::write::append::WritePurpose;
-use crate::stream::op::ControlOp;
+use crate::shard::groups::group::{ApplyPoint, METADATA};
+use crate::shard::groups::lookup::metadata_apply_point;
+use crate::shard::log::space::WritePurpose;
 
 impl Shard {
-    pub(crate) fn issue_token(
+    pub(super) fn issue_token(
         &mut self,
         now: Now,
         to: ReplyTo,
@@ -25,42 +24,54 @@ impl Shard {
         issuer: Option<&AccessToken>,
         effects: &mut Effects,
     ) {
-        if self.is_draining {
-            return self.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
+        if self.cx.is_draining {
+            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
         }
         if let Some(issuer) = issuer {
             // The worker may not have seen the issuer's revocation yet, and its ID may now belong to another token.
-            let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+            let (pending, applied) = self.groups[METADATA].pending_and_applied();
             let (known, index) = pending.tokens.get(&applied.tokens, &issuer.id);
             let is_valid = known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(now.wall_ms));
             if !is_valid {
-                return self.fail(to, (Rejected::TokenNoLongerValid.into(), metadata_apply_point(index)), effects);
+                return self.groups.fail(
+                    to,
+                    (Rejected::TokenNoLongerValid.into(), metadata_apply_point(index)),
+                    effects,
+                );
             }
         }
-        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups[METADATA].pending_and_applied();
         let (existing, index) = pending.tokens.get(&applied.tokens, &token.id);
         // An expired token does not block its ID.
         let expires = |t: &AccessToken| planted!(t.is_expired(now.wall_ms), TokenOutlivesExpiry => false);
         if planted!(existing.is_some_and(|existing| !expires(existing)), TokenReplaced => false) {
             let apply_point = planted!(metadata_apply_point(index), TokenConflictEarly => ApplyPoint::IMMEDIATE);
-            return self.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point), effects);
+            return self.groups.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point), effects);
         }
         let is_new = existing.is_none();
         if !self.may_use_space(WritePurpose::Data, to, effects) {
             return;
         }
-        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups[METADATA].pending_and_applied();
         let (count, index) = pending.tokens.count(&applied.tokens);
         if is_new && count >= TOKENS_MAX {
             match pending.tokens.expired(&applied.tokens, now.wall_ms) {
-                Some(expired) => self.stage_token(TokenChange::Removed(expired), None, effects),
-                None => return self.fail(to, (Rejected::TooManyTokens.into(), metadata_apply_point(index)), effects),
+                Some(expired) => {
+                    self.groups.stage_token(&mut self.cx, &mut self.log, TokenChange::Removed(expired), None, effects)
+                }
+                None => {
+                    return self.groups.fail(
+                        to,
+                        (Rejected::TooManyTokens.into(), metadata_apply_point(index)),
+                        effects,
+                    );
+                }
             }
         }
-        self.stage_token(TokenChange::Put(token), Some((to, Reply::Done)), effects);
+        self.groups.stage_token(&mut self.cx, &mut self.log, TokenChange::Put(token), Some((to, Reply::Done)), effects);
     }
 
-    pub(crate) fn revoke_token(
+    pub(super) fn revoke_token(
         &mut self,
         now: Now,
         to: ReplyTo,
@@ -68,13 +79,13 @@ impl Shard {
         last_administrator: LastAdministrator,
         effects: &mut Effects,
     ) {
-        if self.is_draining {
-            return self.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
+        if self.cx.is_draining {
+            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
         }
-        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups[METADATA].pending_and_applied();
         match pending.tokens.get(&applied.tokens, id) {
             (None, index) => {
-                self.fail(to, (Rejected::TokenNotFound(id.clone()).into(), metadata_apply_point(index)), effects)
+                self.groups.fail(to, (Rejected::TokenNotFound(id.clone()).into(), metadata_apply_point(index)), effects)
             }
             (Some(token), _)
                 if last_administrator == LastAdministrator::Protected
@@ -84,27 +95,24 @@ impl Shard {
             {
                 // The other administrator's revocation may be pending, so the rejection waits until that is durable.
                 let (_, index) = pending.tokens.count(&applied.tokens);
-                self.fail(to, (Rejected::LastAdministrator(id.clone()).into(), metadata_apply_point(index)), effects);
+                self.groups.fail(
+                    to,
+                    (Rejected::LastAdministrator(id.clone()).into(), metadata_apply_point(index)),
+                    effects,
+                );
             }
             (Some(_), _) => {
                 if self.may_use_space(WritePurpose::Reclaim, to, effects) {
-                    self.stage_token(TokenChange::Removed(id.clone()), Some((to, Reply::Done)), effects);
+                    self.groups.stage_token(
+                        &mut self.cx,
+                        &mut self.log,
+                        TokenChange::Removed(id.clone()),
+                        Some((to, Reply::Done)),
+                        effects,
+                    );
                 }
             }
         }
-    }
-
-    fn stage_token(&mut self, change: TokenChange, mut reply: Option<(ReplyTo, Reply)>, effects: &mut Effects) {
-        let index = self.state.groups[METADATA].next_index();
-        let (pending, applied) = self.state.groups[METADATA].pending_and_applied();
-        pending.tokens.stage(&applied.tokens, &change, index);
-        if Mutation::TokenPublishedEarly.is_on() {
-            effects.push(Effect::PublishToken(change.clone()));
-        }
-        if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
-            effects.reply(to, reply);
-        }
-        self.stage_control(METADATA, ControlOp::ChangeToken(change), reply);
     }
 }
 

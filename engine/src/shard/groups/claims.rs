@@ -11,12 +11,15 @@ use std::collections::BTreeSet;
 use model::claim::{Claim, CreateToken as ClaimTicket, Redirect};
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{GroupId, Rejected, Unavailable};
+use model::{Rejected, Unavailable};
 
 use crate::event::{ClassRequest, Effects, Reply, ReplyTo, StreamSpec, Target};
-use crate::shard::state::group::ApplyPoint;
-use crate::shard::write::append::{PendingFailure, StreamRef};
-use crate::shard::{Shard, ShardConfig, step_budget};
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::ApplyPoint;
+use crate::shard::groups::lookup::{PendingFailure, StreamRef};
+use crate::shard::step_budget::LIST_COST;
 
 /// The create tokens that a storage-class shard has issued. They expire when the shard changes owner, so they are not
 /// persisted.
@@ -27,28 +30,15 @@ pub(crate) struct CreateTokens {
     valid: BTreeSet<ClaimTicket>,
 }
 
-impl ShardConfig {
-    /// Returns the class's group if this is a storage-class shard.
-    pub(crate) fn class_group(&self) -> Option<GroupId> {
-        self.routes.data_groups().first().copied().filter(|group| group.is_class_group())
-    }
-
-    /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
-    /// has a shard.
-    fn class_group_for(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
-        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
-    }
-}
-
-impl Shard {
+impl Groups {
     /// Returns the result of a name lookup, or a redirect if another group is responsible for the stream.
-    pub(crate) fn redirect_if_claimed(
+    pub(super) fn redirect_if_claimed(
         &self,
         target: &Target,
         found: Option<StreamRef>,
     ) -> Result<Option<StreamRef>, PendingFailure> {
         if target.group.is_class_group() {
-            if target.create_token.term() > self.state.groups[0].replica.term() {
+            if target.create_token.term() > self.groups[0].replica.term() {
                 // Another node has taken over the storage-class shard.
                 return Err((Unavailable::NotLeader.into(), ApplyPoint::IMMEDIATE));
             }
@@ -64,12 +54,17 @@ impl Shard {
 
     /// Rejects the creation of a stream that belongs to another group. On a storage-class shard, this consumes the
     /// create token whether or not it succeeds.
-    pub(crate) fn check_stream_placement(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), PendingFailure> {
+    pub(crate) fn check_stream_placement(
+        &mut self,
+        config: &ShardConfig,
+        target: &Target,
+        spec: &StreamSpec,
+    ) -> Result<(), PendingFailure> {
         if !target.group.is_class_group() {
-            let home = self.config.class_group_for(&spec.config);
+            let home = config.class_group_for(&spec.config);
             return home.map_or(Ok(()), |group| Err((Redirect::Unclaimed(group).into(), ApplyPoint::IMMEDIATE)));
         }
-        let is_its_class = self.config.class_of(&spec.config) == target.group.class();
+        let is_its_class = config.class_of(&spec.config) == target.group.class();
         if self.consume_create_token(target) && is_its_class { Ok(()) } else { Err(vacant_failure()) }
     }
 
@@ -82,11 +77,12 @@ impl Shard {
     /// Rejects a configuration that would move a stream into or out of a storage class that has its own shard.
     pub(crate) fn check_class_unchanged(
         &self,
+        config: &ShardConfig,
         stream_ref: StreamRef,
         new: &ResolvedStreamConfig,
     ) -> Result<(), PendingFailure> {
-        let is_unchanged = self.config.class_of(self.stream(stream_ref).config()) == self.config.class_of(new);
-        if is_unchanged || (self.config.class_group().is_none() && self.config.class_group_for(new).is_none()) {
+        let is_unchanged = config.class_of(self.stream(stream_ref).config()) == config.class_of(new);
+        if is_unchanged || (config.class_group().is_none() && config.class_group_for(new).is_none()) {
             return Ok(());
         }
         let reason = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the \
@@ -95,8 +91,14 @@ impl Shard {
     }
 
     /// Handles a request that only a storage-class shard receives.
-    pub(crate) fn handle_class_request(&mut self, to: ReplyTo, request: ClassRequest, effects: &mut Effects) {
-        let group = &self.state.groups[0];
+    pub(crate) fn handle_class_request(
+        &mut self,
+        cx: &mut Context,
+        to: ReplyTo,
+        request: ClassRequest,
+        effects: &mut Effects,
+    ) {
+        let group = &self.groups[0];
         match request {
             ClassRequest::CreateToken => {
                 let CreateTokens { issued_count, valid } = &mut self.create_tokens;
@@ -109,12 +111,12 @@ impl Shard {
                 effects.reply(to, Reply::CreateToken(token));
             }
             ClassRequest::Streams { basin_id, names } => {
-                self.work.add((1 + names.len() as u64) * step_budget::LIST_COST);
+                cx.work.add((1 + names.len() as u64) * LIST_COST);
                 let catalog = &group.applied.catalog;
                 let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
                 effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
-            ClassRequest::Storage(scope) => self.meter_storage(to, scope, effects),
+            ClassRequest::Storage(scope) => self.meter_storage(cx, to, scope, effects),
         }
     }
 }

@@ -5,13 +5,16 @@ use model::{Failure, Unavailable};
 use tiering::TierQuery;
 
 use crate::event::{Effect, Effects, LogReadId, Reply, TierJob, VerifiedFrames};
-use crate::shard::Shard;
-use crate::shard::read::{PendingRead, ReadConsumer};
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
 
-impl Shard {
+impl Reader {
     /// Starts fetching a read's records from the tier.
-    pub(crate) fn read_tier(&mut self, read: PendingRead, effects: &mut Effects) {
-        self.last_read_id += 1;
+    pub(crate) fn read_tier(&mut self, cx: &mut Context, log: &mut Log, read: PendingRead, effects: &mut Effects) {
+        let id = log.begin_read();
         let (target, limits) = (read.target(), read.limits());
         let at_most = |limit: Option<u64>, per_batch: u64| {
             let per_reply = limits.batches.clamp(1, BATCHES_MAX) as u64 * per_batch;
@@ -25,28 +28,34 @@ impl Shard {
             bytes_max: at_most(limits.bytes, BATCH_METERED_BYTES_MAX),
             records_max: at_most(limits.count, BATCH_RECORDS_MAX as u64),
         };
-        self.reads.insert(LogReadId(self.last_read_id), ReadConsumer::Tier(read));
-        self.stats.tier_reads_total += 1;
-        effects.push(Effect::Tier(TierJob::Read(self.last_read_id, wanted)));
+        self.reads.insert(id, ReadConsumer::Tier(read));
+        cx.stats.tier_reads_total += 1;
+        effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
     }
 
     /// Handles a completed read from the tier.
-    pub(super) fn on_tier_read(
+    ///
+    /// Returns the read if it must continue locally.
+    pub(crate) fn on_tier_read(
         &mut self,
-        id: u64,
-        result: Result<VerifiedFrames, tiering::TierError>,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        (id, result): (u64, Result<VerifiedFrames, tiering::TierError>),
         effects: &mut Effects,
-    ) {
+    ) -> Option<PendingRead> {
+        log.end_read();
         let Some(ReadConsumer::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
             unreachable!("only requested reads complete")
         };
-        let shard = self.config.shard.0;
+        let shard = cx.config.shard.0;
         match result {
             _ if read.is_cancelled() => {}
             Ok(VerifiedFrames { frames, bytes }) => {
-                self.work.add(frames.len() as u64);
+                cx.work.add(frames.len() as u64);
                 let problem = format!("shard {shard}: the requested records are missing from the tier or corrupt");
-                self.continue_read_with(read, (&frames, bytes), problem, effects);
+                return continue_read_with(cx, groups, indexer, read, (&frames, bytes), problem, effects);
             }
             Err(tiering::TierError::Unavailable(_)) => {
                 effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()))
@@ -60,6 +69,7 @@ impl Shard {
                 effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
             }
         }
+        None
     }
 }
 

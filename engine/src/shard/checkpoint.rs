@@ -1,0 +1,436 @@
+//! Fuzzy checkpoints: the state of a shard, saved to a file so that recovery replays only a short part of the log.
+//!
+//! A checkpoint is written in pieces while appends continue, so its rows reflect different points in the log. Each
+//! piece records the entry of its group that it is current to. Recovery replays the log from where the checkpoint
+//! started, and applies an entry to a row only if the entry is newer than the row.
+//!
+//! The file layout is described in `docs/reference/formats.md`.
+
+pub(crate) mod load;
+pub(crate) mod page;
+pub(crate) mod rows;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use model::planted_bugs::{Mutation, planted};
+use model::{BasinId, BasinName, GroupId, TokenId};
+use replication::HardState;
+
+use crate::event::{CheckpointPart, Effect, Effects, Now};
+use crate::format::checkpoint::{
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments,
+};
+use crate::format::chunk_list::ChunkListEncoder;
+use crate::log::writer::LogEnd;
+use crate::log::{Lsn, SegmentNo};
+use crate::shard::checkpoint::rows::{put_basins, put_rows, put_tokens};
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::step_budget::{ENCODED_BYTES_PER_UNIT, StepKind};
+use crate::stream::checkpoint_row::put_row;
+
+/// The state of checkpoint writing.
+#[derive(Debug)]
+pub(crate) struct Checkpointer {
+    phase: CheckpointPhase,
+    /// The chunk lists as they were when the groups' rows were written.
+    chunks: ChunkListEncoder,
+    /// The replay start of the checkpoint in progress.
+    replay: LogEnd,
+    /// The replay start of the active checkpoint: the oldest extent that was in flight when that checkpoint started.
+    active_replay_start: Lsn,
+    /// The last entry of the metadata group when the first basins were written.
+    basins_index: u64,
+    /// The end of the log when the latest checkpoint started, and when the one before it started.
+    last_started: (Lsn, Lsn),
+    /// The earliest time for another attempt after a failure, or 0 if the last attempt succeeded.
+    retry_at_us: u64,
+    /// True if the last attempt failed for lack of file descriptors or memory.
+    is_resource_exhausted: bool,
+    /// The deadline for the final checkpoint of a draining shard, which keeps the next replay short.
+    final_deadline_us: Option<u64>,
+    /// True if the latest checkpoint may list segments that exist only in the tier. Such a checkpoint cannot be loaded
+    /// without a tier.
+    may_need_tier: bool,
+    corruption: SkippedCorruption,
+}
+
+/// The progress of the checkpoint that is being written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum CheckpointPhase {
+    /// No checkpoint is in progress.
+    Idle,
+    /// The file has been created.
+    Started,
+    /// The next page of the groups' chunk lists is next.
+    Chunks,
+    /// The basins after this name are next.
+    Basins(Option<BasinName>),
+    /// The access tokens after this ID are next.
+    Tokens(Option<TokenId>),
+    /// The rows of this group, starting at this catalog slot, are next.
+    Rows(usize, usize),
+    /// The end piece has been written.
+    Ended,
+    /// The file is being committed.
+    Committing,
+}
+
+/// The state of log corruption that recovery has skipped. Every restart must skip it again until a checkpoint that
+/// starts after it is active.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SkippedCorruption {
+    /// No corruption was skipped.
+    None,
+    /// The active checkpoint starts before the corruption.
+    InReplayRange,
+    /// A checkpoint that starts after the corruption is in progress.
+    BeingExcluded,
+}
+
+impl Checkpointer {
+    pub(crate) fn new(last_started: Lsn, corruption: SkippedCorruption) -> Self {
+        Self {
+            phase: CheckpointPhase::Idle,
+            chunks: ChunkListEncoder::default(),
+            replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
+            active_replay_start: last_started,
+            basins_index: 0,
+            last_started: (last_started, last_started),
+            retry_at_us: 0,
+            is_resource_exhausted: false,
+            final_deadline_us: None,
+            may_need_tier: true,
+            corruption,
+        }
+    }
+
+    /// Returns true if a checkpoint is in progress.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.phase != CheckpointPhase::Idle
+    }
+
+    /// Returns the replay start of the active checkpoint.
+    pub(crate) const fn active_replay_start(&self) -> Lsn {
+        self.active_replay_start
+    }
+
+    /// Returns true if the last attempt failed.
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.retry_at_us > 0
+    }
+
+    /// Returns true if a final checkpoint is still due.
+    pub(crate) const fn is_final_due(&self) -> bool {
+        self.final_deadline_us.is_some()
+    }
+
+    /// Returns the time at which the final checkpoint is abandoned.
+    pub(crate) const fn final_deadline_us(&self) -> Option<u64> {
+        self.final_deadline_us
+    }
+
+    pub(crate) const fn is_resource_exhausted(&self) -> bool {
+        self.is_resource_exhausted
+    }
+
+    pub(crate) const fn corruption(&self) -> SkippedCorruption {
+        self.corruption
+    }
+
+    /// Returns true if a checkpoint should start. `is_wanted` is true if a snapshot install waits for one, and
+    /// `can_replay_less` reports whether one would move the start of replay to a later segment.
+    pub(crate) fn is_checkpoint_due(
+        &self,
+        config: &ShardConfig,
+        log: &Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        now: Now,
+        (is_wanted, can_replay_less): (bool, impl FnOnce() -> bool),
+    ) -> bool {
+        if self.phase != CheckpointPhase::Idle || now.mono_us < self.retry_at_us {
+            return false;
+        }
+        let last_started = self.last_started.0;
+        let written = log.writer().end().0.saturating_sub(last_started.0);
+        // Nothing is written to a full log, but that is when freeing segments matters most.
+        let moves_replay = written > 0 || (log.segments().waits_for_checkpoint() && can_replay_less());
+        let freed_bytes = log.segments().freeable_by_checkpoint(moves_replay) * log.geometry().segment_bytes;
+        let bytes_min = config.checkpoint_log_bytes;
+        let is_wanted = is_wanted
+            || indexer.table_waits_for_checkpoint(config, log, groups)
+            || self.can_checkpoint_past_corruption(groups);
+        written >= bytes_min || freed_bytes >= bytes_min || (freed_bytes > 0 && log.is_space_low()) || is_wanted
+    }
+
+    /// Returns true if a new checkpoint may start after the skipped corruption. That requires every group to have
+    /// received the lost entries again from a leader of a later term. Whatever earlier leaders wrote after the
+    /// corruption is then obsolete.
+    fn can_checkpoint_past_corruption(&self, groups: &Groups) -> bool {
+        let has_recovered = |group: &Group| {
+            !group.is_partial && !group.replica.is_non_voting() && group.applied_term == group.replica.term()
+        };
+        self.corruption == SkippedCorruption::InReplayRange && groups.iter().all(has_recovered)
+    }
+
+    /// Requests a checkpoint before shutdown.
+    pub(crate) fn request_final_checkpoint(&mut self, now: Now) {
+        if !Mutation::StopWithoutCheckpoint.is_on() {
+            self.final_deadline_us = Some(now.mono_us + FINAL_CHECKPOINT_US_MAX);
+        }
+    }
+
+    /// Returns true if the final checkpoint should start now. Abandons it if it is late or unnecessary.
+    pub(crate) fn poll_final_checkpoint(
+        &mut self,
+        config: &ShardConfig,
+        log: &Log,
+        now: Now,
+        is_shard_idle: bool,
+    ) -> bool {
+        let Some(until_us) = self.final_deadline_us else { return false };
+        if now.mono_us >= until_us {
+            self.final_deadline_us = None;
+        } else if self.phase == CheckpointPhase::Idle && is_shard_idle {
+            let removes_tier_dependency = config.has_tier && self.may_need_tier && log.segments().evicted().is_empty();
+            if log.writer().end().0.saturating_sub(self.active_replay_start.0) < FINAL_CHECKPOINT_BYTES_MIN
+                && !removes_tier_dependency
+            {
+                self.final_deadline_us = None;
+            } else {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Starts a new checkpoint file.
+    pub(crate) fn start_checkpoint(&mut self, log: &Log, groups: &Groups, effects: &mut Effects) {
+        self.phase = CheckpointPhase::Started;
+        if self.can_checkpoint_past_corruption(groups) {
+            self.corruption = SkippedCorruption::BeingExcluded;
+        }
+
+        self.last_started = (log.writer().end(), self.last_started.0);
+        effects.push(Effect::Checkpoint(CheckpointPart::Begin));
+    }
+
+    pub(crate) fn is_committing(&self) -> bool {
+        self.phase == CheckpointPhase::Committing
+    }
+
+    /// Returns true if the next part is the first, which records where replay starts.
+    pub(crate) fn needs_replay_start(&self) -> bool {
+        self.phase == CheckpointPhase::Started
+    }
+
+    pub(crate) fn set_replay_start(&mut self, replay: LogEnd) {
+        self.replay = replay;
+    }
+
+    /// Encodes the next part of the checkpoint, or commits it. `uploaded_through` is the last segment in the tier.
+    pub(crate) fn write_next_part(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        uploaded_through: SegmentNo,
+        effects: &mut Effects,
+    ) {
+        let part = match std::mem::replace(&mut self.phase, CheckpointPhase::Idle) {
+            CheckpointPhase::Idle => unreachable!("a checkpoint part was written while no checkpoint is in progress"),
+            CheckpointPhase::Started => {
+                if Mutation::ReplayFromTooSoon.is_on() {
+                    self.advance_replay_start(log);
+                }
+                CheckpointPart::Bytes(self.encode_checkpoint_head(cx, log, groups, indexer, uploaded_through))
+            }
+            CheckpointPhase::Chunks => CheckpointPart::Bytes(self.encode_chunk_page(cx, groups).into()),
+            CheckpointPhase::Basins(after) => CheckpointPart::Bytes(self.encode_basin_page(cx, groups, after.as_ref())),
+            CheckpointPhase::Tokens(after) => CheckpointPart::Bytes(self.encode_token_page(cx, groups, after.as_ref())),
+            CheckpointPhase::Rows(group, slot) => {
+                CheckpointPart::Bytes(self.encode_row_page(cx, log, groups, group, slot))
+            }
+            CheckpointPhase::Ended => {
+                self.phase = CheckpointPhase::Committing;
+                CheckpointPart::Commit
+            }
+            CheckpointPhase::Committing => unreachable!("a committed checkpoint has no further parts"),
+        };
+        effects.push(Effect::Checkpoint(part));
+    }
+
+    /// Records that the checkpoint is durable.
+    pub(crate) fn finish_checkpoint(&mut self, cx: &mut Context) {
+        self.phase = CheckpointPhase::Idle;
+        // Segments become free, so deferred requests can proceed.
+        cx.work.reclassify(StepKind::Segment);
+        self.is_resource_exhausted = false;
+        self.retry_at_us = 0;
+        self.active_replay_start = self.replay.end;
+        if self.corruption == SkippedCorruption::BeingExcluded {
+            self.corruption = SkippedCorruption::None;
+        }
+    }
+
+    /// Records that segments entirely before the new replay start are no longer needed for recovery.
+    pub(crate) fn advance_replay_start(&self, log: &mut Log) {
+        log.on_checkpoint_committed(log.geometry().segment(self.replay.end).max(SegmentNo(1)));
+    }
+
+    /// Abandons the checkpoint in progress and delays the next attempt.
+    pub(crate) fn abort_checkpoint(&mut self, now: Now, is_resource_error: bool) {
+        self.final_deadline_us = None;
+        self.may_need_tier = true;
+        self.phase = CheckpointPhase::Idle;
+        self.chunks = ChunkListEncoder::default();
+        self.last_started.0 = self.last_started.1;
+        if self.corruption == SkippedCorruption::BeingExcluded {
+            self.corruption = SkippedCorruption::InReplayRange;
+        }
+        self.retry_at_us = now.mono_us + RETRY_US;
+        self.is_resource_exhausted = is_resource_error;
+    }
+
+    fn encode_checkpoint_head(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        groups: &Groups,
+        indexer: &Indexer,
+        uploaded_through: SegmentNo,
+    ) -> Bytes {
+        let mut file = PieceWriter::begin();
+        let owner = (cx.config.directory_id, cx.config.shard, cx.config.segment_bytes);
+        file.push(PieceKind::Header, CheckpointHeader { identity: owner, replay: self.replay }.encode());
+        let cold =
+            ColdSegments { last: indexer.tables().indexed_through(), rows: log.begin_checkpoint_rows().collect() };
+        file.push(PieceKind::Cold, cold.encode());
+        for group in groups.iter() {
+            file.push(PieceKind::Group, self.group_row(groups, group).encode());
+            self.chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
+        }
+        self.may_need_tier = !log.segments().evicted().is_empty();
+        if cx.config.has_tier || self.may_need_tier {
+            let ends = groups.segment_ends().iter().map(|(segment, ends)| (*segment, ends.into())).collect();
+            let (through, elsewhere) = (uploaded_through.0, log.segments().evicted().clone());
+            file.push(
+                PieceKind::TieredSegments,
+                TieredSegments { through, evicted: elsewhere, last_indexes: ends }.encode(),
+            );
+        }
+        if let Some(metadata) = groups.group_index(GroupId::METADATA) {
+            self.basins_index = groups[metadata].metadata_as_of();
+        }
+        [&finish_pieces(cx, file)[..], &self.encode_chunk_page(cx, groups)].concat().into()
+    }
+
+    /// Encodes the next page of the chunk lists.
+    fn encode_chunk_page(&mut self, cx: &mut Context, groups: &Groups) -> Vec<u8> {
+        let (part, processed_bytes) = self.chunks.next_part();
+        cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
+        self.phase = if !self.chunks.is_done() {
+            CheckpointPhase::Chunks
+        } else if groups.group_index(GroupId::METADATA).is_some() {
+            CheckpointPhase::Basins(None)
+        } else {
+            CheckpointPhase::Rows(0, 0)
+        };
+        part
+    }
+
+    pub(crate) fn group_row(&self, groups: &Groups, group: &Group) -> GroupRow {
+        // Record only the applied index as committed: later committed entries may not be in the log yet, which may
+        // still hold conflicting ones.
+        let HardState { term, vote, .. } = group.replica.hard_state();
+        let term = planted!(term, HardStateNotInCheckpoint => 0);
+        let omits_generation = Mutation::GenerationNotInCheckpoint.is_on();
+        let mut dropped: BTreeSet<BasinId> = group.applied.catalog.dropped().collect();
+        if group.id != GroupId::METADATA {
+            dropped.extend(groups.deleted_basins().recent());
+        }
+        GroupRow {
+            id: group.id,
+            applied_index: group.applied_index,
+            applied_term: group.applied_term,
+            hard_state: HardState { term, vote, commit: group.applied_index },
+            generation: if omits_generation { 0 } else { group.applied.catalog.generation() },
+            dropped: dropped.into_iter().collect(),
+            end_index: group.applied_index,
+            is_partial: group.is_partial,
+            valid_from: if group.log_start > self.replay.end { group.log_start } else { Lsn(0) },
+        }
+    }
+
+    /// Encodes the next page of basins. Pages reflect different log positions, so recovery reapplies every entry newer
+    /// than the first page to all basins.
+    fn encode_basin_page(&mut self, cx: &mut Context, groups: &Groups, after: Option<&BasinName>) -> Bytes {
+        let mut file = PieceWriter::default();
+        let next = put_basins(cx, groups, &mut file, self.basins_index, after);
+        self.phase = next.map_or(CheckpointPhase::Tokens(None), |next| CheckpointPhase::Basins(Some(next)));
+        finish_pieces(cx, file)
+    }
+
+    /// Encodes the next page of access tokens, which recovery treats like basins.
+    fn encode_token_page(&mut self, cx: &mut Context, groups: &Groups, after: Option<&TokenId>) -> Bytes {
+        let mut file = PieceWriter::default();
+        let next = put_tokens(cx, groups, &mut file, after);
+        self.phase = next.map_or(CheckpointPhase::Rows(0, 0), |next| CheckpointPhase::Tokens(Some(next)));
+        finish_pieces(cx, file)
+    }
+
+    /// Encodes the next rows of a group, or the end piece after the last group.
+    fn encode_row_page(&mut self, cx: &mut Context, log: &Log, groups: &Groups, group_at: usize, slot: usize) -> Bytes {
+        let mut file = PieceWriter::default();
+        if group_at >= groups.len() {
+            let overstates_durable = Mutation::CheckpointDurableAhead.is_on();
+            let durable_lsn = if overstates_durable { log.writer().end() } else { log.writer().durable_lsn() };
+            let applied = groups.iter().map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
+            file.push(PieceKind::End, CheckpointEnd { durable_lsn, applied }.encode());
+            self.phase = CheckpointPhase::Ended;
+            return finish_pieces(cx, file);
+        }
+        let next = put_rows(cx, groups, &mut file, group_at, slot..slot + PIECE_SLOTS, put_row);
+        self.phase = next.map_or(CheckpointPhase::Rows(group_at + 1, 0), |next| CheckpointPhase::Rows(group_at, next));
+        finish_pieces(cx, file)
+    }
+
+    /// Panics if an invariant that holds between steps is violated.
+    pub(crate) fn check_invariants(&self, log: &Log) {
+        let (end, (last, previous)) = (log.writer().end(), self.last_started);
+        assert!(self.active_replay_start <= end, "replay must start within the log");
+        assert!(previous <= last && last <= end, "checkpoints must start within the log, in order");
+        assert!(
+            self.corruption != SkippedCorruption::BeingExcluded || self.is_in_progress(),
+            "only a checkpoint in progress can exclude corruption"
+        );
+        assert!(
+            self.phase != CheckpointPhase::Chunks || !self.chunks.is_done(),
+            "the chunk phase must have chunks left"
+        );
+    }
+}
+
+/// Returns the encoded pieces and charges their size to the step.
+fn finish_pieces(cx: &mut Context, file: PieceWriter) -> Bytes {
+    let bytes = file.finish();
+    cx.work.add((bytes.len() / ENCODED_BYTES_PER_UNIT) as u64);
+    bytes
+}
+
+/// The maximum time that shutdown waits for the final checkpoint.
+const FINAL_CHECKPOINT_US_MAX: u64 = 5_000_000;
+/// Shutdown skips the final checkpoint if less log than this follows the last one. That much replays in a few
+/// milliseconds.
+const FINAL_CHECKPOINT_BYTES_MIN: u64 = 1 << 20;
+/// The delay before retrying a failed checkpoint.
+const RETRY_US: u64 = 1_000_000;
+/// The maximum number of catalog slots scanned for one piece. Most of them may be empty.
+const PIECE_SLOTS: usize = 16 << 10;

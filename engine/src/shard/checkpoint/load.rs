@@ -1,0 +1,144 @@
+//! Decodes a checkpoint file and its pieces.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::{GroupId, ShardId};
+use tiering::Chunk;
+
+use crate::event::{BasinInfo, TokenChange};
+use crate::format::checkpoint::{
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, next_piece, open,
+};
+use crate::format::chunk::get_chunks;
+use crate::format::codec::{Malformed, Reader};
+use crate::log::writer::LogEnd;
+use crate::log::{Lsn, SegmentNo};
+use crate::shard::groups::tiered::TieredState;
+use crate::stream::checkpoint_row::{RowLayout, get_row};
+use crate::stream::op::get_basin;
+use crate::stream::state::Stream;
+use crate::stream::token_codec::get_token;
+
+/// A decoded checkpoint.
+#[derive(Debug)]
+pub(crate) struct LoadedCheckpoint {
+    pub(crate) replay: LogEnd,
+    pub(crate) durable_lsn: Lsn,
+    pub(crate) groups: Vec<GroupRow>,
+    pub(crate) cold: ColdSegments,
+    /// The streams, each with its group and the entry that it is current to. They are boxed individually, because
+    /// zeroing one contiguous allocation for a million streams would dominate startup time.
+    pub(crate) streams: Vec<(GroupId, u64, Box<Stream>)>,
+    pub(crate) basins: Vec<(BasinInfo, Option<u64>)>,
+    pub(crate) basins_index: u64,
+    pub(crate) last_basin_id: u64,
+    /// The access tokens, current to the same entry as the basins.
+    pub(crate) tokens: Vec<TokenChange>,
+    pub(crate) tiered: Vec<(GroupId, TieredState)>,
+    pub(crate) tiered_segments: TieredSegments,
+}
+
+/// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.
+pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<LoadedCheckpoint, String> {
+    let corrupt = |_: Malformed| "the checkpoint is corrupt".to_string();
+    let mut r = open(bytes).ok_or("the checkpoint is corrupt or has an unsupported format version")?;
+    let mut loaded = LoadedCheckpoint {
+        replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
+        durable_lsn: Lsn(0),
+        cold: ColdSegments { last: SegmentNo(0), rows: BTreeMap::new() },
+        groups: Vec::new(),
+        streams: Vec::new(),
+        basins: Vec::new(),
+        basins_index: 0,
+        last_basin_id: 0,
+        tokens: Vec::new(),
+        tiered: Vec::new(),
+        tiered_segments: TieredSegments::default(),
+    };
+    let mut has_ended = false;
+    while !r.is_empty() {
+        let (kind, payload) = next_piece(&mut r).map_err(corrupt)?;
+        let mut p = Reader::new(payload);
+        match kind {
+            1 => {
+                let head = CheckpointHeader::decode(payload).map_err(corrupt)?;
+                if head.identity != expected {
+                    return Err("the checkpoint belongs to another data directory or shard".into());
+                }
+                loaded.replay = head.replay;
+            }
+            2 => loaded.groups.push(GroupRow::decode(payload).map_err(corrupt)?),
+            3 => get_rows(&mut p, &mut loaded.streams, RowLayout::Basic).map_err(corrupt)?,
+            4 => get_basins(&mut p, &mut loaded).map_err(corrupt)?,
+            5 => {
+                apply_end_piece(CheckpointEnd::decode(payload).map_err(corrupt)?, &mut loaded).map_err(corrupt)?;
+                has_ended = true;
+            }
+            7 => get_rows(&mut p, &mut loaded.streams, RowLayout::WithMeteredBytes).map_err(corrupt)?,
+            9 => get_rows(&mut p, &mut loaded.streams, RowLayout::WithFrameCounts).map_err(corrupt)?,
+            8 => loaded.cold = ColdSegments::decode(payload).map_err(corrupt)?,
+            6 => get_tokens(&mut p, &mut loaded.tokens).map_err(corrupt)?,
+            10 => {
+                let (group, up_to, chunks) = get_tiered(&mut p).map_err(corrupt)?;
+                loaded.tiered.push((group, TieredState { up_to, chunks: chunks.into_iter().collect() }));
+            }
+            11 => loaded.tiered_segments = TieredSegments::decode(payload).map_err(corrupt)?,
+            _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
+        }
+    }
+    if has_ended { Ok(loaded) } else { Err("the checkpoint is truncated".into()) }
+}
+
+/// Returns the replay start of the checkpoint that begins with `head`. Of two checkpoints, the newer has the later
+/// start. A missing or corrupt checkpoint yields `None`, which sorts first.
+pub(crate) fn replay_end(head: &[u8]) -> Option<Lsn> {
+    let (kind, payload) = next_piece(&mut open(head)?).ok()?;
+    if kind != PieceKind::Header as u8 {
+        return None;
+    }
+    CheckpointHeader::decode(payload).ok().map(|head| head.replay.end)
+}
+
+/// Reads the payload that [`put_tiered`] wrote.
+pub(super) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>), Malformed> {
+    Ok((GroupId(p.u32()?), p.u64()?, get_chunks(p)?))
+}
+
+pub(super) fn get_rows(
+    p: &mut Reader<'_>,
+    streams: &mut Vec<(GroupId, u64, Box<Stream>)>,
+    entries: RowLayout,
+) -> Result<(), Malformed> {
+    let (group, applied_index) = (GroupId(p.u32()?), p.u64()?);
+    for _ in 0..p.u32()? {
+        streams.push((group, applied_index, Box::new(get_row(p, entries)?)));
+    }
+    Ok(())
+}
+
+fn get_basins(p: &mut Reader<'_>, loaded: &mut LoadedCheckpoint) -> Result<(), Malformed> {
+    (loaded.basins_index, loaded.last_basin_id) = (p.u64()?, p.u64()?);
+    loaded.basins.extend(get_basin_rows(p)?);
+    Ok(())
+}
+
+pub(super) fn get_basin_rows(p: &mut Reader<'_>) -> Result<Vec<(BasinInfo, Option<u64>)>, Malformed> {
+    (0..p.u32()?).map(|_| Ok((get_basin(p)?, p.option_u64()?))).collect()
+}
+
+pub(super) fn get_tokens(p: &mut Reader<'_>, tokens: &mut Vec<TokenChange>) -> Result<(), Malformed> {
+    for _ in 0..p.u32()? {
+        tokens.push(TokenChange::Put(Arc::new(get_token(p)?)));
+    }
+    Ok(())
+}
+
+fn apply_end_piece(end: CheckpointEnd, loaded: &mut LoadedCheckpoint) -> Result<(), Malformed> {
+    loaded.durable_lsn = end.durable_lsn;
+    for (id, index) in end.applied {
+        let group = loaded.groups.iter_mut().find(|g| g.id == id).ok_or(Malformed)?;
+        group.end_index = index;
+    }
+    Ok(())
+}

@@ -1,0 +1,179 @@
+//! The configuration and limits of a shard, and the recovery errors whose text depends on them.
+
+use std::fmt::Display;
+
+use model::config::{MeteredClass, ResolvedStreamConfig};
+use model::{GroupId, Routes, ShardId};
+use replication::ReplicaConfig;
+
+use crate::format::FORMAT;
+use crate::format::segment::SegmentHeader;
+use crate::log::SegmentNo;
+use crate::log::writer::seal_bytes_max;
+
+/// The configuration and resource limits of a shard. All sizes are in bytes.
+#[derive(Debug, Clone)]
+pub struct ShardConfig {
+    /// The ID of this shard.
+    pub shard: ShardId,
+    /// The routing tables, which list the groups and assign them to shards.
+    pub routes: Routes,
+    /// Identifies the data directory; every segment and checkpoint carries it.
+    pub directory_id: u128,
+    /// The size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is created.
+    pub segment_bytes: u64,
+    /// The maximum number of segments. When all of them hold live data, appends fail with "log full".
+    pub segments_max: u64,
+    /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
+    pub extent_bytes_max: usize,
+    /// The replicas of every group, and the identity of the local replica.
+    pub voters: ReplicaConfig,
+    /// The maximum number of extent writes in flight.
+    pub in_flight_max: usize,
+    /// The capacity of the tail cache, which keeps recent extents in memory for readers.
+    pub cache_bytes_max: usize,
+    /// The memory limit for index entries. If it is reached and the entries cannot be flushed to tables, appends fail
+    /// with a retryable error. The table block cache may use an additional quarter of this amount.
+    pub index_bytes_max: usize,
+    /// The maximum number of waiting readers. Further readers receive a "busy" error.
+    pub readers_max: usize,
+    /// The maximum number of basins. A log that already has more is still served, but no basin can be created. Applies
+    /// only to the shard that hosts the metadata group.
+    pub basins_max: usize,
+    /// The maximum number of streams on this shard. A log that already has more is still served, but no stream can be
+    /// created.
+    pub streams_max: usize,
+    /// The amount of log written between two checkpoints.
+    pub checkpoint_log_bytes: u64,
+    /// True if a tier is configured. Indexed segments are then uploaded, after which the log may evict them.
+    pub has_tier: bool,
+    /// The age in microseconds at which records are uploaded to the tier, however few there are.
+    pub tier_flush_us: u64,
+    /// True if the Express storage class is available in addition to Standard. Express has its own buckets.
+    pub has_express: bool,
+    /// The storage class of streams that do not specify one.
+    pub default_class: MeteredClass,
+    /// Truncates the log before a corrupt extent instead of failing to start. This loses acknowledged records.
+    pub accept_data_loss: bool,
+}
+
+impl ShardConfig {
+    /// Returns the error for corruption that can be skipped by truncating the log before it.
+    pub(crate) fn truncatable_error(&self, problem: impl Display) -> RecoveryError {
+        self.recovery_error(
+            true,
+            problem,
+            "Restore this data directory from a backup, or start once with --accept-data-loss to truncate the \
+             log before the corruption. Truncation loses all later data, including that of other streams. Run \
+             `millrace inspect DIR` to see what the directory contains",
+        )
+    }
+
+    /// Returns the error for corruption that truncating the log cannot fix.
+    pub(crate) fn fatal_error(&self, problem: impl Display) -> RecoveryError {
+        self.recovery_error(
+            false,
+            problem,
+            "Restore this data directory from a backup. Run `millrace inspect DIR` to see what the directory contains",
+        )
+    }
+
+    /// Returns the error for a shard that has records only in the tier, when no tier is configured.
+    pub(crate) fn missing_tier_error(&self) -> RecoveryError {
+        let text = format!(
+            "shard {}: some records exist only in the tier, but no tier is configured. Start with the same \
+             --tier as before",
+            self.shard.0
+        );
+        RecoveryError { text, is_skippable: false, is_tier_missing: true }
+    }
+
+    /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
+    /// lack votes and acknowledgements that the node has already sent.
+    fn recovery_error(&self, is_skippable: bool, problem: impl Display, advice: &str) -> RecoveryError {
+        let advice = if self.voters.is_single_node() { advice } else { CLUSTER_RECOVERY_ADVICE };
+        let text = format!("shard {}: {problem}. Nothing was changed. {advice}", self.shard.0);
+        RecoveryError { text, is_skippable, is_tier_missing: false }
+    }
+}
+
+/// The reason why a shard cannot start from its data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecoveryError {
+    /// The message for the operator. It names the file, the extent, the affected streams and the remedy.
+    pub text: String,
+    /// True if the shard can start without the corrupt data, either with [`ShardConfig::accept_data_loss`] or, in a
+    /// cluster, with [`ReplicaConfig::has_lost_state`].
+    pub is_skippable: bool,
+    /// True if nothing is corrupt, but some records are in a tier that is not configured.
+    pub is_tier_missing: bool,
+}
+
+impl Display for RecoveryError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for RecoveryError {}
+
+impl ShardConfig {
+    /// Returns the class's group if this is a storage-class shard.
+    pub(crate) fn class_group(&self) -> Option<GroupId> {
+        self.routes.data_groups().first().copied().filter(|group| group.is_class_group())
+    }
+
+    /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
+    /// has a shard.
+    pub(crate) fn class_group_for(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
+        GroupId::for_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
+    }
+}
+
+impl ShardConfig {
+    /// Returns a stream's storage class, or the default class if it has none.
+    pub(crate) fn class_of(&self, config: &ResolvedStreamConfig) -> MeteredClass {
+        let class = config.storage_class.as_deref();
+        class.map_or(self.default_class, MeteredClass::from_name)
+    }
+
+    /// Returns a stream's storage class if its appends are written through.
+    pub(crate) fn writes_through(&self, config: &ResolvedStreamConfig) -> Option<MeteredClass> {
+        if self.class_group().is_some() {
+            return None;
+        }
+        let class = if config.claimed_by().is_some() { MeteredClass::Standard } else { self.class_of(config) };
+        let is_available = match class {
+            MeteredClass::Native => false,
+            MeteredClass::Standard => true,
+            MeteredClass::Express => self.has_express,
+        };
+        (self.has_tier && is_available).then_some(class)
+    }
+}
+
+/// Returns the header fields that all segments of this log share.
+pub(crate) fn segment_header(config: &ShardConfig) -> SegmentHeader {
+    SegmentHeader {
+        directory_id: config.directory_id,
+        shard: config.shard,
+        segment: SegmentNo(0),
+        segment_bytes: config.segment_bytes,
+        format: FORMAT,
+    }
+}
+
+/// The maximum size of a control frame. It fits two frame headers, a name and a configuration with a storage class of
+/// up to 64 bytes, or an access token with the longest names in its scope.
+pub(crate) const CONTROL_BYTES_MAX: usize = 1024;
+/// The minimum segment size, which fits several extents and the reserve.
+pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
+/// The minimum extent size. A batch of 1 MiB metered takes up to about twice that when stored, if its headers are tiny.
+pub const EXTENT_BYTES_MIN: usize = 5 << 19;
+/// The maximum number of groups per shard. One entry per group plus the largest batch fits in the smallest extent.
+pub const GROUPS_MAX: u16 = 512;
+const _: () = assert!(seal_bytes_max(GROUPS_MAX as usize + 1) + (9 << 18) <= EXTENT_BYTES_MIN);
+/// The advice for a node that cannot start while other nodes still have its data.
+const CLUSTER_RECOVERY_ADVICE: &str = "The other nodes of the cluster have all acknowledged data. Start a new node \
+     with an empty data directory and run `millrace cluster replace`. Do not reuse a backup or any part of this \
+     directory";

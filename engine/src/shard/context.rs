@@ -1,0 +1,21 @@
+//! The configuration and accounting that every component of a shard may use.
+
+use crate::shard::config::ShardConfig;
+use crate::shard::stats::ShardStats;
+use crate::shard::step_budget::StepBudget;
+
+/// The configuration and accounting that all components share. It holds no state of the log or of any group.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) config: ShardConfig,
+    pub(crate) stats: ShardStats,
+    pub(crate) work: StepBudget,
+    /// True once the shard has started to shut down.
+    pub(crate) is_draining: bool,
+}
+
+impl Context {
+    pub(crate) fn new(config: ShardConfig) -> Self {
+        Self { config, stats: ShardStats::default(), work: StepBudget::default(), is_draining: false }
+    }
+}

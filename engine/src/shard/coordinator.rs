@@ -1,0 +1,21 @@
+//! The methods of `Shard` that coordinate its components.
+//!
+//! `step` dispatches each event. An append passes through `append`, `seal` and `commit`. The other modules handle one
+//! kind of request each, or connect one component to the others. No component imports anything from here.
+
+mod append;
+mod checkpoint;
+mod commit;
+mod control;
+mod index;
+mod lease;
+mod raft;
+mod read;
+mod read_repair;
+mod seal;
+mod snapshot;
+mod status;
+mod step;
+mod tier;
+mod timer;
+mod tokens;

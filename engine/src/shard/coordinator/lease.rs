@@ -1,0 +1,113 @@
+//! Leases: acquire, renew, release and inspect.
+//!
+//! Granting a lease sets its fencing token with an ordinary fence record, so clients that do not use leases are fenced
+//! too. The record and the lease are written in one extent and take effect together.
+//!
+//! Expiry is checked lazily, on each request, so an idle lease needs no timer. See `docs/guides/leases.md`.
+
+use model::FencingToken;
+use model::planted_bugs::{Mutation, planted};
+
+use crate::event::{Effects, LeaseInfo, LeaseRequest, Now, Reply, ReplyTo, Target};
+use crate::shard::Shard;
+use crate::shard::groups::group::ApplyPoint;
+use crate::shard::groups::lookup::PendingFailure;
+use crate::shard::log::space::WritePurpose;
+use crate::shard::log::stage::BatchReply;
+use crate::stream::lease::{Lease, LeaseGrant};
+
+impl Shard {
+    pub(super) fn handle_lease(
+        &mut self,
+        now: Now,
+        to: ReplyTo,
+        target: &Target,
+        request: LeaseRequest,
+        effects: &mut Effects,
+    ) {
+        if let Err(failure) = self.try_lease(now, to, target, request, effects) {
+            self.groups.fail(to, failure, effects);
+        }
+    }
+
+    fn try_lease(
+        &mut self,
+        now: Now,
+        to: ReplyTo,
+        target: &Target,
+        request: LeaseRequest,
+        effects: &mut Effects,
+    ) -> Result<(), PendingFailure> {
+        let stream_ref = self.groups.require_stream(&self.cx, target)?;
+        let held = self.groups.lease_of(now, stream_ref);
+        let stream = self.groups.stream(stream_ref);
+        let apply_point = self.groups.apply_point(stream_ref);
+        let current_token = stream.token().cloned();
+        let is_ours = |token: &FencingToken| {
+            held.is_some() && (current_token.as_ref() == Some(token) || Mutation::LeaseTokenNotChecked.is_on())
+        };
+        let immediate_reply = match &request {
+            LeaseRequest::Inspect => Some(Reply::Lease(held.clone())),
+            LeaseRequest::Acquire { .. } => {
+                held.clone().filter(|_| !Mutation::LeaseGrantedTwice.is_on()).map(Reply::LeaseHeld)
+            }
+            LeaseRequest::Renew { token, .. } | LeaseRequest::Release { token } => {
+                (!is_ours(token)).then_some(Reply::LeaseLost)
+            }
+        };
+        if let Some(reply) = immediate_reply {
+            self.groups.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::IMMEDIATE), to, reply, effects);
+            return Ok(());
+        }
+        self.check_space(WritePurpose::Control)?;
+        match (request, held) {
+            (LeaseRequest::Acquire { holder, duration, token }, _) => {
+                let generation = self.groups.stream(stream_ref).lease().map_or(1, Lease::next_generation);
+                let generation = generation - u64::from(Mutation::LeaseGenerationReused.is_on());
+                if !Mutation::LeaseWithoutItsFence.is_on() {
+                    self.groups.stage_fence(
+                        &mut self.cx,
+                        &mut self.log,
+                        now,
+                        stream_ref,
+                        &token,
+                        BatchReply::NoReply,
+                    )?;
+                }
+                self.groups.stage_lease(
+                    &mut self.cx,
+                    &mut self.log,
+                    now,
+                    (stream_ref, LeaseGrant { holder, duration }, generation),
+                    to,
+                    effects,
+                );
+            }
+            (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
+                let duration = duration.filter(|_| !Mutation::LeaseRenewalUnwritten.is_on()).unwrap_or(before);
+                self.groups.stage_lease(
+                    &mut self.cx,
+                    &mut self.log,
+                    now,
+                    (stream_ref, LeaseGrant { holder, duration }, generation),
+                    to,
+                    effects,
+                );
+            }
+            (LeaseRequest::Release { .. }, _) => {
+                self.groups.stage_fence(
+                    &mut self.cx,
+                    &mut self.log,
+                    now,
+                    stream_ref,
+                    &FencingToken::empty(),
+                    BatchReply::With(to, Box::new(Reply::Done)),
+                )?;
+            }
+            (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => {
+                unreachable!("these requests were rejected or served above")
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
+
+use model::planted_bugs::{Mutation, planted};
+
+use crate::event::{Effect, Effects, Now};
+use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::deadline::earliest;
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::groups::now_s;
+use crate::shard::step_budget::STAGE_COST;
+use crate::shard::{Shard, Timer};
+use crate::stream::op::ControlOp;
+use crate::stream::pending::PendingStatus;
+use crate::stream::state::Stream;
+
+impl Timer {
+    /// Schedules an idle extent, because no later extent records yet that the last one is durable.
+    pub(crate) const fn note_durable(&mut self, now: Now) {
+        self.idle_at_us = Some(now.mono_us + IDLE_US);
+    }
+}
+
+impl Shard {
+    pub(super) fn on_timer(&mut self, now: Now, effects: &mut Effects) {
+        self.timer.armed_us = None;
+        self.tick_replicas(now, effects);
+        self.process_durable_extents(now, effects);
+        self.indexer.expire_trim_grace(&mut self.cx, &mut self.log, now);
+        self.groups.drop_basins(&mut self.cx, now, effects);
+        self.remove_dropped_streams(now, effects);
+        self.process_due_streams(now, effects);
+        self.write_cleaner_extent(now, effects);
+        self.retry_deferred(now, effects);
+        self.write_idle_extent(now, effects);
+    }
+
+    /// Stages the queued background tasks, as far as space allows.
+    pub(super) fn run_background_tasks(&mut self, now: Now, effects: &mut Effects) {
+        while self.groups.has_tasks()
+            && !self.replicator.leader_transfer().is_in_progress()
+            && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects)
+        {
+            self.groups.stage_next_task(&mut self.cx, &mut self.log);
+        }
+    }
+
+    /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
+    /// delayed, and groups take turns so that a busy one cannot starve the others.
+    fn process_due_streams(&mut self, now: Now, effects: &mut Effects) {
+        let (now_s, groups) = (now_s(now), self.groups.len());
+        let (mut budget, mut idle_groups) = (DUE_MAX, 0);
+        while idle_groups < groups && !self.replicator.leader_transfer().is_in_progress() {
+            let group = self.timer.due_group % groups;
+            let group_state = &self.groups[group];
+            if let Some(id) = group_state.leader_state.as_ref().and_then(|_| group_state.applied.catalog.due(now_s)) {
+                if budget == 0 || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
+                    return;
+                }
+                (budget, idle_groups) = (budget - 1, 0);
+                self.cx.work.add(STAGE_COST);
+                self.process_due_stream(now, (group, id), effects);
+            } else {
+                idle_groups += 1;
+            }
+            self.timer.due_group = group + 1;
+        }
+    }
+
+    fn process_due_stream(&mut self, now: Now, (group, id): StreamRef, effects: &mut Effects) {
+        let index = self.groups[group].next_index();
+        let Some(stream) = self.groups[group].view(id) else {
+            // The stream's basin is deleted, and the stream with it.
+            return self.groups[group].applied.catalog.set_deadline(id, 0);
+        };
+        let cold = stream.applied.index.cold();
+        let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
+        let may_have_expired = cutoff_s.filter(|cutoff_s| cold.is_some_and(|cold| cold.arrived_s <= *cutoff_s));
+        // Clocks may jump, but records must expire in order. Records indexed in memory expire only after all flushed
+        // ones.
+        let expired = if cold.is_some() { 0 } else { stream.applied.expired_up_to(stream.config(), now_s(now)) };
+        let is_expired = expired > stream.applied.trim_point;
+        // Applying a pending operation sets a new deadline. Recheck in a second in case it is never applied. The delay
+        // also avoids a busy loop if the clock stands still or an append is pending.
+        let mut recheck_s = now_s(now) + 1;
+        match stream.status() {
+            _ if stream.is_deadline_handled() => {}
+            PendingStatus::Creating | PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending => {
+                unreachable!("a due stream is applied and has no pending deletion")
+            }
+            PendingStatus::Active if may_have_expired.is_some() => {
+                let stream_key = (self.groups[group].id, id);
+                self.indexer.start_expiry_search(
+                    &mut self.cx,
+                    &mut self.log,
+                    &mut self.groups,
+                    now,
+                    (stream_key, may_have_expired.unwrap_or(0)),
+                    effects,
+                );
+            }
+            PendingStatus::Deleting => {
+                self.groups.mark_deadline_pending((group, id), index);
+                self.groups.stage_control(&mut self.cx, &mut self.log, group, ControlOp::PurgeStream { id }, None);
+            }
+            PendingStatus::Active if is_expired => {
+                self.groups.mark_deadline_pending((group, id), index);
+                self.groups.stage_control(
+                    &mut self.cx,
+                    &mut self.log,
+                    group,
+                    ControlOp::TrimStream { id, up_to: expired },
+                    None,
+                );
+            }
+            PendingStatus::Active if stream.is_empty_too_long(now_s(now)) || Mutation::StaleDeadlineDeletes.is_on() => {
+                self.groups.stage_delete(&mut self.cx, &mut self.log, now, (group, id), None);
+            }
+            PendingStatus::Active => {
+                let next = stream.applied.next_deadline_s();
+                recheck_s = if next == 0 { 0 } else { next.max(recheck_s) };
+            }
+        }
+        self.groups[group].applied.catalog.set_deadline(id, recheck_s);
+    }
+
+    /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
+    /// corruption and not mistaken for a torn write.
+    fn write_idle_extent(&mut self, now: Now, effects: &mut Effects) {
+        if self.timer.idle_at_us.is_none_or(|at| now.mono_us < at) {
+            return;
+        }
+        self.timer.idle_at_us = None;
+        let writer = self.log.writer();
+        if planted!(writer.is_idle() && !writer.ends_with_empty_extent(), IdleExtentMissing => false) {
+            self.log.request_seal();
+            self.flush(now, effects);
+        }
+    }
+
+    /// Sets the timer if it must fire earlier than it is currently set to.
+    pub(super) fn arm_timer(&mut self, now: Now, effects: &mut Effects) {
+        let idle_at_us = self.timer.idle_at_us.filter(|_| self.log.writer().is_idle());
+        // No stream deadline fires sooner than this.
+        let soonest_us = now.mono_us + DUE_PAUSE_MS * 1000;
+        let is_sooner_anyway = self.timer.armed_us.is_some_and(|armed| armed <= soonest_us);
+        let deadline_s = if is_sooner_anyway { None } else { self.groups.next_deadline_s() };
+        let deadline_us = deadline_s.map(|at_s| {
+            let wait_ms = (u64::from(at_s) * 1000).saturating_sub(now.wall_ms);
+            now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
+        });
+        let removal_us = self.groups.has_pending_removals().then_some(now.mono_us + REMOVAL_PAUSE_US);
+        let Some(at_us) = earliest(&[
+            idle_at_us,
+            deadline_us,
+            removal_us,
+            self.has_ready_work().then_some(now.mono_us),
+            self.checkpointer.final_deadline_us(),
+            self.indexer.tables().retry_at_us(),
+            self.tier.next_tier_poll_us(&self.cx, &self.log, &self.groups, &self.indexer),
+            self.indexer.next_liveness_scan_us(),
+            self.indexer.next_move_us(&self.cx, &self.log, &self.groups, now),
+            self.log.segments().retry_at_us(),
+            self.indexer.trim_grace().next_us(),
+            self.replicator.next_tick_us(&self.cx),
+            self.replicator.next_health_poll_us(&self.cx.config),
+        ]) else {
+            return;
+        };
+        // Deadlines are rounded, so a timer that fires slightly late is not reset.
+        if self.timer.armed_us.is_none_or(|armed| at_us + SLACK_US < armed) {
+            self.timer.armed_us = Some(at_us);
+            effects.push(Effect::SetTimer { at_us });
+        }
+    }
+}
+
+/// The delay between the last extent and an idle extent.
+const IDLE_US: u64 = 10_000;
+/// The maximum number of due streams handled per step.
+const DUE_MAX: usize = 256;
+/// The pause between two batches of due streams.
+const DUE_PAUSE_MS: u64 = 10;
+/// The pause between two batches of stream removals for a deleted basin.
+const REMOVAL_PAUSE_US: u64 = 500;
+/// The maximum interval between deadline checks, because the wall clock may jump.
+const CLOCK_CHECK_MS: u64 = 60_000;
+/// Timers this close together are treated as equal.
+const SLACK_US: u64 = 1_000;

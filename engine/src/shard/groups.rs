@@ -1,0 +1,521 @@
+//! The groups of a shard: their applied and pending state, and the replicated state machine.
+//!
+//! This file applies committed operations. Normal operation and recovery use the same code. The submodules look up
+//! streams and basins, and stage new operations in the log.
+
+mod claims;
+pub(crate) mod client_locality;
+mod committed;
+mod early_ack;
+pub(crate) mod group;
+pub(crate) mod lookup;
+mod reapply;
+pub(crate) mod retained_entries;
+mod stage;
+pub(crate) mod tasks;
+pub(crate) mod tiered;
+mod usage;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use model::planted_bugs::planted;
+use model::{BasinId, BasinName, GroupId, StreamId};
+use smallvec::SmallVec;
+
+use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, TokenChange};
+use crate::log::{Geometry, Lsn, SegmentNo};
+use crate::metadata::Basin;
+use crate::read::trim_grace::Trim;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::claims::CreateTokens;
+use crate::shard::groups::group::{Group, not_leader_reply};
+use crate::shard::groups::tasks::BackgroundTask;
+use crate::shard::groups::tiered::SegmentEnds;
+use crate::shard::log::Log;
+use crate::stream::deleted_basins::DeletedBasins;
+use crate::stream::index::{IndexEntry, TrimmedEntries};
+use crate::stream::lease::Lease;
+use crate::stream::op::{BatchOp, ControlOp};
+use crate::stream::state::{Lifecycle, Stream, seconds};
+
+/// The state of all groups of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Groups {
+    /// The groups, ordered by ID.
+    groups: Vec<Group>,
+    /// The basins that all groups have dropped. No stream can be created in them again, even by a request with stale
+    /// basin metadata.
+    deleted_basins: DeletedBasins,
+    /// Dropped basins whose streams still have to be removed, as group index and basin.
+    pending_removals: VecDeque<(usize, BasinId)>,
+    /// The last entry of each group in each segment, which tracks upload progress.
+    segment_ends: SegmentEnds,
+    create_tokens: CreateTokens,
+    /// Operations that no client requested and that wait for space in the open extent.
+    background_tasks: VecDeque<BackgroundTask>,
+}
+
+impl Deref for Groups {
+    type Target = [Group];
+
+    fn deref(&self) -> &[Group] {
+        &self.groups
+    }
+}
+
+impl DerefMut for Groups {
+    fn deref_mut(&mut self) -> &mut [Group] {
+        &mut self.groups
+    }
+}
+
+/// The side effects of an applied operation.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyEffects {
+    /// A new index entry, which references its segment.
+    pub(crate) retained: Option<NewIndexEntry>,
+    /// The index entries that were removed.
+    pub(crate) released: SmallVec<[IndexEntry; 1]>,
+    /// The records that a trim command removed.
+    pub(crate) trim: Option<Trim>,
+    /// The approximate metered bytes of removed records that are indexed in tables.
+    pub(crate) cold_bytes: u64,
+    /// The stream whose records expired.
+    pub(crate) expired: Option<StreamId>,
+    /// The deleted streams, whose waiting readers must be failed.
+    pub(crate) closed: Vec<StreamId>,
+    /// A basin change to publish to the workers.
+    pub(crate) published: Option<BasinChange>,
+    /// An access token change to publish to the workers.
+    pub(crate) published_token: Option<TokenChange>,
+}
+
+/// A new index entry.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NewIndexEntry {
+    pub(crate) stream: StreamId,
+    pub(crate) lsn: Lsn,
+    /// True if this is the stream's first index entry in the segment.
+    pub(crate) is_first: bool,
+}
+
+/// The parameters for grouping frames into index entries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IndexingParams {
+    pub(crate) geometry: Geometry,
+    pub(crate) window_bytes: u32,
+    /// The last segment whose index entries are in tables.
+    pub(crate) indexed_through: SegmentNo,
+}
+
+impl Group {
+    fn has_dropped(&self, basin: BasinId) -> bool {
+        self.applied.catalog.is_dropped(basin) && !self.applied.catalog.is_purging(basin)
+    }
+
+    fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
+        let (name, info) = (basin.info.name.clone(), Arc::clone(&basin.info));
+        let metadata = &mut self.applied.metadata;
+        let grown = isize::from(metadata.get(&name).is_none());
+        if let Some(lead) = &mut self.leader_state {
+            lead.basin_deletions.add(&basin);
+            lead.pending.basins.on_applied(&name, index, grown);
+        }
+        metadata.put(basin);
+        ApplyEffects { published: Some(BasinChange::Put(info)), ..ApplyEffects::default() }
+    }
+
+    fn purge_basin(&mut self, name: &BasinName, index: u64) -> ApplyEffects {
+        let removed = self.applied.metadata.remove(name);
+        if let Some(lead) = &mut self.leader_state {
+            removed.iter().for_each(|basin| lead.basin_deletions.remove(basin));
+            lead.pending.basins.on_applied(name, index, -isize::from(removed.is_some()));
+        }
+        ApplyEffects { published: Some(BasinChange::Removed(name.clone())), ..ApplyEffects::default() }
+    }
+
+    fn change_token(&mut self, change: &TokenChange, index: u64) -> ApplyEffects {
+        let grown = self.applied.tokens.apply(change);
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.tokens.on_applied(change.id(), index, grown);
+        }
+        ApplyEffects { published_token: Some(change.clone()), ..ApplyEffects::default() }
+    }
+
+    fn apply_to_stream(&mut self, id: StreamId, op: &ControlOp, index: u64) -> ApplyEffects {
+        let mut change = ApplyEffects::default();
+        let catalog = &mut self.applied.catalog;
+        match op {
+            ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
+                if let Some(lead) = &mut self.leader_state {
+                    lead.pending.streams.on_created(id);
+                }
+                let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
+                (stream.cipher, stream.request_key) = (*cipher, *request_key);
+                // The leader had already removed the slot's previous stream, of a dropped basin. This replica may not
+                // have yet.
+                if let Some(previous) = catalog.in_slot_of(id).map(|stream| stream.id) {
+                    self.remove_stream(previous, &mut change);
+                }
+                self.applied.catalog.insert(stream);
+            }
+            ControlOp::ConfigureStream { config, .. } => {
+                let config = catalog.intern(Arc::clone(config));
+                if let Some(stream) = catalog.get_mut(id) {
+                    stream.config = config;
+                }
+            }
+            ControlOp::DeleteStream { at_ms, .. } => {
+                if let Some(stream) = catalog.get_mut(id) {
+                    stream.lifecycle = Lifecycle::Deleting;
+                    // 0 means "not deleted".
+                    stream.deleted_ms = (*at_ms).max(1);
+                    change.closed.push(id);
+                }
+            }
+            ControlOp::TrimStream { up_to, .. } => {
+                if let Some(stream) = catalog.get_mut(id) {
+                    let from = stream.trim_point;
+                    stream.trim_point = from.max((*up_to).min(stream.tail.seq_num));
+                    change.cold_bytes = stream.cold_bytes_below(from, stream.trim_point);
+                    let dropped = stream.index.trim(stream.trim_point, stream.tail.seq_num);
+                    let basin = stream.basin;
+                    catalog.usage.subtract(basin, dropped.metered_bytes);
+                    change.released = dropped.entries;
+                    change.expired = Some(id);
+                }
+            }
+            ControlOp::PutLease { held, generation, .. } => {
+                if let Some(stream) = catalog.get_mut(id) {
+                    let lease = Lease { generation: *generation, held: Some(held.clone()) };
+                    stream.lease = Some(Box::new(lease));
+                }
+            }
+            ControlOp::PurgeStream { .. } => self.remove_stream(id, &mut change),
+            ControlOp::DropBasin { .. }
+            | ControlOp::PutBasin { .. }
+            | ControlOp::PurgeBasin { .. }
+            | ControlOp::ChangeToken(_)
+            | ControlOp::ChangeChunks { .. }
+            | ControlOp::Origin { .. } => {
+                unreachable!("operations on basins and tokens are applied elsewhere")
+            }
+        }
+        self.applied.catalog.refresh_deadline(id);
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.streams.on_applied(id, index);
+        }
+        change
+    }
+
+    /// Applies the drop of a basin. Returns true if it has streams to remove.
+    fn drop_basin(&mut self, basin: BasinId, index: u64) -> bool {
+        if let Some(lead) = &mut self.leader_state {
+            lead.pending.streams.on_basin_dropped(basin, index);
+        }
+        self.applied.catalog.drop_basin(basin)
+    }
+
+    fn remove_stream(&mut self, id: StreamId, change: &mut ApplyEffects) {
+        if let Some(stream) = self.applied.catalog.remove(id) {
+            change.released.extend(stream.index.entries().iter().copied());
+            change.cold_bytes += stream.index.cold().map_or(0, |cold| cold.metered_bytes.max(1));
+            change.closed.push(id);
+            if let Some(lead) = &mut self.leader_state {
+                lead.leases.forget(id);
+            }
+        }
+    }
+}
+
+impl Groups {
+    pub(crate) fn new(groups: Vec<Group>) -> Self {
+        Self { groups, ..Self::default() }
+    }
+
+    /// Enables the tracking of upload progress, starting from the state in a checkpoint.
+    pub(crate) fn track_segment_ends(&mut self, segment_ends: SegmentEnds) {
+        self.segment_ends = segment_ends;
+    }
+
+    /// Returns the index of a group, or `None` if it is not on this shard.
+    pub(crate) fn group_index(&self, id: GroupId) -> Option<usize> {
+        self.groups.binary_search_by_key(&id, |g| g.id).ok()
+    }
+
+    pub(crate) fn streams_count(&self) -> usize {
+        self.groups.iter().map(|g| g.applied.catalog.len()).sum()
+    }
+
+    /// Applies a batch of entry `index`, whose frame is at `lsn`.
+    ///
+    /// # Panics
+    /// Panics if the stream does not exist. The caller must check that first.
+    pub(crate) fn apply_batch(
+        &mut self,
+        group: usize,
+        index: u64,
+        op: &BatchOp,
+        lsn: Lsn,
+        indexing: IndexingParams,
+    ) -> ApplyEffects {
+        let mut change = ApplyEffects::default();
+        let Group { applied, leader_state: lead, overwritten_to, .. } = &mut self.groups[group];
+        let catalog = &mut applied.catalog;
+        let stream = catalog.get_mut(op.stream).expect("records are committed only to existing streams");
+        let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
+        let from = stream.trim_point;
+        let trimmed = stream.commit(op);
+        let segment = indexing.geometry.segment(lsn);
+        if segment <= indexing.indexed_through {
+            stream.index.push_cold(op, segment);
+        } else {
+            let last = stream.index.entries().last().map(|last| last.lsn);
+            let before = last.map(|last| indexing.geometry.segment(last));
+            let crosses_overwritten =
+                planted!(last.is_some_and(|last| last < *overwritten_to), DeadFrameServed => false);
+            let window_bytes = if crosses_overwritten { 0 } else { indexing.window_bytes };
+            if stream.index.push(op, lsn, window_bytes, indexing.geometry) {
+                let is_first = before != Some(segment);
+                change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first });
+            }
+        }
+        if let Some(to) = trimmed {
+            change.cold_bytes = stream.cold_bytes_below(from, to);
+            dropped = stream.index.trim(to, stream.tail.seq_num);
+            let (reaches_cold, dropped_to) = (dropped.reaches_cold, stream.index.first_hot(stream.tail.seq_num));
+            change.trim = Some(Trim { stream: op.stream, from, to, reaches_cold, dropped_to });
+        }
+        let deadline_s = stream.next_deadline_s();
+        if planted!(deadline_s != stream.deadline_s, NeverExpires => false) {
+            catalog.set_deadline(op.stream, deadline_s);
+        }
+        catalog.usage.add(basin, u64::from(op.metered_bytes));
+        catalog.usage.subtract(basin, dropped.metered_bytes);
+        change.released = dropped.entries;
+        if let Some(lead) = lead {
+            lead.pending.streams.on_applied(op.stream, index);
+        }
+        change
+    }
+
+    /// Applies a control operation of entry `index`.
+    pub(crate) fn apply_control(&mut self, group: usize, index: u64, op: &ControlOp) -> ApplyEffects {
+        match op {
+            ControlOp::PutBasin { info, request_key } => {
+                let basin = Basin { info: Arc::clone(info), request_key: *request_key };
+                self.groups[group].put_basin(basin, index)
+            }
+            ControlOp::PurgeBasin { name } => self.groups[group].purge_basin(name, index),
+            ControlOp::ChangeToken(change) => self.groups[group].change_token(change, index),
+            ControlOp::ChangeChunks { put, up_to, removed } => {
+                self.groups[group].change_chunks(*put, *up_to, removed);
+                ApplyEffects::default()
+            }
+            // An origin changes no state. It only identifies a forwarded append.
+            ControlOp::Origin { .. } => ApplyEffects::default(),
+            ControlOp::CreateStream { id, .. }
+            | ControlOp::ConfigureStream { id, .. }
+            | ControlOp::DeleteStream { id, .. }
+            | ControlOp::PurgeStream { id }
+            | ControlOp::TrimStream { id, .. }
+            | ControlOp::PutLease { id, .. } => self.groups[group].apply_to_stream(*id, op, index),
+            ControlOp::DropBasin { basin } => {
+                if self.groups[group].drop_basin(*basin, index) {
+                    self.pending_removals.push_back((group, *basin));
+                }
+                self.consolidate_dropped(*basin);
+                ApplyEffects::default()
+            }
+        }
+    }
+
+    /// Moves a basin to the shard-wide set of deleted basins once all groups have dropped it.
+    fn consolidate_dropped(&mut self, basin: BasinId) {
+        let mut data_groups = self.groups.iter().filter(|g| g.id != GroupId::METADATA);
+        if self.deleted_basins.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
+            self.deleted_basins.insert(basin);
+            self.groups.iter_mut().for_each(|g| g.applied.catalog.forget_dropped(basin));
+        }
+    }
+
+    /// Removes up to `streams_max` streams of a dropped basin.
+    ///
+    /// The drop itself is applied atomically, and from then on neither requests nor recovery find the streams. The
+    /// progress of their removal is therefore local to this process.
+    pub(crate) fn remove_dropped_streams(&mut self, streams_max: usize) -> Option<(usize, BasinId, ApplyEffects)> {
+        let (group, basin) = *self.pending_removals.front()?;
+        let mut change = ApplyEffects::default();
+        let is_done = loop {
+            let Some(id) = self.groups[group].applied.catalog.next_to_purge(basin) else { break true };
+            if change.closed.len() >= streams_max {
+                break false;
+            }
+            self.groups[group].remove_stream(id, &mut change);
+        };
+        if is_done {
+            self.pending_removals.pop_front();
+            self.consolidate_dropped(basin);
+        }
+        Some((group, basin, change))
+    }
+
+    /// Returns true if a group has durably dropped a basin and removed all of its streams.
+    pub(crate) fn has_dropped(&self, group: usize, basin: BasinId) -> bool {
+        self.is_basin_deleted(basin) || self.groups[group].has_dropped(basin)
+    }
+
+    /// Returns true if a group's drop of a basin is pending or applied.
+    pub(crate) fn is_dropping(&self, group: usize, basin: BasinId) -> bool {
+        let Group { applied, leader_state: lead, .. } = &self.groups[group];
+        applied.catalog.is_dropped(basin) || lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin))
+    }
+
+    /// Returns true if all groups have dropped a basin.
+    pub(crate) fn is_basin_deleted(&self, basin: BasinId) -> bool {
+        self.deleted_basins.contains(basin)
+    }
+
+    /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
+    pub(crate) fn rejects_basin(&self, group: usize, basin: BasinId) -> bool {
+        let Group { applied, leader_state: lead, .. } = &self.groups[group];
+        let dropping = lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin));
+        let dropping = planted!(dropping, CreateInDroppingBasin => false);
+        dropping || applied.catalog.is_dropped(basin) || self.is_basin_deleted(basin)
+    }
+
+    /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
+    pub(crate) fn consolidate_all_dropped(&mut self) {
+        let dropped: BTreeSet<BasinId> = self.groups.iter().flat_map(|g| g.applied.catalog.dropped()).collect();
+        dropped.into_iter().for_each(|basin| self.consolidate_dropped(basin));
+    }
+
+    pub(crate) const fn segment_ends(&self) -> &SegmentEnds {
+        &self.segment_ends
+    }
+
+    pub(crate) const fn deleted_basins(&self) -> &DeletedBasins {
+        &self.deleted_basins
+    }
+
+    /// Panics if an invariant that holds between steps is violated.
+    pub(crate) fn check_invariants(&self) {
+        self.groups.iter().for_each(Group::check_invariants);
+        assert!(self.groups.is_sorted_by(|a, b| a.id < b.id), "groups must be ordered by ID");
+        assert!(
+            self.pending_removals.iter().all(|(group, _)| *group < self.groups.len()),
+            "a pending removal must belong to a group of this shard"
+        );
+    }
+
+    /// Publishes the recovered basins and access tokens. On a single node, also elects it the leader of every group.
+    pub(crate) fn start_groups(&mut self, config: &ShardConfig, now: Now, effects: &mut Effects) {
+        for group in &mut self.groups {
+            for basin in group.applied.metadata.iter() {
+                effects.push(Effect::PublishBasin(BasinChange::Put(basin.info.clone())));
+            }
+            for token in group.applied.tokens.iter() {
+                effects.push(Effect::PublishToken(TokenChange::Put(token.clone())));
+            }
+            if config.voters.is_single_node() {
+                group.campaign(now.mono_us);
+            }
+        }
+    }
+
+    /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
+    /// were relocated.
+    pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
+        let Some(at) = self.group_index(group) else { return };
+        if let Some(stream) = self.groups[at].applied.catalog.get_mut(stream) {
+            stream.index.widen_cold(segment);
+        }
+    }
+
+    /// Replies with a group's local applied index.
+    pub(crate) fn reply_applied_index(&self, to: ReplyTo, group: GroupId, effects: &mut Effects) {
+        let at = self.group_index(group);
+        effects.reply(to, at.map_or_else(not_leader_reply, |at| Reply::Applied(self.groups[at].applied_index)));
+    }
+
+    /// Replies once the given entry is applied locally.
+    pub(crate) fn await_applied(
+        &mut self,
+        now: Now,
+        to: ReplyTo,
+        (group, index): (GroupId, u64),
+        effects: &mut Effects,
+    ) {
+        match self.group_index(group).map(|at| &mut self.groups[at]) {
+            Some(group) if group.applied_index < index => {
+                group.awaited.entry(index).or_default().push((to, now.mono_us + AWAIT_APPLIED_TIMEOUT_US));
+            }
+            Some(_) => effects.reply(to, Reply::Done),
+            None => effects.reply(to, not_leader_reply()),
+        }
+    }
+
+    /// Forgets a session that has ended.
+    pub(crate) fn forget_session(&mut self, config: &ShardConfig, session: SessionId) {
+        if !config.voters.is_single_node() {
+            self.groups.iter_mut().flat_map(|group| &mut group.leader_state).for_each(|lead| {
+                lead.sessions.remove(&session);
+            });
+        }
+    }
+
+    /// Returns the LSN before which every entry is applied or never will be.
+    pub(crate) fn applied_to(&self, config: &ShardConfig, log: &Log) -> Lsn {
+        if planted!(config.voters.is_single_node(), TableBeforeApplied => true) {
+            return log.applied_end();
+        }
+        let waiting = self.groups.iter().filter_map(Group::settled_to);
+        waiting.min().map_or(log.applied_end(), |lsn| lsn.min(log.applied_end()))
+    }
+
+    /// Installs the remaining fields of a row whose records are all present.
+    pub(crate) fn install_snapshot_row(&mut self, at: usize, row_index: u64, row: Stream) {
+        let group = &mut self.groups[at];
+        let config = group.applied.catalog.intern(row.config.clone());
+        let stream = group.applied.catalog.get_mut(row.id).expect("a stream with installed records exists");
+        let index = std::mem::take(&mut stream.index);
+        let as_of = planted!(row_index, SnapshotRowReapplied => 0);
+        let (deadline_s, attended_s) = (stream.deadline_s, stream.last_tailed_s);
+        *stream = Stream { index, config, deadline_s, last_tailed_s: attended_s, as_of, ..row };
+        let id = stream.id;
+        group.applied.catalog.refresh_deadline(id);
+        group.rows_as_of = group.rows_as_of.max(row_index);
+    }
+
+    /// Returns the groups for modification, together with their last entries in each segment.
+    pub(crate) fn with_segment_ends(&mut self) -> (&mut [Group], &SegmentEnds) {
+        (&mut self.groups, &self.segment_ends)
+    }
+
+    /// Records that segments before this one have no data of a group after entry `index`. An earlier bound is kept
+    /// until the tier reaches it, or the tier might never catch up.
+    pub(crate) fn set_segment_bound(&mut self, segment: SegmentNo, group: usize, index: u64) {
+        self.segment_ends.set_bound(segment, group, index);
+    }
+
+    /// Forgets the segments that are completely in the tier.
+    pub(crate) fn forget_segment_ends(&mut self, last: SegmentNo) {
+        self.segment_ends.forget_through(last);
+    }
+
+    /// Records that a group's entry in this segment was applied. `None` means that the group's data there cannot be
+    /// attributed to an entry.
+    pub(crate) fn record_segment_end(&mut self, segment: SegmentNo, group: usize, index: Option<u64>) {
+        self.segment_ends.record(segment, group, index);
+    }
+}
+
+/// Returns the wall-clock time in Unix seconds.
+pub(crate) fn now_s(now: Now) -> u32 {
+    seconds(now.wall_ms)
+}
+
+/// The maximum time that a request waits for an entry to be applied locally.
+const AWAIT_APPLIED_TIMEOUT_US: u64 = 3_000_000;

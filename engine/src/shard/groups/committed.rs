@@ -1,0 +1,76 @@
+//! Entries that are committed but not yet applied: takes their early acknowledgements, and releases the requests that
+//! wait for them. See `early_ack` for the rules.
+
+use std::mem;
+
+use model::{GroupId, StreamId};
+
+use crate::event::{AppendTimes, Appended, Now, Reply, ReplyTo, Request};
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
+use crate::shard::log::stage::{BatchReply, StagedOp};
+
+/// The stream and stored size of an append, and its acknowledgement.
+pub(crate) type EarlyAck = (((GroupId, StreamId), u32), (ReplyTo, Reply));
+
+impl Groups {
+    /// Acknowledges the appends that are committed by the followers but not yet durable here.
+    ///
+    /// Returns the acknowledgements, which the caller must send.
+    pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, at: usize) -> Vec<EarlyAck> {
+        let Group { id, log, leader_state: lead, applied: agreed, committed, applied_index, .. } = &mut self.groups[at];
+        let Some(lead) = lead else { return Vec::new() };
+        lead.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
+        let (mut acks, acked_up_to) = (Vec::new(), lead.early_acks.up_to);
+        for entry in log.committed_mut(*committed).filter(|entry| entry.index > acked_up_to) {
+            for op in &mut entry.ops {
+                // Other operations get their reply when they are applied, and so do appends to a stream that is not
+                // applied yet.
+                let StagedOp::Batch(op, reply @ BatchReply::Ack(_), times) = op else { continue };
+                // The client may learn of the append from another node that has applied it.
+                lead.early_acks.up_to = entry.index;
+                let stream = agreed.catalog.get(op.stream);
+                if stream.is_none() {
+                    lead.early_acks.unapplied_streams.insert(op.stream, entry.index);
+                } else if let Some(last) = lead.early_acks.unapplied_streams.get_mut(&op.stream) {
+                    *last = entry.index;
+                    continue;
+                }
+                let stream = stream.filter(|stream| config.writes_through(&stream.config).is_none());
+                // A write-through append is sent to the tier only when it is applied.
+                let Some(stream) = stream else { continue };
+                let BatchReply::Ack(to) = mem::replace(reply, BatchReply::NoReply) else { continue };
+                let times = AppendTimes { submitted_us: entry.submitted_us, durable_us: now.mono_us, ..*times };
+                let class = config.class_of(&stream.config);
+                let appended = Appended { start: op.first, end: op.end, tail: op.end, stream: op.stream, class, times };
+                acks.push((((*id, op.stream), op.frame_bytes), (to, Reply::Appended(appended))));
+            }
+        }
+        acks
+    }
+
+    pub(crate) fn pop_early_ack_waiter(&mut self, at: usize) -> Option<Request> {
+        let Group { leader_state: lead, applied_index, .. } = &mut self.groups[at];
+        let waiting = &mut lead.as_mut()?.early_acks.waiting;
+        waiting.front().filter(|(index, _)| *index <= *applied_index)?;
+        waiting.pop_front().map(|(_, request)| request)
+    }
+
+    /// Removes a waiting request whose client no longer waits for the reply.
+    pub(crate) fn cancel_early_ack_waiter(&mut self, config: &ShardConfig, to: ReplyTo) {
+        if config.voters.is_single_node() {
+            return;
+        }
+        for lead in self.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
+            lead.early_acks.waiting.retain(|(_, request)| request.reply_to != to);
+        }
+    }
+
+    /// Returns true if every entry being written here is already committed by other replicas. More writes may then be
+    /// in flight.
+    pub(crate) fn are_all_entries_committed(&self, config: &ShardConfig) -> bool {
+        let is_committed = |group: &Group| group.log.last().is_none_or(|(index, _)| index <= group.committed);
+        !config.voters.is_single_node() && self.groups.iter().all(is_committed)
+    }
+}

@@ -1,0 +1,199 @@
+//! Resolves the streams and basins that requests name, and sends replies once the state behind them is applied.
+
+use std::sync::Arc;
+
+use model::planted_bugs::{Mutation, planted};
+use model::record::Command;
+use model::{BasinName, Batch, Failure, Rejected, StreamId, Unavailable};
+
+use crate::event::{Effects, LeaseInfo, Now, Reply, ReplyTo, StreamInfo, Target};
+use crate::metadata::Basin;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::groups::group::{ApplyPoint, METADATA};
+use crate::shard::log::space::WritePurpose;
+use crate::stream::pending::{PendingStatus, StreamView};
+use crate::stream::state::Stream;
+
+/// A failure, and the apply point at which the state that caused it is durable. The reply waits for that point.
+pub(crate) type PendingFailure = (Failure, ApplyPoint);
+
+/// A stream on this shard: the index of its group and the ID of its incarnation.
+pub(crate) type StreamRef = (usize, StreamId);
+
+impl Groups {
+    /// Sends `reply` once the given apply point has been reached.
+    pub(crate) fn reply_after(
+        &mut self,
+        ApplyPoint { group, index }: ApplyPoint,
+        to: ReplyTo,
+        reply: Reply,
+        effects: &mut Effects,
+    ) {
+        match index {
+            0 => effects.reply(to, reply),
+            _ => self.groups[group].reply_after(index, to, reply, effects),
+        }
+    }
+
+    pub(crate) fn fail(&mut self, to: ReplyTo, (failure, apply_point): PendingFailure, effects: &mut Effects) {
+        self.reply_after(apply_point, to, Reply::Failed(failure), effects);
+    }
+
+    pub(crate) fn get_stream_config(&mut self, cx: &Context, to: ReplyTo, target: &Target, effects: &mut Effects) {
+        match self.require_stream(cx, target) {
+            Err(failure) => self.fail(to, failure, effects),
+            Ok(stream_ref) => {
+                let stream = self.stream(stream_ref);
+                let (config, apply_point) = (Arc::clone(stream.config()), self.apply_point(stream_ref));
+                let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::IMMEDIATE);
+                self.reply_after(apply_point, to, Reply::StreamConfig(config), effects);
+            }
+        }
+    }
+
+    /// Returns the stream if it exists. Fails if it is being deleted.
+    pub(crate) fn find_live_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
+        let Some(stream_ref) = self.find_stream(cx, target)? else { return Ok(None) };
+        match self.stream(stream_ref).status() {
+            PendingStatus::Creating | PendingStatus::Active => Ok(Some(stream_ref)),
+            PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
+                Err((stream_deleting(target), self.apply_point(stream_ref)))
+            }
+        }
+    }
+
+    pub(crate) fn require_stream(&self, cx: &Context, target: &Target) -> Result<StreamRef, PendingFailure> {
+        self.find_live_stream(cx, target)?.ok_or_else(|| (not_found(target), ApplyPoint::IMMEDIATE))
+    }
+
+    /// Returns the basin if it exists. Fails if it is being deleted.
+    pub(crate) fn find_live_basin(
+        &self,
+        cx: &Context,
+        name: &BasinName,
+    ) -> Result<Option<(&Basin, ApplyPoint)>, PendingFailure> {
+        if cx.is_draining {
+            return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
+        }
+        match self.groups[METADATA].basin(name) {
+            Some((basin, last_change_index)) if basin.info.deleted_at_ms.is_some() => {
+                Err((Rejected::BasinDeleting(name.clone()).into(), metadata_apply_point(last_change_index)))
+            }
+            other => Ok(other.map(|(basin, last_change_index)| (basin, metadata_apply_point(last_change_index)))),
+        }
+    }
+
+    pub(crate) fn lease_of(&self, now: Now, stream_ref: StreamRef) -> Option<LeaseInfo> {
+        let lease = self.stream(stream_ref).lease()?;
+        self.groups[stream_ref.0].leader_state.as_ref()?.leases.active_lease(stream_ref.1, lease, now.mono_us)
+    }
+
+    /// Marks a stream as actively read, so that trims give its readers a grace period.
+    pub(crate) fn mark_active_reader(&mut self, now: Now, (group, id): StreamRef) {
+        // A stream whose creation is pending has no records. It is marked when the creation is applied.
+        if let Some(stream) = self.groups[group].applied.catalog.get_mut(id) {
+            stream.last_tailed_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
+        }
+    }
+
+    /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
+    /// such a stream.
+    pub(crate) fn is_write_through(&self, config: &ShardConfig, (at, stream): StreamRef) -> bool {
+        let stream = self.groups[at].applied.catalog.get(stream);
+        config.has_tier && stream.is_none_or(|stream| config.writes_through(&stream.config).is_some())
+    }
+
+    /// Classifies a batch by its effect on log space.
+    pub(crate) fn write_purpose(&self, cx: &Context, target: &Target, batch: &Batch) -> WritePurpose {
+        if !batch.has_commands() || !batch.records().iter().all(|r| r.is_command) {
+            return WritePurpose::Data;
+        }
+        let trims = batch.records().iter().filter_map(|r| match r.command(batch.bytes()) {
+            Some(Command::Trim(up_to)) => Some(up_to),
+            Some(Command::Fence(_)) | None => None,
+        });
+        let up_to = trims.max().unwrap_or(0);
+        let reclaims_space = |stream_ref| {
+            let stream = self.stream(stream_ref);
+            stream.applied.trim_point < up_to.min(stream.next().seq_num)
+        };
+        match self.find_stream(cx, target) {
+            Ok(Some(stream_ref)) if reclaims_space(stream_ref) => WritePurpose::Reclaim,
+            Ok(Some(_)) => WritePurpose::Control,
+            Ok(None) | Err(_) => WritePurpose::Data,
+        }
+    }
+
+    /// Finds the stream with the target's name, and its incarnation if specified, in any lifecycle state.
+    pub(crate) fn find_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
+        if cx.is_draining {
+            return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
+        }
+        let group =
+            self.group_index(target.group).expect("the router sends requests to the shard that hosts their group");
+        if let Some(id) = target.incarnation {
+            // The ID alone is not enough: if a leader's uncommitted creation is lost, its ID is assigned again.
+            let matches_target = |stream: &Stream| stream.basin == target.basin_id && stream.name == target.stream;
+            return match self.groups[group].view(id) {
+                Some(view) if matches_target(view.applied) => Ok(Some((group, id))),
+                Some(_) | None => Err((not_found(target), ApplyPoint::IMMEDIATE)),
+            };
+        }
+        let found = self.groups[group].find(target.basin_id, &target.stream);
+        self.redirect_if_claimed(target, found.map(|id| (group, id)))
+    }
+
+    /// Returns the leader's view of a stream, which includes pending changes.
+    pub(crate) fn stream(&self, (group, id): StreamRef) -> StreamView<'_> {
+        self.groups[group].view(id).expect("the stream was just resolved")
+    }
+
+    /// Returns the apply point of all currently pending changes to a stream.
+    pub(crate) fn apply_point(&self, stream_ref: StreamRef) -> ApplyPoint {
+        ApplyPoint { group: stream_ref.0, index: self.stream(stream_ref).last_index() }
+    }
+
+    /// Returns the apply point after which the stream's ID may be sent to a client. Only a pending creation has to
+    /// wait: until it is durable, its ID may still be assigned to another stream.
+    pub(crate) fn creation_apply_point(&self, stream_ref: StreamRef) -> ApplyPoint {
+        match self.stream(stream_ref).status() {
+            PendingStatus::Creating if !Mutation::OpenedEarly.is_on() => self.apply_point(stream_ref),
+            PendingStatus::Creating
+            | PendingStatus::Active
+            | PendingStatus::DeletePending
+            | PendingStatus::CreateAndDeletePending
+            | PendingStatus::Deleting => ApplyPoint::IMMEDIATE,
+        }
+    }
+}
+
+/// Returns the apply point of an entry of the metadata group.
+pub(crate) const fn metadata_apply_point(index: u64) -> ApplyPoint {
+    ApplyPoint { group: METADATA, index }
+}
+
+/// Merges the name-ordered stream lists of several groups into one page. Also returns whether more streams follow.
+pub(crate) fn merge_lists<'a>(
+    lists: impl Iterator<Item = impl Iterator<Item = &'a Stream>>,
+    limit: usize,
+) -> (Vec<StreamInfo>, bool) {
+    let mut lists: Vec<_> = lists.map(Iterator::peekable).collect();
+    let mut page = Vec::new();
+    while page.len() < limit {
+        let heads = lists.iter_mut().enumerate().filter_map(|(at, list)| Some((list.peek()?.name.as_str(), at)));
+        let Some((_, first)) = heads.min() else { return (page, false) };
+        page.extend(lists[first].next().map(Stream::info));
+    }
+    let has_more = lists.iter_mut().any(|list| list.peek().is_some());
+    (page, has_more)
+}
+
+pub(crate) fn not_found(target: &Target) -> Failure {
+    Rejected::StreamNotFound(target.basin.clone(), target.stream.clone()).into()
+}
+
+pub(crate) fn stream_deleting(target: &Target) -> Failure {
+    Rejected::StreamDeleting(target.basin.clone(), target.stream.clone()).into()
+}

@@ -1,0 +1,291 @@
+//! Stages operations: records each in its group's pending state and writes its frame to the open extent.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::config::ResolvedStreamConfig;
+use model::planted_bugs::{Mutation, planted};
+use model::record::{BatchBuilder, Span};
+use model::stored::PayloadKind;
+use model::{Batch, FencingToken, StreamId};
+use replication::{EntryHeader, Output, Persist, Replica};
+
+use crate::event::{AppendTimes, BasinInfo, Effect, Effects, Now, Provision, Reply, ReplyTo, Target, TokenChange};
+use crate::format::entry::{EntryPayload, encode_hard_state};
+use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
+use crate::log::Lsn;
+use crate::metadata::Basin;
+use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
+use crate::shard::groups::group::{ApplyPoint, LogEntry, METADATA};
+use crate::shard::groups::lookup::{PendingFailure, StreamRef};
+use crate::shard::groups::{Groups, now_s};
+use crate::shard::log::Log;
+use crate::shard::log::stage::{BatchReply, GroupPart, StagedOp};
+use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
+use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
+use crate::stream::lease::LeaseGrant;
+use crate::stream::op::{BatchOp, ControlOp};
+
+impl Groups {
+    pub(crate) fn stage_configure(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        (group, id): StreamRef,
+        config: Arc<ResolvedStreamConfig>,
+        reply: Option<(ReplyTo, Reply)>,
+    ) {
+        let index = self.groups[group].next_index();
+        // New appends use the new configuration immediately.
+        let (pending, applied) = self.groups[group].pending_and_applied();
+        pending.streams.configure(&applied.catalog, id, Arc::clone(&config), index);
+        self.stage_control(cx, log, group, ControlOp::ConfigureStream { id, config }, reply);
+    }
+
+    pub(crate) fn stage_delete(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        now: Now,
+        (group, id): StreamRef,
+        reply: Option<(ReplyTo, Reply)>,
+    ) {
+        let index = self.groups[group].next_index();
+        let (pending, applied) = self.groups[group].pending_and_applied();
+        pending.streams.delete(&applied.catalog, id, index);
+        self.stage_control(cx, log, group, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
+    }
+
+    pub(crate) fn stage_basin(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        info: BasinInfo,
+        request_key: Option<u64>,
+        to: ReplyTo,
+        provision: Provision,
+    ) {
+        let reply = Reply::Basin(info.clone(), provision);
+        self.stage_put_basin(cx, log, Basin { info: Arc::new(info), request_key }, Some((to, reply)));
+    }
+
+    pub(crate) fn stage_put_basin(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        basin: Basin,
+        reply: Option<(ReplyTo, Reply)>,
+    ) {
+        let op = ControlOp::PutBasin { info: Arc::clone(&basin.info), request_key: basin.request_key };
+        let group = &mut self.groups[METADATA];
+        let index = group.next_index();
+        if Mutation::DropBeforeDurable.is_on() {
+            group.leader_state().basin_deletions.add(&basin);
+        }
+        let (pending, applied) = group.pending_and_applied();
+        pending.basins.put(&applied.metadata, basin, index);
+        self.stage_control(cx, log, METADATA, op, reply);
+    }
+
+    /// Stages a fence record. A token that differs from the current one ends the lease.
+    pub(crate) fn stage_fence(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        now: Now,
+        stream_ref: StreamRef,
+        token: &FencingToken,
+        pending_reply: BatchReply,
+    ) -> Result<(), PendingFailure> {
+        let batch = fence_batch(token, now.wall_ms);
+        let conditions = AppendConditions { match_seq_num: None, fencing_token: None };
+        let stream = self.groups[stream_ref.0].view(stream_ref.1).expect("the stream was just resolved");
+        let apply_point = ApplyPoint { group: stream_ref.0, index: stream.last_index() };
+        let admitted = admit(stream, &batch, conditions, now.wall_ms, log.timestamps_mut());
+        let admitted = admitted.map_err(|rejected| (rejected.into(), apply_point))?;
+        self.stage_batch(cx, log, now, (stream_ref, &batch), admitted, (pending_reply, now.mono_us));
+        Ok(())
+    }
+
+    pub(crate) fn stage_lease(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        now: Now,
+        ((group, id), held, generation): (StreamRef, LeaseGrant, u64),
+        to: ReplyTo,
+        effects: &mut Effects,
+    ) {
+        let index = self.groups[group].next_index();
+        let (pending, applied) = self.groups[group].pending_and_applied();
+        pending.streams.put_lease(&applied.catalog, id, held.clone(), generation, index);
+        self.groups[group].leader_state().leases.put(id, generation, held.duration, now.mono_us);
+        let mut reply = Some((to, Reply::Lease(self.lease_of(now, (group, id)))));
+        if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
+            effects.reply(to, reply);
+        }
+        self.stage_control(cx, log, group, ControlOp::PutLease { id, held, generation }, reply);
+    }
+
+    pub(crate) fn stage_token(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        change: TokenChange,
+        mut reply: Option<(ReplyTo, Reply)>,
+        effects: &mut Effects,
+    ) {
+        let index = self.groups[METADATA].next_index();
+        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        pending.tokens.stage(&applied.tokens, &change, index);
+        if Mutation::TokenPublishedEarly.is_on() {
+            effects.push(Effect::PublishToken(change.clone()));
+        }
+        if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
+            effects.reply(to, reply);
+        }
+        self.stage_control(cx, log, METADATA, ControlOp::ChangeToken(change), reply);
+    }
+
+    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
+    /// reach the tier before the metadata catalog does.
+    pub(crate) fn remember_basin_name(&mut self, config: &ShardConfig, stream_ref: StreamRef, target: &Target) {
+        if config.writes_through(self.stream(stream_ref).config()).is_some() {
+            let basins = &mut self.groups[stream_ref.0].leader_state().write_through.basins;
+            basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
+        }
+    }
+
+    /// Writes an admitted batch to the open extent. This is the only copy of the records on the append path.
+    pub(crate) fn stage_batch(
+        &mut self,
+        cx: &mut Context,
+        log: &mut Log,
+        now: Now,
+        ((group, stream), batch): ((usize, StreamId), &Batch),
+        admitted: AdmittedBatch,
+        (to, arrived_us): (BatchReply, u64),
+    ) {
+        let header = FrameHeader {
+            payload_kind: PayloadKind::Sequenced as u8,
+            flags: if admitted.commands.is_empty() { 0 } else { FLAG_COMMANDS },
+            stream,
+            first_seq_num: admitted.first.seq_num,
+            first_timestamp: admitted.first.timestamp,
+            last_timestamp: admitted.end.timestamp,
+            numbers_count: u32::try_from(batch.records().len()).expect("at most 1000"),
+            metered_bytes: batch.metered_bytes(),
+            arrived_s: now_s(now),
+            ..FrameHeader::new(FrameKind::Batch, self.groups[group].id)
+        };
+        let frame = log.put_batch(header, batch);
+        let op = BatchOp {
+            stream,
+            first: admitted.first,
+            end: admitted.end,
+            metered_bytes: batch.metered_bytes(),
+            arrived_s: header.arrived_s,
+            offset: frame.offset,
+            frame_bytes: u32::try_from(frame.header.frame_bytes()).expect("an extent is a few MiB"),
+            commands: admitted.commands,
+        };
+        cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
+        let index = self.groups[group].next_index();
+        let (pending, applied) = self.groups[group].pending_and_applied();
+        pending.streams.append(&applied.catalog, &op, index);
+        let times = AppendTimes { arrived_us, admitted_us: now.mono_us, ..AppendTimes::default() };
+        log.stage_op(group, &frame, StagedOp::Batch(op, to, times));
+    }
+
+    /// Writes a control operation to the open extent.
+    pub(crate) fn stage_control(
+        &self,
+        cx: &mut Context,
+        log: &mut Log,
+        group: usize,
+        op: ControlOp,
+        reply: Option<(ReplyTo, Reply)>,
+    ) {
+        cx.work.add(STAGE_COST);
+        let header = FrameHeader::new(FrameKind::Control, self.groups[group].id);
+        let frame = log.put_frame(header, &op.encode());
+        log.stage_op(group, &frame, StagedOp::Control(op, reply));
+    }
+
+    /// Writes the groups' new entries and hard states to the open extent, which will be sealed at `lsn`. This moves the
+    /// staged operations into their groups' logs.
+    ///
+    /// `installed_group` is the group whose snapshot is completely transferred but not yet in effect.
+    pub(crate) fn write_raft_frames(
+        &mut self,
+        log: &mut Log,
+        lsn: Lsn,
+        mut parts: Vec<GroupPart>,
+        now: Now,
+        installed_group: Option<usize>,
+    ) -> Vec<(usize, u64)> {
+        let mut persists = Vec::new();
+        let records_applied = log.take_records_applied();
+        for (at, group) in self.groups.iter_mut().enumerate() {
+            // Outputs caused by peers are handled on arrival, and a new leader forces an extent with `must_seal`.
+            if !log.must_seal() && !parts.iter().any(|part| part.group == at) {
+                continue;
+            }
+            group.on_extent_sealed(lsn);
+            let persist = group.leader_state.as_ref().and_then(|_| next_persist(&mut group.replica));
+            let hard_state = persist
+                .as_ref()
+                .map(|persist| persist.hard_state)
+                .filter(|hard_state| planted!(group.must_write(*hard_state), HardStateNotWritten => false));
+            // Until a snapshot is checkpointed, recovery uses the entries from before it, and would treat overwritten
+            // ones as committed.
+            let applied = || group.applied_hard_state().filter(|_| records_applied && installed_group != Some(at));
+            if let Some(hard_state) = hard_state.or_else(applied) {
+                log.put_frame(FrameHeader::new(FrameKind::HardState, group.id), &encode_hard_state(hard_state));
+                group.written_hard_state = hard_state;
+            }
+            let Some(persist) = persist else { continue };
+            for entry in &persist.entries {
+                let EntryHeader { index, term, descriptor } = *entry;
+                let payload = EntryPayload { term, index, descriptor }.encode();
+                log.put_frame(FrameHeader::new(FrameKind::Entry, group.id), &payload);
+                let part = parts.iter().position(|p| p.group == at).filter(|_| descriptor.is_some());
+                let part = part.map(|part| parts.swap_remove(part));
+                let (ops, spans) = part.map_or_else(Default::default, |part| (part.ops, part.spans));
+                let (is_durable, submitted_us) = (false, now.mono_us);
+                group.log.push(LogEntry { index, term, descriptor, lsn, spans, is_durable, submitted_us, ops });
+            }
+            persists.push((at, persist.number));
+        }
+        assert!(parts.is_empty(), "every staged operation must be covered by an entry");
+        persists
+    }
+}
+
+/// Returns a batch with one fence command. It is valid for any stream, because commands are never encrypted.
+fn fence_batch(token: &FencingToken, now_ms: u64) -> Batch {
+    let mut raw = FENCE_HEADER.to_vec();
+    raw.extend_from_slice(token.as_str().as_bytes());
+    let headers = Span::new(0, FENCE_HEADER.len()).expect("small");
+    let body = Span::new(FENCE_HEADER.len(), token.as_str().len()).expect("small");
+    let mut builder = BatchBuilder::new(Bytes::from(raw));
+    builder.push(Some(now_ms), headers, body).expect("a well formed command");
+    builder.finish().expect("one record")
+}
+
+/// Returns the persist request for a leader's latest proposal. All earlier outputs have already been handled.
+fn next_persist(replica: &mut Replica) -> Option<Persist> {
+    match replica.poll()? {
+        Output::Persist(persist) => Some(persist),
+        other @ (Output::Send(..)
+        | Output::Committed(_)
+        | Output::LeadershipConfirmed(_)
+        | Output::SnapshotNeeded(_)) => {
+            unreachable!("unexpected {other:?}: only persistence or a peer message produces it")
+        }
+    }
+}
+
+/// The encoded `AppendRecord.headers` of a fence command: an empty name and the value `fence`.
+const FENCE_HEADER: &[u8] = b"\x12\x07\x12\x05fence";

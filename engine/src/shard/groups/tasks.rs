@@ -1,0 +1,129 @@
+//! Operations that no client requested: expiry of records, and the steps of a basin's deletion.
+
+use model::{BasinId, BasinName, GroupId, StreamId};
+
+use crate::event::{Effect, Effects, GroupMessage, Now};
+use crate::shard::context::Context;
+use crate::shard::groups::group::METADATA;
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::groups::{Groups, now_s};
+use crate::shard::log::Log;
+use crate::stream::op::ControlOp;
+use crate::stream::pending::PendingStatus;
+
+/// An operation to stage once the open extent has space.
+#[derive(Debug, Clone)]
+pub(crate) enum BackgroundTask {
+    DropBasin(usize, BasinId),
+    PurgeBasin(BasinName),
+    /// Trims a stream's expired records below this sequence number.
+    Expire(usize, StreamId, u64),
+}
+
+impl Groups {
+    /// On the metadata leader, requests all data groups to drop the streams of basins whose deletion is durable and
+    /// visible. Repeats the request to groups that have not confirmed it for a while.
+    pub(crate) fn drop_basins(&mut self, cx: &mut Context, now: Now, effects: &mut Effects) {
+        let Some(metadata) = self.group_index(GroupId::METADATA) else { return };
+        let Some(lead) = &mut self.groups[metadata].leader_state else { return };
+        let now_s = now_s(now);
+        if lead.basin_deletions.next_s().is_none_or(|at_s| at_s > now_s) {
+            return;
+        }
+        let routes = &cx.config.routes;
+        let all: Vec<_> =
+            routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
+        for _ in 0..DROPS_MAX {
+            let Some((basin, groups)) = lead.basin_deletions.next_due(now_s, &all) else { return };
+            cx.work.add(groups.len() as u64);
+            for to in groups {
+                effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });
+            }
+        }
+    }
+
+    /// Notifies the metadata group once a group has dropped a basin and removed all of its streams.
+    pub(crate) fn notify_basin_dropped(&self, group: usize, basin: BasinId, effects: &mut Effects) {
+        if self.has_dropped(group, basin) {
+            let message = GroupMessage::BasinDropped(basin, self.groups[group].id);
+            effects.push(Effect::SendGroup { to: GroupId::METADATA, message });
+        }
+    }
+
+    pub(crate) fn queue_task(&mut self, task: BackgroundTask) {
+        self.background_tasks.push_back(task);
+    }
+
+    pub(crate) fn has_tasks(&self) -> bool {
+        !self.background_tasks.is_empty()
+    }
+
+    /// Returns true if streams of a dropped basin still have to be removed.
+    pub(crate) fn has_pending_removals(&self) -> bool {
+        !self.pending_removals.is_empty()
+    }
+
+    /// Stages the oldest queued task, or drops it if this node no longer leads its group.
+    pub(crate) fn stage_next_task(&mut self, cx: &mut Context, log: &mut Log) {
+        let task = self.background_tasks.pop_front().expect("not empty");
+        let group = match &task {
+            BackgroundTask::DropBasin(group, _) | BackgroundTask::Expire(group, ..) => *group,
+            BackgroundTask::PurgeBasin(_) => METADATA,
+        };
+        // The current leader will find this work itself.
+        if self.groups[group].leader_state.is_none() {
+            return;
+        }
+        match task {
+            // A duplicate request. The drop in progress sends the confirmation when it ends.
+            BackgroundTask::DropBasin(group, basin) if self.is_dropping(group, basin) => {}
+            BackgroundTask::DropBasin(group, basin) => {
+                let index = self.groups[group].next_index();
+                self.groups[group].leader_state().pending.streams.drop_basin(basin, index);
+                self.stage_control(cx, log, group, ControlOp::DropBasin { basin }, None);
+            }
+            BackgroundTask::PurgeBasin(name) => {
+                let index = self.groups[METADATA].next_index();
+                let (pending, applied) = self.groups[METADATA].pending_and_applied();
+                pending.basins.purge(&applied.metadata, &name, index);
+                self.stage_control(cx, log, METADATA, ControlOp::PurgeBasin { name }, None);
+            }
+            BackgroundTask::Expire(group, id, up_to) => self.stage_expiry(cx, log, group, id, up_to),
+        }
+    }
+
+    /// Stages a trim of expired records, if the stream still exists and still has them.
+    fn stage_expiry(&mut self, cx: &mut Context, log: &mut Log, group: usize, id: StreamId, up_to: u64) {
+        let index = self.groups[group].next_index();
+        let Some(stream) = self.groups[group].view(id) else { return };
+        if stream.status() != PendingStatus::Active || stream.is_deadline_handled() {
+            return;
+        }
+        if up_to > stream.applied.trim_point {
+            self.mark_deadline_pending((group, id), index);
+            self.stage_control(cx, log, group, ControlOp::TrimStream { id, up_to }, None);
+        } else {
+            self.groups[group].applied.catalog.refresh_deadline(id);
+        }
+    }
+
+    /// Records that the operation for a stream's deadline is pending.
+    pub(crate) fn mark_deadline_pending(&mut self, (group, id): StreamRef, index: u64) {
+        let (pending, applied) = self.groups[group].pending_and_applied();
+        pending.streams.mark_deadline_handled(&applied.catalog, id, index);
+    }
+
+    fn next_drop_s(&self) -> Option<u32> {
+        let metadata = self.group_index(GroupId::METADATA)?;
+        self.groups[metadata].leader_state.as_ref()?.basin_deletions.next_s()
+    }
+
+    /// Returns the earliest deadline of a stream or of a basin drop.
+    pub(crate) fn next_deadline_s(&self) -> Option<u32> {
+        let leading = self.groups.iter().filter(|group| group.leader_state.is_some());
+        leading.filter_map(|group| group.applied.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
+    }
+}
+
+/// The maximum number of basin drops announced per step. The timer continues with the rest.
+const DROPS_MAX: usize = 64;

@@ -1,0 +1,44 @@
+//! Tracks the segments whose tables must wait for a checkpoint after a snapshot install.
+
+use crate::log::SegmentNo;
+
+/// The first segments with snapshot records that no committed checkpoint covers yet.
+#[derive(Debug, Default)]
+pub(crate) struct UnsavedSegments {
+    /// The first segment with records that were installed or purged since the last checkpoint started.
+    unsaved: Option<SegmentNo>,
+    /// Like `unsaved`, for earlier changes, until a checkpoint that includes them is committed.
+    saving: Option<SegmentNo>,
+}
+
+impl UnsavedSegments {
+    /// Returns true if a crash would lose track of records installed into this segment. Such a segment must not get a
+    /// table yet: the records would be fetched again with different boundaries, and the rows of a stream must not
+    /// overlap.
+    pub(crate) fn affects(&self, segment: SegmentNo) -> bool {
+        self.saving.into_iter().chain(self.unsaved).any(|first| first <= segment)
+    }
+
+    /// Records that a snapshot's records were written to `segment`.
+    pub(crate) fn record_snapshot_write(&mut self, segment: SegmentNo) {
+        self.unsaved.get_or_insert(segment);
+    }
+
+    /// Withholds the table of a segment from which a stream was purged until a checkpoint records the purge.
+    ///
+    /// The purge is not in the log. After a crash the stream would come back from the previous checkpoint, and the
+    /// table would lack its rows. If the same stream is then copied again, those records would count as present.
+    pub(crate) fn record_snapshot_purge(&mut self, segment: SegmentNo) {
+        self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
+    }
+
+    /// Records that a checkpoint has started, which covers all snapshot records so far.
+    pub(crate) fn on_checkpoint_started(&mut self) {
+        self.saving = self.saving.into_iter().chain(self.unsaved.take()).min();
+    }
+
+    /// Records that the checkpoint in progress was committed.
+    pub(crate) fn on_checkpoint_saved(&mut self) {
+        self.saving = None;
+    }
+}

@@ -1,0 +1,44 @@
+//! Decodes frames into the operations that they hold, for replay and replication.
+
+use model::Position;
+use model::stored::StoredRecords;
+
+use crate::event::AppendTimes;
+use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
+use crate::shard::log::stage::{BatchReply, StagedOp};
+use crate::stream::op::{BatchOp, ControlOp};
+
+/// Decodes the operation in a frame. Returns `None` if the frame holds no operation or cannot be decoded.
+pub(crate) fn decode_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<StagedOp> {
+    match frame.kind {
+        FrameKind::Batch => {
+            Some(StagedOp::Batch(batch_op(frame, payload, offset)?, BatchReply::NoReply, AppendTimes::default()))
+        }
+        FrameKind::Control => Some(StagedOp::Control(ControlOp::decode(payload).ok()?, None)),
+        FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => None,
+    }
+}
+
+/// Decodes a batch frame. Returns `None` if the header and payload are inconsistent, or if the frame uses a feature of
+/// a newer version, such as producer sequence numbers.
+pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
+    let is_known = frame.is_plain() || frame.is_tiered() || frame.is_gap();
+    let end_seq_num = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|_| is_known)?;
+    let mut commands = Vec::new();
+    if frame.flags & FLAG_COMMANDS != 0 {
+        for record in StoredRecords::new(payload) {
+            let record = record.ok()?;
+            commands.extend(record.command().map(|command| (record.position.seq_num, command)));
+        }
+    }
+    Some(BatchOp {
+        stream: frame.stream,
+        first: Position { seq_num: frame.first_seq_num, timestamp: frame.first_timestamp },
+        end: Position { seq_num: end_seq_num, timestamp: frame.last_timestamp },
+        metered_bytes: frame.metered_bytes,
+        arrived_s: frame.arrived_s,
+        offset: u32::try_from(offset).ok()?,
+        frame_bytes: u32::try_from(frame.frame_bytes()).ok()?,
+        commands,
+    })
+}

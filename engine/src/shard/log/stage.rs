@@ -1,0 +1,289 @@
+//! The staging area: the operations in the open extent, by group, until the extent is sealed.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::limits::BATCH_RECORDS_MAX;
+use model::{Batch, stored};
+use replication::Descriptor;
+use smallvec::{SmallVec, smallvec};
+
+use crate::event::{AppendTimes, Effect, Effects, Now, Reply, ReplyTo};
+use crate::format::frame::FrameHeader;
+use crate::log::Lsn;
+use crate::log::extent::StagedFrame;
+use crate::log::writer::LogWriter;
+use crate::shard::log::Log;
+use crate::stream::op::{BatchOp, ControlOp};
+
+/// The byte ranges within an extent that hold an entry's frames, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Spans(SmallVec<[Range<u32>; 2]>);
+
+impl Spans {
+    pub(crate) fn single(span: Range<u32>) -> Self {
+        Self(smallvec![span])
+    }
+
+    pub(crate) fn add(&mut self, offset: u32, bytes: u32) {
+        match self.0.last_mut() {
+            Some(last) if last.end == offset => last.end += bytes,
+            Some(_) | None => self.0.push(offset..offset + bytes),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Range<usize>> + '_ {
+        self.0.iter().map(|span| span.start as usize..span.end as usize)
+    }
+
+    /// Returns the smallest range that contains all spans.
+    pub(crate) fn hull(&self) -> Range<u32> {
+        self.0.first().zip(self.0.last()).map_or(0..0, |(first, last)| first.start..last.end)
+    }
+}
+
+/// A staged operation and its pending reply.
+#[derive(Debug)]
+pub(crate) enum StagedOp {
+    Batch(BatchOp, BatchReply, AppendTimes),
+    Control(ControlOp, Option<(ReplyTo, Reply)>),
+}
+
+impl StagedOp {
+    /// Consumes the operation and returns the requester that waits for it.
+    pub(crate) fn into_requester(mut self) -> Option<ReplyTo> {
+        self.take_requester()
+    }
+
+    /// Detaches and returns the requester that waits for the operation.
+    pub(crate) fn take_requester(&mut self) -> Option<ReplyTo> {
+        match self {
+            Self::Batch(_, reply, _) => match std::mem::replace(reply, BatchReply::NoReply) {
+                BatchReply::Ack(to) | BatchReply::With(to, _) => Some(to),
+                BatchReply::NoReply => None,
+            },
+            Self::Control(_, reply) => reply.take().map(|(to, _)| to),
+        }
+    }
+}
+
+/// The reply to send when a batch is applied.
+#[derive(Debug)]
+pub(crate) enum BatchReply {
+    /// Acknowledge the append with the batch's position.
+    Ack(ReplyTo),
+    /// Send this reply, for a request that is implemented by a batch.
+    With(ReplyTo, Box<Reply>),
+    /// No reply. The batch is replicated or replayed, or another operation of the same request carries the reply.
+    NoReply,
+}
+
+/// The operations of one group in the open extent.
+#[derive(Debug)]
+pub(crate) struct GroupPart {
+    pub(crate) group: usize,
+    pub(crate) ops: Vec<StagedOp>,
+    pub(crate) frames: Descriptor,
+    pub(crate) spans: Spans,
+}
+
+/// The contents of the open extent.
+#[derive(Debug)]
+pub(crate) struct StagingArea {
+    parts: Vec<GroupPart>,
+    /// The number of operations, both staged and replicated.
+    ops_count: usize,
+    /// The persist requests written for replicas, as group index and request number.
+    replicated_persists: Vec<(usize, u64)>,
+    /// The groups with frames in this extent that no entry will cover, or with overwritten entries.
+    orphaned_groups: BTreeSet<usize>,
+    /// True if some group has state to persist even though nothing was staged.
+    must_seal: bool,
+    /// True if the extent must record each group's applied index as its commit index.
+    records_applied: bool,
+}
+
+/// A sealed extent that is not yet durable.
+#[derive(Debug)]
+pub(crate) struct InFlightExtent {
+    pub(crate) lsn: Lsn,
+    pub(crate) bytes: u64,
+    /// The persist requests that this extent completes, as group index and request number.
+    pub(crate) persists: Vec<(usize, u64)>,
+}
+
+impl StagingArea {
+    pub(crate) const fn new() -> Self {
+        Self {
+            parts: Vec::new(),
+            ops_count: 0,
+            replicated_persists: Vec::new(),
+            orphaned_groups: BTreeSet::new(),
+            must_seal: false,
+            records_applied: false,
+        }
+    }
+
+    /// Returns true if the extent can take more operations. They are limited because all of them are applied in one
+    /// step.
+    pub(crate) const fn has_capacity(&self) -> bool {
+        self.ops_count < OPS_MAX
+    }
+
+    fn add(&mut self, group: usize, frame: &StagedFrame, op: StagedOp) {
+        self.ops_count += 1;
+        let part = match self.parts.iter().position(|p| p.group == group) {
+            Some(at) => &mut self.parts[at],
+            None => {
+                let frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0 };
+                self.parts.push(GroupPart { group, ops: Vec::new(), frames, spans: Spans::default() });
+                self.parts.last_mut().expect("just added")
+            }
+        };
+        let frame_bytes = frame.add_to_descriptor(&mut part.frames);
+        part.spans.add(frame.offset, frame_bytes);
+        part.ops.push(op);
+    }
+
+    /// Returns true if a group has staged operations that are not yet proposed.
+    pub(crate) fn has_part(&self, group: usize) -> bool {
+        self.parts.iter().any(|part| part.group == group)
+    }
+
+    /// Removes and returns a group's staged operations. Their frames stay in the extent, uncovered by any entry.
+    pub(crate) fn withdraw(&mut self, group: usize) -> Vec<StagedOp> {
+        let at = self.parts.iter().position(|part| part.group == group);
+        at.map_or_else(Vec::new, |at| {
+            self.orphaned_groups.insert(group);
+            self.parts.swap_remove(at).ops
+        })
+    }
+
+    pub(super) fn check_invariants(&self) {
+        for (at, part) in self.parts.iter().enumerate() {
+            assert!(!part.ops.is_empty(), "a group without staged operations must have no part");
+            assert_eq!(part.ops.len(), part.frames.frames_count as usize, "every staged operation must have one frame");
+            assert!(self.parts[..at].iter().all(|other| other.group != part.group), "a group must have one part");
+        }
+        let staged_count: usize = self.parts.iter().map(|part| part.ops.len()).sum();
+        assert!(staged_count <= self.ops_count, "every staged operation must be counted");
+    }
+}
+
+impl Log {
+    /// Returns the scratch space for the timestamps of the next batch.
+    pub(crate) fn timestamps_mut(&mut self) -> &mut [u64; BATCH_RECORDS_MAX] {
+        &mut self.timestamps
+    }
+
+    /// Copies a frame into the open extent, which must have space for it.
+    pub(crate) fn put_frame(&mut self, header: FrameHeader, payload: &[u8]) -> StagedFrame {
+        self.writer.open().put_bytes(header, payload)
+    }
+
+    /// Copies encoded frames into the open extent, and returns their offset in it.
+    pub(crate) fn put_frames(&mut self, frames: &[u8]) -> u32 {
+        self.writer.open().put_frames(frames)
+    }
+
+    /// Requests that the open extent is sealed even if it has no frames.
+    pub(crate) fn request_seal(&mut self) {
+        self.stage.must_seal = true;
+    }
+
+    /// Requests an extent that records the applied index of every group.
+    pub(crate) fn request_applied_indexes(&mut self) {
+        (self.stage.records_applied, self.stage.must_seal) = (true, true);
+    }
+
+    pub(crate) fn take_records_applied(&mut self) -> bool {
+        std::mem::take(&mut self.stage.records_applied)
+    }
+
+    /// Counts operations that were written without being staged against the limit of the open extent.
+    pub(crate) fn count_ops(&mut self, count: usize) {
+        self.stage.ops_count += count;
+    }
+
+    /// Records that the open extent may hold frames of a group that no entry covers.
+    pub(crate) fn mark_orphaned(&mut self, group: usize) {
+        self.stage.orphaned_groups.insert(group);
+    }
+
+    pub(crate) fn take_orphaned_groups(&mut self) -> BTreeSet<usize> {
+        std::mem::take(&mut self.stage.orphaned_groups)
+    }
+
+    /// Records that the open extent completes a follower's persist request.
+    pub(crate) fn add_replicated_persist(&mut self, group: usize, number: u64) {
+        self.stage.replicated_persists.push((group, number));
+    }
+
+    /// Returns true if the open extent can take another operation, and `fits` accepts its size.
+    pub(crate) fn has_extent_capacity(&self, fits: impl Fn(&LogWriter) -> bool) -> bool {
+        fits(&self.writer) && self.stage.has_capacity()
+    }
+
+    pub(crate) fn has_staged_ops(&self) -> bool {
+        !self.stage.parts.is_empty()
+    }
+
+    /// Returns true if the open extent or an extent in flight completes a persist request of a group.
+    pub(crate) fn has_pending_persist(&self, at: usize) -> bool {
+        let of_group = |(group, _): &(usize, u64)| *group == at;
+        self.stage.replicated_persists.iter().any(of_group)
+            || self.sealed.iter().any(|extent| extent.persists.iter().any(of_group))
+    }
+
+    /// Encodes a batch into the open extent, with the timestamps in [`Self::timestamps_mut`].
+    pub(crate) fn put_batch(&mut self, header: FrameHeader, batch: &Batch) -> StagedFrame {
+        let (first_seq_num, timestamps) = (header.first_seq_num, &self.timestamps);
+        self.writer
+            .open()
+            .put(header, batch.stored_bytes_max(), |buffer| stored::put_batch(buffer, batch, first_seq_num, timestamps))
+    }
+
+    /// Assigns the open extent its place in the log. Returns `None` if no segment has space for it.
+    pub(crate) fn allocate_lsn(&mut self) -> Option<Lsn> {
+        self.writer.allocate_lsn(&mut self.space)
+    }
+
+    /// Takes the staged operations of all groups, and the followers' persist requests that the open extent completes.
+    pub(crate) fn take_staged(&mut self) -> (Vec<GroupPart>, Vec<(usize, u64)>) {
+        self.stage.ops_count = 0;
+        (std::mem::take(&mut self.stage.parts), std::mem::take(&mut self.stage.replicated_persists))
+    }
+
+    /// Seals the open extent at `lsn`, caches it and returns its bytes.
+    pub(crate) fn seal_extent(&mut self, now: Now, lsn: Lsn, persists: Vec<(usize, u64)>) -> Bytes {
+        let sealed = self.writer.seal(now.wall_ms);
+        assert_eq!(sealed.lsn, lsn, "an extent must be sealed at its assigned LSN");
+        self.cache.push(lsn, sealed.bytes.clone());
+        self.sealed.push_back(InFlightExtent { lsn, bytes: sealed.bytes.len() as u64, persists });
+        sealed.bytes
+    }
+
+    pub(crate) fn must_seal(&self) -> bool {
+        self.stage.must_seal
+    }
+
+    /// Submits a sealed extent to the device, which satisfies any request to seal.
+    pub(crate) fn write_extent(&mut self, lsn: Lsn, bytes: Bytes, effects: &mut Effects) {
+        self.stage.must_seal = false;
+        let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
+        effects.push(Effect::WriteExtent { lsn, segment, offset, bytes });
+    }
+
+    /// Removes and returns a group's staged operations. Their frames stay in the extent, uncovered by any entry.
+    pub(crate) fn withdraw_ops(&mut self, group: usize) -> Vec<StagedOp> {
+        self.stage.withdraw(group)
+    }
+
+    pub(crate) fn stage_op(&mut self, group: usize, frame: &StagedFrame, op: StagedOp) {
+        self.stage.add(group, frame, op);
+    }
+}
+
+/// The maximum number of operations in an extent. Applying them takes a few hundred microseconds.
+const OPS_MAX: usize = 1024;

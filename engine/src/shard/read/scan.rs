@@ -1,0 +1,251 @@
+//! Finds a read's records in the frames that its index entries point to, and plans the next read of the log.
+
+use bytes::Bytes;
+use model::limits::BATCH_RECORDS_MAX;
+use model::planted_bugs::Mutation;
+
+use crate::event::Reply;
+use crate::format::batch::UnsupportedBatch;
+use crate::format::frame::TIERED;
+use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
+use crate::read::collect::Collector;
+use crate::read::spans::{LogSource, ScanOutcome, gather};
+use crate::read::trim_grace::RetainedTrims;
+use crate::shard::config::ShardConfig;
+use crate::shard::index::Indexer;
+use crate::shard::log::Log;
+use crate::shard::read::reply::{read_reply, reply_at_tail};
+use crate::shard::read::{PendingRead, ReadRange, TableRows};
+use crate::stream::index::IndexEntry;
+use crate::stream::pending::StreamView;
+use crate::stream::state::Stream;
+
+pub(crate) enum ReadProgress {
+    Done(Reply),
+    /// The records are not where the index points.
+    Corrupt(SegmentNo, String),
+    Retry,
+    /// The records are in the tier.
+    Tiered,
+    Fetch(ReadRange),
+}
+
+/// Collects records from the fetched range or the tail cache, or returns the log range that is needed.
+pub(super) fn scan_log(
+    config: &ShardConfig,
+    log: &Log,
+    indexer: &Indexer,
+    read: &mut PendingRead,
+    view: StreamView<'_>,
+    range: Option<Bytes>,
+    scan_budget: &mut u32,
+) -> ReadProgress {
+    let found = read.table_rows.take();
+    let progress = scan_entries(config, log, indexer, (read, view), found.as_deref(), range, scan_budget);
+    // Relocated rows must be looked up again.
+    let has = |entry: &IndexEntry| log.segments().is_local_or_evicted(log.geometry().segment(entry.lsn));
+    read.table_rows = found.filter(|found| found.entries.iter().all(has));
+    progress
+}
+
+fn scan_entries(
+    config: &ShardConfig,
+    log: &Log,
+    indexer: &Indexer,
+    (read, view): (&mut PendingRead, StreamView<'_>),
+    found: Option<&TableRows>,
+    range: Option<Bytes>,
+    scan_budget: &mut u32,
+) -> ReadProgress {
+    let stream = view.applied;
+    let retained = trim_grace_for(indexer, read, stream).filter(|_| found.is_none());
+    let entries = found.map_or_else(|| stream.index.entries(), |found| &found.entries);
+    let at = match (found, read.seek) {
+        (Some(_), _) => entries.partition_point(|e| e.first_seq_num <= read.next_seq_num).saturating_sub(1),
+        (None, Some(timestamp)) => {
+            stream.index.entry_of_timestamp(timestamp).max(stream.index.entry_of(read.next_seq_num).unwrap_or(0))
+        }
+        (None, None) => stream.index.entry_of(read.next_seq_num).unwrap_or(0),
+    };
+    // Entries retained for the trim grace period precede all entries of the index.
+    let retained = retained.filter(|_| entries.first().is_none_or(|first| first.first_seq_num > read.next_seq_num));
+    let retained = retained.and_then(|retained| retained.entries_from(read.next_seq_num));
+    // Flushed entries may lie between the two.
+    let follows = retained.as_ref().is_none_or(|(_, end)| entries.first().is_none_or(|e| e.first_seq_num == *end));
+    let following = if follows { &entries[at.min(entries.len())..] } else { &[] };
+    let spans = retained.into_iter().flat_map(|(retained, _)| retained).chain(following);
+    let Some(entry) = spans.clone().next().filter(|_| read.next_seq_num < stream.tail.seq_num) else {
+        return ReadProgress::Done(all_trimmed_reply(stream, read));
+    };
+    // Sequence numbers are dense, so only a timestamp search may skip any before the entry.
+    read.next_seq_num = read.next_seq_num.max(entry.first_seq_num);
+    let seen_to = if read.entry_seq_num == entry.first_seq_num { read.range.1 } else { Lsn(0) };
+    let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
+    if from >= entry.end() {
+        return on_unreadable_frame(config, log, indexer, read, stream, from, "are corrupt");
+    }
+    // A concurrent trim may have moved the read past the fetched range. Once the step's scan budget is spent, the
+    // rest is read from disk, which lets other requests run.
+    let range = range.map(|bytes| LogSource::Disk(read.range.0, bytes)).filter(|range| range.contains(from));
+    let memory = || Some(LogSource::Memory(log.cache())).filter(|memory| *scan_budget > 0 && memory.contains(from));
+    let Some(source) = range.or_else(memory) else {
+        read.entry_seq_num = entry.first_seq_num;
+        return ReadProgress::Fetch(plan_log_read(log, spans, from, read));
+    };
+    let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
+    let tail = if reads_uncommitted { view.next() } else { stream.tail };
+    let mut collector = Collector::new(read.next_seq_num, read.seek, tail.seq_num, read.limits);
+    let stream_key = (read.target.group, stream.id);
+    // Uncommitted frames are in no span, so the planted bug has to scan beyond the last one.
+    let beyond = entries
+        .last()
+        .filter(|_| reads_uncommitted && found.is_none())
+        .map(|last| IndexEntry { span_bytes: BEYOND_BYTES, ..*last });
+    let started_in = entry.first_seq_num;
+    let (ended, ended_in) = gather(spans.chain(&beyond), from, &source, stream_key, scan_budget, &mut collector);
+    finish_scan(config, log, indexer, read, stream, collector, ((from, started_in), (ended, ended_in)))
+}
+
+/// Returns the trimmed entries that are retained for a read that started before the trim.
+pub(super) fn trim_grace_for<'a>(
+    indexer: &'a Indexer,
+    read: &PendingRead,
+    stream: &Stream,
+) -> Option<&'a RetainedTrims> {
+    if !read.is_continuation || read.seek.is_some() || read.next_seq_num >= stream.trim_point {
+        return None;
+    }
+    indexer.trim_grace().get((read.target.group, stream.id), read.next_seq_num)
+}
+
+/// Chooses the log range to read: whole index spans, as long as they are close together.
+fn plan_log_read<'a>(
+    log: &Log,
+    spans: impl Iterator<Item = &'a IndexEntry>,
+    from: Lsn,
+    read: &PendingRead,
+) -> ReadRange {
+    let few = read.limits.batches == 1 && read.limits.count.is_some_and(|c| c <= FEW_RECORDS);
+    let bytes_max =
+        if few { FEW_BYTES } else { READ_BYTES_MAX.min(read.limits.batches.max(1) as u64 * BATCH_READ_BYTES) };
+    // With small records, a reply reaches its record limit long before that size.
+    let records_max = (read.limits.batches.max(1) * BATCH_RECORDS_MAX) as u64;
+    let unwanted = read.next_seq_num.saturating_add(records_max.min(read.limits.count.unwrap_or(u64::MAX)));
+    let segment = log.geometry().segment(from);
+    let mut end = from.plus(1);
+    for (at, entry) in spans.enumerate() {
+        // Relocated spans can be in any order.
+        let near =
+            (entry.lsn >= from || at == 0) && entry.lsn.0 <= end.0 + GAP_BYTES && entry.end().0 <= from.0 + bytes_max;
+        if at > 0 && (!near || entry.first_seq_num >= unwanted || log.geometry().segment(entry.lsn) != segment) {
+            break;
+        }
+        end = entry.end().max(end);
+    }
+    let end = Lsn(end.0.min(from.0 + bytes_max)).max(from.plus(read.bytes_min as u64));
+    let base = Lsn(from.0 - from.0 % BLOCK_BYTES as u64);
+    let bytes = (end.0 - base.0).next_multiple_of(BLOCK_BYTES as u64).min(log.geometry().end(segment).0 - base.0);
+    ReadRange { base, from, bytes: u32::try_from(bytes).expect("a read is at most a few MiB") }
+}
+
+/// Decides the next step of a read from the result of a scan that started at `from`.
+fn finish_scan(
+    config: &ShardConfig,
+    log: &Log,
+    indexer: &Indexer,
+    read: &mut PendingRead,
+    stream: &Stream,
+    collector: Collector,
+    ((from, started_in), (ended, ended_in)): ((Lsn, u64), (ScanOutcome, u64)),
+) -> ReadProgress {
+    let collected = collector.finish();
+    let has_reply = collected.done || !collected.batches.is_empty();
+    let at_tail_now = collected.next_seq_num >= stream.tail.seq_num;
+    if !has_reply && at_tail_now {
+        return ReadProgress::Done(all_trimmed_reply(stream, read));
+    }
+    if has_reply {
+        return ReadProgress::Done(read_reply(stream, collected));
+    }
+    read.next_seq_num = collected.next_seq_num;
+    read.seek = read.seek.filter(|_| collected.seeking);
+    read.bytes_min = 0;
+    read.entry_seq_num = ended_in;
+    match ended {
+        // A frame never crosses a segment boundary, so a longer read will contain it.
+        ScanOutcome::Truncated(lsn, bytes)
+            if lsn.plus(bytes as u64) <= log.geometry().end(log.geometry().segment(lsn)) =>
+        {
+            (read.range.1, read.bytes_min) = (lsn, bytes);
+        }
+        ScanOutcome::Truncated(lsn, _) => {
+            return on_unreadable_frame(config, log, indexer, read, stream, lsn, "are corrupt");
+        }
+        ScanOutcome::Exhausted(lsn) if lsn > from || ended_in != started_in => read.range.1 = lsn,
+        // No frame or extent starts where the index points, so a retry would fail in the same way.
+        ScanOutcome::Exhausted(lsn) | ScanOutcome::Corrupt(lsn) => {
+            return on_unreadable_frame(config, log, indexer, read, stream, lsn, "are corrupt");
+        }
+        ScanOutcome::Unsupported(_, UnsupportedBatch::PayloadKind(TIERED)) if config.has_tier => {
+            return ReadProgress::Tiered;
+        }
+        ScanOutcome::Unsupported(lsn, problem) => {
+            return on_unreadable_frame(
+                config,
+                log,
+                indexer,
+                read,
+                stream,
+                lsn,
+                &format!("cannot be read: the frame has {problem}"),
+            );
+        }
+        ScanOutcome::Paused(lsn) => read.range.1 = lsn,
+        ScanOutcome::Full => unreachable!("a full collector has records to reply with"),
+    }
+    ReadProgress::Retry
+}
+
+/// Handles a mismatch between the index and the log at `lsn`.
+fn on_unreadable_frame(
+    config: &ShardConfig,
+    log: &Log,
+    indexer: &Indexer,
+    read: &mut PendingRead,
+    stream: &Stream,
+    lsn: Lsn,
+    description: &str,
+) -> ReadProgress {
+    // The segment may have been recycled after a concurrent trim or relocation, which is not corruption.
+    let is_trimmed = stream.trim_point > read.next_seq_num && trim_grace_for(indexer, read, stream).is_none();
+    let is_cold = read.next_seq_num < stream.index.first_hot(stream.tail.seq_num);
+    if is_trimmed || (is_cold && !log.segments().contains(log.geometry().segment(lsn))) {
+        read.range = (Lsn(0), Lsn(0));
+        return ReadProgress::Retry;
+    }
+    let (segment, offset) = (log.geometry().segment(lsn), log.geometry().offset(lsn));
+    let problem = format!(
+        "shard {} segment {:016x}.seg offset {offset}: records of stream `{}` in basin `{}` from sequence \
+             number {} {description}",
+        config.shard.0, segment.0, read.target.stream, read.target.basin, read.next_seq_num
+    );
+    ReadProgress::Corrupt(segment, problem)
+}
+
+/// Returns the reply to a read whose records are all trimmed. That is an error only for a timestamp read that may not
+/// wait.
+fn all_trimmed_reply(stream: &Stream, read: &PendingRead) -> Reply {
+    reply_at_tail(stream, read.may_follow || read.seek.is_none())
+}
+
+/// The maximum size of one log read.
+const READ_BYTES_MAX: u64 = 4 << 20;
+/// The log bytes that a 1 MiB batch takes, including its frame headers.
+const BATCH_READ_BYTES: u64 = 5 << 18;
+/// Reads of at most this many records fetch at most `FEW_BYTES` at once.
+const FEW_RECORDS: u64 = 32;
+const FEW_BYTES: u64 = 128 << 10;
+/// Spans closer than this are read together, because reading the gap costs about as much as another disk request.
+const GAP_BYTES: u64 = 64 << 10;
+/// The distance that the planted bugs scan beyond the last span.
+const BEYOND_BYTES: u32 = 1 << 20;

@@ -1,0 +1,142 @@
+//! The counters and gauges that a shard reports.
+
+use crate::event::Conditions;
+use crate::shard::step_budget::LongestSteps;
+
+/// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShardStats {
+    /// The number of streams.
+    pub streams_count: u64,
+    /// The number of readers waiting for records.
+    pub readers_count: u64,
+    /// Batches acknowledged.
+    pub appends_total: u64,
+    /// Records acknowledged.
+    pub records_total: u64,
+    /// Metered bytes acknowledged.
+    pub append_metered_bytes_total: u64,
+    /// Metered bytes returned to readers.
+    pub read_metered_bytes_total: u64,
+    /// Extents made durable.
+    pub extents_total: u64,
+    /// Bytes of the extents made durable.
+    pub extent_bytes_total: u64,
+    /// Log reads issued to the disk.
+    pub log_reads_total: u64,
+    /// Table reads issued to the disk.
+    pub table_reads_total: u64,
+    /// 1 while appends are rejected because the index is at its memory limit and tables cannot be written, otherwise 0.
+    pub index_full: u64,
+    /// Bytes of memory used by tables, excluding their cached blocks.
+    pub tables_bytes: u64,
+    /// Bytes of table blocks cached in memory.
+    pub table_cache_bytes: u64,
+    /// The number of tables.
+    pub tables_count: u64,
+    /// The number of corrupt tables. The segments that they cover cannot be freed.
+    pub tables_corrupt_count: u64,
+    /// Table merges completed.
+    pub table_merges_total: u64,
+    /// Bytes of frames that the log cleaner relocated to free their segments.
+    pub cleaner_moved_bytes_total: u64,
+    /// Index rows whose frames the log cleaner failed to relocate.
+    pub cleaner_failed_rows_total: u64,
+    /// Frames of any stream that reads scanned, plus the searches for those frames.
+    pub read_frames_scanned_total: u64,
+    /// Bytes of recent extents in memory.
+    pub cache_bytes: u64,
+    /// Bytes of memory used by the index.
+    pub index_bytes: u64,
+    /// The limit in bytes for index entries while tables cannot be written.
+    pub index_bytes_max: u64,
+    /// Bytes admitted and not yet durable.
+    pub pending_bytes: u64,
+    /// The number of requests waiting for space in the open extent.
+    pub deferred_count: u64,
+    /// The number of segments.
+    pub segments_count: u64,
+    /// The number of segments that hold no live data.
+    pub segments_free_count: u64,
+    /// The maximum number of segments.
+    pub segments_max: u64,
+    /// The capacity of the log in bytes, excluding the space reserved for the log cleaner.
+    pub log_bytes_max: u64,
+    /// Bytes of log capacity that are not writable, because they are in use or the file system is full.
+    pub log_bytes_used: u64,
+    /// 1 while data appends are rejected for lack of log space or index memory, otherwise 0.
+    pub log_full: u64,
+    /// Requests rejected because a resource was exhausted.
+    pub rejected_full_total: u64,
+    /// Trims whose grace period for active readers ended early because space was low.
+    pub trim_grace_aborts_total: u64,
+    /// Peer messages rejected as invalid.
+    pub invalid_peer_messages_total: u64,
+    /// Snapshots installed because no replica's log still had the entries that this replica lacked.
+    pub snapshots_installed_total: u64,
+    /// Reads that encountered corrupt or unreadable records.
+    pub corrupt_reads_total: u64,
+    /// Reads of corrupt records that another replica served.
+    pub peer_served_reads_total: u64,
+    /// Corrupt index rows whose records were rewritten from another replica.
+    pub repaired_rows_total: u64,
+    /// Chunks that this node uploaded to the tier.
+    pub tier_chunks_total: u64,
+    /// Bytes of the chunks that this node uploaded to the tier.
+    pub tier_bytes_total: u64,
+    /// Chunks merged by tier compaction.
+    pub tier_merged_total: u64,
+    /// Write-through objects uploaded before acknowledging appends to Standard and Express streams.
+    pub tier_write_through_total: u64,
+    /// Objects that this node deleted from the tier.
+    pub tier_deleted_total: u64,
+    /// Index rows missing from the tier because their records were corrupt on all replicas.
+    pub tier_lost_rows_total: u64,
+    /// Appends whose acknowledgement was delayed because tier uploads were falling behind.
+    pub tier_throttled_appends_total: u64,
+    /// Reads that needed records from the tier.
+    pub tier_reads_total: u64,
+    /// Bytes of written segments that are not yet completely in the tier.
+    pub tier_pending_upload_bytes: u64,
+    /// Bytes of segments that were evicted from the log and may still contain live records.
+    pub tier_only_bytes: u64,
+    /// The age in seconds of the oldest record that may be missing from the tier. This much data is lost if all disks
+    /// are lost. The driver computes it on demand.
+    pub tier_lag_seconds: u64,
+    /// The time since which records may be missing from the tier, on the clock of `Now::mono_us`.
+    pub tier_pending_since_us: Option<u64>,
+    /// True if a tier is configured.
+    pub has_tier: bool,
+    /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.
+    pub is_class_unavailable: bool,
+    /// The leadership of this shard's groups and the progress of their other replicas.
+    pub groups: GroupsStatus,
+    /// The health conditions that decide leadership. Always empty on a node without peers.
+    pub health: Conditions,
+    /// Leader changes, including changes to no leader.
+    pub leaders_changed_total: u64,
+    /// Checkpoints written.
+    pub checkpoints_total: u64,
+    /// Steps executed.
+    pub steps_total: u64,
+    /// The longest step of each kind.
+    pub longest_steps: LongestSteps,
+}
+
+/// A summary of the replication state of a shard's groups.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct GroupsStatus {
+    /// The number of groups in which this node votes. This is all of them, unless the node has replaced another or lost
+    /// data to corruption. 0 until the shard first publishes its statistics.
+    pub voting_count: u64,
+    /// The number of groups that this node leads.
+    pub leading_count: u64,
+    /// True if a leader has detected that this node lost entries that it had acknowledged.
+    pub has_lost_state: bool,
+    /// The number of unreachable replicas of the groups that this node leads.
+    pub unreachable_count: u64,
+    /// The largest number of entries that a reachable follower is not known to have persisted.
+    pub lag_entries_max: u64,
+    /// True if the operator has drained this node. See `LeadershipCommand::Drain`.
+    pub is_drained: bool,
+}
