@@ -13,6 +13,7 @@ mod args;
 mod baseline;
 mod client;
 mod context;
+mod endpoint_error;
 mod error;
 mod machine;
 mod null_server;
@@ -32,7 +33,8 @@ mod workers;
 
 pub use args::{BenchArgs, InvalidQuantity, Scenario, parse_duration};
 pub use client::Connection;
+pub use endpoint_error::EndpointError;
 pub use error::ClientError;
 pub use report::Program;
 pub use run::run;
-pub use settings::{Endpoint, EndpointError};
+pub use settings::Endpoint;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::bail;
 use http::HeaderValue;
 use model::limits::RECORD_METERED_BYTES_MAX;
-use tokio_rustls::rustls::pki_types::InvalidDnsNameError;
 
 use crate::args::{BenchArgs, Scenario};
+use crate::endpoint_error::EndpointError;
 use crate::tls::Tls;
 
 /// The address and credentials of a server.
@@ -33,38 +33,6 @@ impl std::fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Token(…)")
     }
-}
-
-/// The reason why an [`Endpoint`] cannot be set up.
-#[derive(Debug, thiserror::Error)]
-pub enum EndpointError {
-    /// The URL has another scheme where only plain HTTP is supported.
-    #[error("endpoint `{0}` must begin with http://")]
-    NotHttp(String),
-    /// The URL has an unsupported scheme.
-    #[error("endpoint `{0}` must begin with http:// or https://")]
-    UnknownScheme(String),
-    /// Name resolution failed.
-    #[error("cannot resolve endpoint `{0}`")]
-    Resolve(String, #[source] std::io::Error),
-    /// Name resolution returned no address.
-    #[error("endpoint `{0}` resolves to no address")]
-    NoAddress(String),
-    /// The host cannot be used as a TLS server name.
-    #[error("endpoint host `{0}`")]
-    InvalidHost(String, #[source] InvalidDnsNameError),
-    /// An HTTPS endpoint has no CA file.
-    #[error("an https:// endpoint requires --ca with the server's certificate or its CA certificate")]
-    MissingCa,
-    /// The CA file cannot be read, or has an unusable certificate.
-    #[error("{}", .0.display())]
-    InvalidCa(PathBuf, #[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The CA file has no certificate.
-    #[error("{} contains no PEM certificate", .0.display())]
-    EmptyCa(PathBuf),
-    /// The access token cannot be sent.
-    #[error("the access token contains characters that are not valid in an HTTP header")]
-    InvalidToken,
 }
 
 impl Endpoint {

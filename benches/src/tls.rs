@@ -6,7 +6,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::settings::EndpointError;
+use crate::endpoint_error::EndpointError;
 
 /// The TLS configuration for one server.
 #[derive(Debug, Clone)]
