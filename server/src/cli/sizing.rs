@@ -122,7 +122,7 @@ impl Plan {
         let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_bytes_min);
         let streams = usize::try_from(memory_bytes / STREAMS_SHARE / STREAM_BYTES).unwrap_or(usize::MAX);
         let settings = Settings {
-            workers: workers,
+            workers,
             memory_bytes_max: ByteSize(memory_bytes),
             cache_bytes_max: or_default(given.cache_bytes_max, whole_mib(cache_bytes)),
             index_bytes_max: or_default(given.index_bytes_max, whole_mib(index_bytes)),

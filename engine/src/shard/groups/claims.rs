@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use model::claim::{Claim, CreateToken as ClaimTicket, Redirect};
+use model::claim::{Claim, CreateToken, Redirect};
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::{Rejected, Unavailable};
@@ -27,7 +27,7 @@ use crate::shard::step_budget::LIST_COST;
 pub(crate) struct CreateTokens {
     issued_count: u64,
     /// The tokens that can still create a stream.
-    valid: BTreeSet<ClaimTicket>,
+    valid: BTreeSet<CreateToken>,
 }
 
 impl Groups {
@@ -48,7 +48,7 @@ impl Groups {
         let Some(stream_ref) = found else { return Ok(None) };
         let row = self.stream(stream_ref).applied;
         let Some(group) = row.config.claimed_by() else { return Ok(found) };
-        let claim = Claim { group, row: row.id, create_token: ClaimTicket(row.request_key.unwrap_or(0)) };
+        let claim = Claim { group, row: row.id, create_token: CreateToken(row.request_key.unwrap_or(0)) };
         Err((Redirect::Claimed(claim).into(), self.apply_point(stream_ref)))
     }
 
@@ -102,7 +102,7 @@ impl Groups {
         match request {
             ClassRequest::CreateToken => {
                 let CreateTokens { issued_count, valid } = &mut self.create_tokens;
-                let token = ClaimTicket(ClaimTicket::first(group.replica.term()).0 + *issued_count);
+                let token = CreateToken(CreateToken::first(group.replica.term()).0 + *issued_count);
                 *issued_count += 1;
                 valid.insert(token);
                 if valid.len() > VALID_TOKENS_MAX {

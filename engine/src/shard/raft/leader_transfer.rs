@@ -42,7 +42,7 @@ struct PendingTransfer {
     until_us: u64,
     is_requested: bool,
     /// True if the transferee has declined.
-    is_refused: bool,
+    is_rejected: bool,
     /// The hint sent with `TimeoutNow`: the number of seconds for which this node wants to lead nothing, or
     /// [`HINT_PINNED`].
     hint: u64,
@@ -70,7 +70,7 @@ impl LeaderTransfer {
 
 impl PendingTransfer {
     const fn new(until_us: u64, group: usize, to: ReplicaId, hint: u64) -> Self {
-        Self { group, to, until_us, is_requested: false, is_refused: false, hint }
+        Self { group, to, until_us, is_requested: false, is_rejected: false, hint }
     }
 }
 
@@ -207,7 +207,7 @@ impl Replicator {
         if let Some(pending_transfer) =
             self.leader_transfer.pending_transfer.as_mut().filter(|pending_transfer| pending_transfer.to == from)
         {
-            pending_transfer.is_refused = true;
+            pending_transfer.is_rejected = true;
         }
     }
 
@@ -262,13 +262,13 @@ impl Replicator {
             self.start_next_transfer(cx, groups, now);
             return false;
         };
-        let (at, to, is_refused) = (pending_transfer.group, pending_transfer.to, pending_transfer.is_refused);
+        let (at, to, is_rejected) = (pending_transfer.group, pending_transfer.to, pending_transfer.is_rejected);
         let is_slow = self.health.conditions().contains(Condition::DiskSlow);
         let group = &mut groups[at];
         let is_timed_out = now.mono_us >= pending_transfer.until_us;
-        if group.leader_state.is_none() || is_refused || is_timed_out {
+        if group.leader_state.is_none() || is_rejected || is_timed_out {
             self.leader_transfer.pending_transfer = None;
-            if is_timed_out && !is_refused && group.leader_state.is_some() {
+            if is_timed_out && !is_rejected && group.leader_state.is_some() {
                 // The transferee did not respond in time, so it must show again that it is reachable.
                 self.health.links.back_off(to, now.mono_us);
             } else {

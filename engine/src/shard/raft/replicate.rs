@@ -108,7 +108,7 @@ impl Replicator {
     /// Returns when `Shard::tick_replicas` is next due. Ticks are more frequent while a request to a peer may need a
     /// retry.
     pub(crate) fn next_tick_us(&self, cx: &Context) -> Option<u64> {
-        let Replicator { snapshots, leader_transfer, repair_fetches, forwarded, .. } = self;
+        let Self { snapshots, leader_transfer, repair_fetches, forwarded, .. } = self;
         let is_waiting = !repair_fetches.is_empty() || forwarded.has_waiters();
         let has_outstanding_requests =
             cx.is_draining || snapshots.is_installing() || leader_transfer.is_in_progress() || is_waiting;
@@ -144,7 +144,7 @@ impl Replicator {
                     }
                     self.persist_queue_bytes +=
                         entries.iter().map(|received| received.frames.len() as u64).sum::<u64>();
-                    self.persist_queue.push_back(PersistRequest { group: at, number, hard_state: hard_state, entries });
+                    self.persist_queue.push_back(PersistRequest { group: at, number, hard_state, entries });
                 }
                 Output::Send(to, message) => self.outbox.push_back((at, to, message)),
                 Output::Committed(index) => self.on_committed(config, groups, at, index),

@@ -146,7 +146,7 @@ pub fn restore(
         PieceKind::Header,
         CheckpointHeader { identity: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
     );
-    file.push(PieceKind::Cold, ColdSegments { last: last, rows: BTreeMap::new() }.encode());
+    file.push(PieceKind::Cold, ColdSegments { last, rows: BTreeMap::new() }.encode());
     let (mut table, mut evicted) = (TableBuilder::new(TableId(1), 0), BTreeMap::<SegmentNo, u64>::new());
     let (mut rest, mut applied, mut restored) = (PieceWriter::default(), Vec::new(), Vec::new());
     let mut gaps = GapWriter::new(config, replay);
