@@ -182,16 +182,17 @@ fn a_failed_recycled_segment_is_retried_unless_it_is_broken() {
 fn uncreated_segments_are_not_free_space_while_a_recycled_segment_is_retried() {
     let mut space = written_to(20, 3);
     let end = GEOMETRY.start(SegmentNo(3));
+    let in_current = GEOMETRY.end(SegmentNo(3)).0 - end.0;
     for at_us in [0, RETRY_US] {
         assert_eq!(space.prepare(at_us), recycled_from(4, 1));
         space.on_prepare_failed(SegmentNo(4), PrepareFailure::Transient, at_us);
-        assert_eq!(space.free_bytes(end), SEGMENT, "only the current segment can be written");
+        assert_eq!(space.free_bytes(end), in_current, "only the current segment can be written");
         assert!(space.cannot_create());
     }
     assert_eq!(space.prepare(2 * RETRY_US), recycled_from(4, 1));
-    assert_eq!(space.free_bytes(end), SEGMENT, "the attempt may fail again");
+    assert_eq!(space.free_bytes(end), in_current, "the attempt may fail again");
     space.on_prepared(SegmentNo(4));
-    assert_eq!(space.free_bytes(end), 20 * SEGMENT);
+    assert_eq!(space.free_bytes(end), in_current + 19 * SEGMENT);
 }
 
 #[test]
