@@ -499,10 +499,8 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     assert 0 < metric_sum("millrace_peer_round_trip_seconds") < 30
     third.kill()
     wait_until(lambda: replication_state() == [(2, 0, 0)] * 31)
-    assert (
-        cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0].count("\n")
-        == 30
-    )
+    group_table = cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0]
+    assert len(group_table.splitlines()) == 31
 
 
 def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
