@@ -67,5 +67,7 @@ pub(crate) fn response_schemas() -> Vec<(&'static str, Value)> {
 
 /// Converts a parse error, whose message includes the position, to 400 `bad_json`.
 fn bad_json(error: serde_json::Error) -> ApiError {
-    ApiError::new(Code::BadJson, error.to_string())
+    // Other errors, such as a missing field, occur in valid JSON.
+    let prefix = if error.is_syntax() || error.is_eof() { "the request body is not valid JSON: " } else { "" };
+    ApiError::new(Code::BadJson, format!("{prefix}{error}"))
 }

@@ -196,7 +196,11 @@ fn log_reloaded(certificates: &dyn ReloadableCertificates) {
 impl CertificateFiles {
     /// Returns the error context for a certificate and key that cannot be used together.
     pub(crate) fn mismatch_context(&self) -> String {
-        format!("cannot use the certificate in {} with the key in {}", self.cert.display(), self.key.display())
+        format!(
+            "cannot use the certificate in {} with the key in {} (check that the key matches the certificate)",
+            self.cert.display(),
+            self.key.display()
+        )
     }
 
     fn read<T>(&self, build: BuildConfig<T>) -> anyhow::Result<(Arc<T>, Validity)> {

@@ -134,9 +134,10 @@ impl ClusterMode {
         }
         let Some(member) = membership.member(me) else {
             bail!(
-                "data directory {} belongs to node {}, which is not a member of its cluster. If the node was \
-                 removed with `millrace cluster remove`, it can rejoin only with an empty data directory. If \
-                 the directory was recreated, the node has lost its Raft state: put the original directory back",
+                "data directory {} belongs to node {}, which is not a member of its cluster. This is expected \
+                 after `millrace cluster remove`. The node can rejoin only with an empty data directory: start it \
+                 with one, then run `millrace cluster add`. If you did not remove the node but recreated its \
+                 directory, put the original directory back",
                 settings.data.display(),
                 NodeId(me.0)
             );

@@ -65,7 +65,7 @@ fn invalid_inputs_have_the_expected_code_and_message() {
     let deep = format!(r#"{{"x":{}"#, "[".repeat(1_000_000));
     let deep_record = format!(r#"{{"records":[{{"body":{}"#, "[".repeat(1_000_000));
     let rows = [
-        (raw, "", bad_json, "EOF while parsing a value at line 1 column 0"),
+        (raw, "", bad_json, "not valid JSON: EOF while parsing a value at line 1 column 0"),
         (raw, "[]", bad_json, "expected struct AppendInput"),
         (raw, "{}", bad_json, "missing field `records`"),
         (raw, r#"{"records":null}"#, bad_json, "an array of records"),

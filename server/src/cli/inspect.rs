@@ -32,7 +32,9 @@ pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
     };
     let inspection = match inspect_directory(&args.dir, &nodes) {
         Ok(inspection) => inspection,
-        Err(error @ StartError::InUse { .. }) => return exit_with_error(EXIT_IN_USE, &error),
+        Err(error @ StartError::InUse { .. }) => {
+            return exit_with_error(EXIT_IN_USE, &format!("{error}. Stop the server first"));
+        }
         Err(error @ (StartError::NewerFormat { .. } | StartError::Corrupt { .. })) => {
             return exit_with_error(EXIT_CORRUPT, &error);
         }

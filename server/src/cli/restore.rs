@@ -157,6 +157,10 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         args.from
     );
     println!(
+        "that server takes over the tier and locks out the server that owns it now: after a rehearsal, delete the \
+         directory instead"
+    );
+    println!(
         "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
         args.from
     );

@@ -108,7 +108,12 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     let (address, listeners) = match bind(*settings.listen, settings.workers) {
         Ok(bound) => bound,
         Err(error) => {
-            return exit_with_error(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
+            let hint = if error.kind() == std::io::ErrorKind::AddrInUse {
+                ". Stop the other process, or choose another address with --listen"
+            } else {
+                ""
+            };
+            return exit_with_error(EXIT_ADDRESS, &format!("cannot listen on {}: {error}{hint}", settings.listen));
         }
     };
     let startup = match start_startup_listener(&listeners, tls.as_ref(), settings) {

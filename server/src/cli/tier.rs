@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::value_parser;
+use engine::driver::pluralize;
 use engine::shard::SKIPPED_MAX;
 use model::GroupId;
 use tiering::bucket::Bucket;
@@ -179,11 +180,11 @@ async fn list(bucket: &Bucket) -> anyhow::Result<()> {
         );
         (count, bytes) = (count + objects.len(), bytes + group_bytes);
     }
-    println!("{count} objects, {}", format_mib(bytes));
+    println!("{}, {}", pluralize(count as u64, "object"), format_mib(bytes));
     let journals = journal_objects(bucket).await?;
     if !journals.is_empty() {
         let bytes = journals.iter().map(|(_, bytes)| bytes).sum();
-        println!("{} storage-class journal objects, {}", journals.len(), format_mib(bytes));
+        println!("{}, {}", pluralize(journals.len() as u64, "storage-class journal object"), format_mib(bytes));
     }
     Ok(())
 }
@@ -206,8 +207,12 @@ async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<()> {
         let (valid, corrupt) = for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?;
         (count, lost) = (count + valid.iter().sum::<usize>(), lost + corrupt);
     }
-    println!("{count} objects verified");
-    if lost == 0 { Ok(()) } else { Err(anyhow!("{lost} objects are corrupt or missing")) }
+    println!("{} verified", pluralize(count as u64, "object"));
+    match lost {
+        0 => Ok(()),
+        1 => Err(anyhow!("1 object is corrupt or missing")),
+        _ => Err(anyhow!("{lost} objects are corrupt or missing")),
+    }
 }
 
 /// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
@@ -250,12 +255,19 @@ async fn list_orphans(bucket: &Bucket) -> anyhow::Result<()> {
             }
         }
     }
-    println!(
-        "{count} orphaned objects are older than a day and in no catalog. A server deletes them within an hour of \
-     its start"
-    );
+    if count == 0 {
+        println!("no objects to delete: 0 orphaned objects are older than a day");
+    } else {
+        println!(
+            "found {} older than a day and in no catalog. A server deletes such objects within an hour of its start",
+            pluralize(count, "orphaned object")
+        );
+    }
     if held_count > 0 {
-        println!("{held_count} objects predate a restore and are kept until `millrace tier confirm-restore` is run");
+        println!(
+            "keeping {} from before a restore until `millrace tier confirm-restore` is run",
+            pluralize(held_count, "object")
+        );
     }
     Ok(())
 }
@@ -297,7 +309,19 @@ async fn estimate_cost(bucket: &Bucket, prices: &CostArgs) -> anyhow::Result<()>
     println!("writes:  {:.4} per day for {writes:.0} create and list requests", costs[1]);
     println!("reads:   {:.4} per day for {reads:.0} read requests", costs[2]);
     println!("total:   {:.4} per day, {:.2} per month", costs.iter().sum::<f64>(), 30. * costs.iter().sum::<f64>());
+    println!("amounts are in US dollars, unless you passed prices in another currency");
+    println!(
+        "requests are extrapolated from an uptime of {}; use at least an hour, because startup requests inflate the \
+         estimate",
+        format_age(shortest_uptime(&metrics, now_s))
+    );
     Ok(())
+}
+
+/// Returns the uptime of the most recently started server in the concatenated metrics.
+fn shortest_uptime(metrics: &str, now_s: f64) -> Duration {
+    let starts = metrics.lines().filter_map(|line| line.strip_prefix("process_start_time_seconds ")?.parse().ok());
+    Duration::try_from_secs_f64(now_s - starts.fold(0., f64::max)).unwrap_or_default()
 }
 
 /// Extrapolates the write (create or list) and read requests per day from the concatenated metrics of all servers.
@@ -355,6 +379,7 @@ mod tests {
         };
         let metrics = page(900, 5) + &page(0, 100);
         assert_eq!(requests_per_day(&metrics, 1000.), Some((864. * 5. + 86.4 * 100., 864. + 86.4)));
+        assert_eq!(shortest_uptime(&metrics, 1000.), Duration::from_secs(100));
         assert_eq!(requests_per_day("process_start_time_seconds 7\n", 1000.), None);
     }
 }

@@ -76,11 +76,16 @@ impl Bootstrap {
         let listener = listeners.pop().expect("one listener was requested");
         tracing::info!(%address, node = %id, "waiting to join a cluster");
         let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
+        let hint = if address.ip().is_unspecified() {
+            format!("replace {} with a host name or address that the other nodes can reach\n", address.ip())
+        } else {
+            String::new()
+        };
         if let Some(join) = join {
             join.spawn(id).with_context(failed)?;
             log::print(format!(
                 "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` \
-                 or `replace` instead, pass {code}{address}\n"
+                 or `replace` instead, pass {code}{address}\n{hint}"
             ));
             return Ok(Self { state, address, listener });
         }
@@ -94,7 +99,7 @@ impl Bootstrap {
         };
         log::print(format!(
             "node {id} {text}\nmillrace cluster init {code}{address} …\nto join an existing cluster, use \
-             `millrace cluster add` or `replace`\n"
+             `millrace cluster add` or `replace`\n{hint}"
         ));
         Ok(Self { state, address, listener })
     }

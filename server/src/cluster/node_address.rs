@@ -81,6 +81,11 @@ pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusErro
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() => {
             Err(StatusError::CertificateRejected(error.to_string()))
         }
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => unreachable(format!(
+            "cannot reach a node at {address}: {error}. The node may be down or restarting: try again, or query \
+             another node. Check that the node runs with --peer-listen, and that this is its peer address rather \
+             than its client address"
+        )),
         Err(error) => unreachable(format!(
             "cannot reach a node at {address}: {error}. Check that the node runs with --peer-listen, and that \
              this is its peer address rather than its client address"

@@ -167,7 +167,7 @@ fn explain_certificate_error(address: &str, error: io::Error) -> io::Error {
         ),
         Some(Error::AlertReceived(reason)) if *reason != AlertDescription::NoApplicationProtocol => format!(
             "{address} requires a valid certificate signed by a CA in its peer-ca ({reason:?}). Pass one with \
-             --peer-cert and --peer-key"
+             --peer-cert and --peer-key, and the CA with --peer-ca"
         ),
         Some(_) | None => return error,
     };

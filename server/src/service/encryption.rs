@@ -33,7 +33,7 @@ pub(crate) fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
     match headers.get(&HEADER) {
         None => Ok(()),
         Some(key) if (1..=HEADER_BYTES_MAX).contains(&key.as_bytes().trim_ascii().len()) => Ok(()),
-        Some(_) => Err(bad_header("expected 1 to 44 characters")),
+        Some(_) => Err(bad_header("expected 1 to 44 characters of Base64")),
     }
 }
 

@@ -356,7 +356,7 @@ async fn serve_system_route(
         Route::CaughtUp => {
             match worker.caught_up.check(&worker.services.shard_client, &worker.services.router, &worker.health).await {
                 Ok(()) => text("OK".to_owned()),
-                Err(reason) => unavailable(format!("{reason}\n")),
+                Err(reason) => unavailable(format!("{reason}\nrun `millrace cluster status` for details\n")),
             }
         }
         Route::Live => text("OK".to_owned()),

@@ -73,7 +73,7 @@ impl fmt::Display for DeviceProbe {
         };
         write!(
             f,
-            "FUA: {}, write cache: {}, O_DIRECT: {},",
+            "FUA: {}, write cache: {}, O_DIRECT: {}, ",
             describe(self.fua, "yes", "no"),
             describe(self.write_through, "write through", "write back"),
             if self.direct { "yes" } else { "no" },
