@@ -541,14 +541,14 @@ impl Rig {
 
     pub(crate) fn read(&mut self, stream: &str, start: ReadStart) -> Reply {
         let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
-        let (target, goes_on) = (target(stream), false);
+        let (target, is_continuation) = (target(stream), false);
         self.request(Op::Read(Read {
             target,
             create: None,
             start,
             clamp: false,
             may_follow: true,
-            is_continuation: goes_on,
+            is_continuation,
             limits,
         }))
     }
