@@ -245,7 +245,7 @@ def test_help_shows_defaults_under_headings_and_the_version_its_commit():
     for heading in ["Network:", "Storage:", "TLS:", "Access:", "Limits:", "Log:"]:
         assert f"\n{heading}\n" in help_text, help_text
     for flag in ("--version", "-V"):
-        assert re.fullmatch(r"millrace \d+\.\d+\.\d+ \((\w{7,40}|unknown)\)\n", run(flag).stdout)
+        assert re.fullmatch(r"millrace \d+\.\d+\.\d+(-dev)? \((\w{7,40}|unknown)\)\n", run(flag).stdout)
 
 
 # ---------------------------------------------------------------- startup

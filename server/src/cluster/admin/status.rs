@@ -298,7 +298,7 @@ fn render_tables(
     // The zone column appears only if some node has a zone.
     let zone_of =
         |zone: &str| if zones_width == 0 { String::new() } else { format!("{zone:0$}  ", zones_width.max(4)) };
-    let _ = writeln!(out, "{:16}  {:width$}  {}{:8}  leads", "node", "address", zone_of("zone"), "version");
+    let _ = writeln!(out, "{:16}  {:width$}  {}{:9}  leads", "node", "address", zone_of("zone"), "version");
     for SurveyedNode { member, status: node_status, error } in surveyed {
         let leads = leaders.values().filter(|leader| **leader == member.id).count();
         let (version, leads) = match node_status {
@@ -311,7 +311,7 @@ fn render_tables(
             None => ("-", "unreachable".to_owned()),
         };
         let zone = zone_of(&zone(node_status));
-        let _ = writeln!(out, "{}  {:width$}  {zone}{version:8}  {leads}", member.id, member.address);
+        let _ = writeln!(out, "{}  {:width$}  {zone}{version:9}  {leads}", member.id, member.address);
     }
     if !groups.is_empty() {
         out += "\ngroup  leader                term  lag entries  lag ms  in sync\n";
