@@ -356,7 +356,9 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
             wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
         is_spread = lambda: all(sum(map(bool, line)) == 1 for line in [*counts(), *zip(*counts())])
         wait_for("each node owns one shard", 60, is_spread)
-        assert sum(map(sum, counts())) == 49 and names(basin, "?prefix=s") == (all_names, False)
+        assert names(basin, "?prefix=s") == (all_names, False)
+        # Shards publish their gauges periodically.
+        wait_for("the gauges count all streams", 30, lambda: sum(map(sum, counts())) == 49)
 
         # Every stream is reachable through every node, even after the owner of its shard is lost.
         lost = cluster.nodes[counts()[2].index(max(counts()[2]))]
