@@ -352,12 +352,12 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
     text
 }
 
-fn write_between_markers(path: &Path, run_full: &str) -> anyhow::Result<()> {
+fn write_between_markers(path: &Path, table: &str) -> anyhow::Result<()> {
     let name = path.display();
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let (before, after) = parts.with_context(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
-    std::fs::write(path, format!("{before}{BEGIN}\n{run_full}{END}{after}"))
+    std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}"))
         .with_context(|| format!("cannot write {name}"))
 }
 
