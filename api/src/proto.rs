@@ -1,7 +1,8 @@
 //! Hand-written, zero-copy protobuf codec for the `s2.v1` messages.
 //!
-//! Decoded records point into the input buffer. The decoder accepts any valid encoding: fields in any order, unknown
-//! fields, and repeated scalars (the last wins). The input is copied only if a record has non-adjacent headers.
+//! Decoded records point into the input buffer. The `AppendInput` decoder accepts any valid encoding: fields in any
+//! order, unknown fields, and repeated scalars (the last wins). The input is copied only if a record has non-adjacent
+//! headers.
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;

@@ -133,7 +133,7 @@ pub(crate) struct SimShard {
     pub oracle: ShardOracle,
     /// Events that have not been delivered yet.
     pub inbox: VecDeque<Event>,
-    /// True if a burst is scheduled.
+    /// True if the delivery of the queued events is scheduled.
     pub is_burst_scheduled: bool,
     /// Effects emitted by the current step.
     pub effects: Effects,

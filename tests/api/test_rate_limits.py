@@ -1,7 +1,7 @@
 """Tests rate limits per token, basin and stream.
 
-Unary appends over a limit are rejected, sessions are throttled, and each limit applies to the whole server. Elapsed
-times are compared only with the minimum that a limit allows, so a slow machine cannot fail a test.
+Unary appends over a limit are rejected, sessions are throttled, and each limit applies to the whole server. Most tests
+compare elapsed times only with the minimum that a limit allows, so that a slow machine does not fail them.
 """
 
 import base64

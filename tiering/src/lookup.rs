@@ -54,7 +54,10 @@ pub(crate) async fn fetch_and_decode_page<F: Future<Output = Result<Bytes, TierE
 }
 
 fn missing_frames_error(group: GroupId, open: &OpenChunk) -> TierError {
-    TierError::Lost(format!("{}: chunk table points past the end of the frames", chunk_name(group, open.chunk().id)))
+    TierError::Lost(format!(
+        "{}: the object is corrupt: its index points past the end of its records",
+        chunk_name(group, open.chunk().id)
+    ))
 }
 
 /// Reads a byte range of a chunk's uncompressed frames.

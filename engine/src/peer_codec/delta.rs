@@ -4,7 +4,7 @@
 //! changed bytes are sent. Records and checksums are not altered, so decoding reproduces the message exactly.
 //!
 //! ```text
-//! message  head_bytes u16 | delta from the last head of that length
+//! message  head_bytes u16 | delta from the last head in slot head_bytes % HEADS_COUNT
 //!          | for each frame: delta from the last frame header, payload
 //! delta    for each 64 bytes: a bitmap of the changed 8-byte words;
 //!          for each changed word: a bitmap of the changed bytes, then those bytes
@@ -23,7 +23,7 @@ use crate::format::frame::FRAME_HEADER_BYTES;
 /// order.
 #[derive(Debug)]
 pub struct DeltaCodec {
-    /// The last head of each length. The length is a good enough proxy for the message type.
+    /// The last head in each slot. The length selects the slot, because it approximates the message type.
     heads: [Vec<u8>; HEADS_COUNT],
     header: [u8; FRAME_HEADER_BYTES],
 }

@@ -119,9 +119,9 @@ impl Group {
         let (name, info) = (basin.info.name.clone(), Arc::clone(&basin.info));
         let metadata = &mut self.applied.metadata;
         let grown = isize::from(metadata.get(&name).is_none());
-        if let Some(lead) = &mut self.leader_state {
-            lead.basin_deletions.add(&basin);
-            lead.pending.basins.on_applied(&name, index, grown);
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.basin_deletions.add(&basin);
+            leader_state.pending.basins.on_applied(&name, index, grown);
         }
         metadata.put(basin);
         ApplyEffects { published: Some(BasinChange::Put(info)), ..ApplyEffects::default() }
@@ -129,17 +129,17 @@ impl Group {
 
     fn purge_basin(&mut self, name: &BasinName, index: u64) -> ApplyEffects {
         let removed = self.applied.metadata.remove(name);
-        if let Some(lead) = &mut self.leader_state {
-            removed.iter().for_each(|basin| lead.basin_deletions.remove(basin));
-            lead.pending.basins.on_applied(name, index, -isize::from(removed.is_some()));
+        if let Some(leader_state) = &mut self.leader_state {
+            removed.iter().for_each(|basin| leader_state.basin_deletions.remove(basin));
+            leader_state.pending.basins.on_applied(name, index, -isize::from(removed.is_some()));
         }
         ApplyEffects { published: Some(BasinChange::Removed(name.clone())), ..ApplyEffects::default() }
     }
 
     fn change_token(&mut self, change: &TokenChange, index: u64) -> ApplyEffects {
         let grown = self.applied.tokens.apply(change);
-        if let Some(lead) = &mut self.leader_state {
-            lead.pending.tokens.on_applied(change.id(), index, grown);
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.pending.tokens.on_applied(change.id(), index, grown);
         }
         ApplyEffects { published_token: Some(change.clone()), ..ApplyEffects::default() }
     }
@@ -149,8 +149,8 @@ impl Group {
         let catalog = &mut self.applied.catalog;
         match op {
             ControlOp::CreateStream { basin, name, config, cipher, created_ms, request_key, .. } => {
-                if let Some(lead) = &mut self.leader_state {
-                    lead.pending.streams.on_created(id);
+                if let Some(leader_state) = &mut self.leader_state {
+                    leader_state.pending.streams.on_created(id);
                 }
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
                 (stream.cipher, stream.request_key) = (*cipher, *request_key);
@@ -204,16 +204,16 @@ impl Group {
             }
         }
         self.applied.catalog.refresh_deadline(id);
-        if let Some(lead) = &mut self.leader_state {
-            lead.pending.streams.on_applied(id, index);
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.pending.streams.on_applied(id, index);
         }
         change
     }
 
     /// Applies the drop of a basin. Returns true if it has streams to remove.
     fn drop_basin(&mut self, basin: BasinId, index: u64) -> bool {
-        if let Some(lead) = &mut self.leader_state {
-            lead.pending.streams.on_basin_dropped(basin, index);
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.pending.streams.on_basin_dropped(basin, index);
         }
         self.applied.catalog.drop_basin(basin)
     }
@@ -223,8 +223,8 @@ impl Group {
             change.released.extend(stream.index.entries().iter().copied());
             change.cold_bytes += stream.index.cold().map_or(0, |cold| cold.metered_bytes.max(1));
             change.closed.push(id);
-            if let Some(lead) = &mut self.leader_state {
-                lead.leases.forget(id);
+            if let Some(leader_state) = &mut self.leader_state {
+                leader_state.leases.forget(id);
             }
         }
     }
@@ -262,7 +262,7 @@ impl Groups {
         indexing: IndexingParams,
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let Group { applied, leader_state: lead, overwritten_to, .. } = &mut self.groups[group];
+        let Group { applied, leader_state, overwritten_to, .. } = &mut self.groups[group];
         let catalog = &mut applied.catalog;
         let stream = catalog.get_mut(op.stream).expect("records are committed only to existing streams");
         let (basin, mut dropped) = (stream.basin, TrimmedEntries::default());
@@ -295,8 +295,8 @@ impl Groups {
         catalog.usage.add(basin, u64::from(op.metered_bytes));
         catalog.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;
-        if let Some(lead) = lead {
-            lead.pending.streams.on_applied(op.stream, index);
+        if let Some(leader_state) = leader_state {
+            leader_state.pending.streams.on_applied(op.stream, index);
         }
         change
     }
@@ -369,8 +369,9 @@ impl Groups {
 
     /// Returns true if a group's drop of a basin is pending or applied.
     pub(crate) fn is_dropping(&self, group: usize, basin: BasinId) -> bool {
-        let Group { applied, leader_state: lead, .. } = &self.groups[group];
-        applied.catalog.is_dropped(basin) || lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin))
+        let Group { applied, leader_state, .. } = &self.groups[group];
+        applied.catalog.is_dropped(basin)
+            || leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin))
     }
 
     /// Returns true if all groups have dropped a basin.
@@ -380,8 +381,9 @@ impl Groups {
 
     /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
     pub(crate) fn rejects_basin(&self, group: usize, basin: BasinId) -> bool {
-        let Group { applied, leader_state: lead, .. } = &self.groups[group];
-        let dropping = lead.as_ref().is_some_and(|lead| lead.pending.streams.is_dropping(basin));
+        let Group { applied, leader_state, .. } = &self.groups[group];
+        let dropping =
+            leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin));
         let dropping = planted!(dropping, CreateInDroppingBasin => false);
         dropping || applied.catalog.is_dropped(basin) || self.is_basin_deleted(basin)
     }
@@ -460,8 +462,8 @@ impl Groups {
     /// Forgets a session that has ended.
     pub(crate) fn forget_session(&mut self, config: &ShardConfig, session: SessionId) {
         if !config.voters.is_single_node() {
-            self.groups.iter_mut().flat_map(|group| &mut group.leader_state).for_each(|lead| {
-                lead.sessions.remove(&session);
+            self.groups.iter_mut().flat_map(|group| &mut group.leader_state).for_each(|leader_state| {
+                leader_state.sessions.remove(&session);
             });
         }
     }

@@ -283,7 +283,7 @@ impl Tier {
     pub(crate) fn tier_debug_state(&self, groups: &Groups) -> String {
         let next = SegmentNo(self.uploaded_through.0 + 1);
         let lines = groups.iter().enumerate().map(|(at, group)| {
-            let stored = group.leader_state.as_ref().map(|lead| lead.uploaded_through.0);
+            let stored = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through.0);
             let (end, up_to) = (groups.segment_ends().upper_bound(next, at), group.applied.tiered.up_to);
             format!(
                 "group {at} tiered to {up_to}, segment end {end:?}, applied {}, uploaded through {stored:?}",
@@ -305,7 +305,7 @@ impl Tier {
         // Each flush uses up a segment, however empty, and none is freed while any group's leader cannot upload.
         let indexed_through = indexer.tables().indexed_through();
         let mut leads = groups.iter().filter_map(|group| group.leader_state.as_ref());
-        if leads.any(|lead| lead.uploaded_through.max(self.uploaded_through) < indexed_through) {
+        if leads.any(|leader_state| leader_state.uploaded_through.max(self.uploaded_through) < indexed_through) {
             return None;
         }
         // The backlog belongs to other leaders, whose own backlog may be waiting for this segment. Back off instead of
@@ -391,7 +391,7 @@ impl Tier {
             // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
             // IDs.
             let is_term_durable = group.applied_term == group.replica.term();
-            let Some(lead) = &mut group.leader_state else { continue };
+            let Some(leader_state) = &mut group.leader_state else { continue };
             if self.uploads.contains_key(&at) {
                 continue;
             }
@@ -399,9 +399,9 @@ impl Tier {
                 self.needs_check = true;
                 continue;
             }
-            lead.uploaded_through = lead.uploaded_through.max(self.uploaded_through);
-            while lead.uploaded_through < indexer.tables().indexed_through() {
-                let segment = SegmentNo(lead.uploaded_through.0 + 1);
+            leader_state.uploaded_through = leader_state.uploaded_through.max(self.uploaded_through);
+            while leader_state.uploaded_through < indexer.tables().indexed_through() {
+                let segment = SegmentNo(leader_state.uploaded_through.0 + 1);
                 let needs_upload =
                     segment_ends.upper_bound(segment, at).is_none_or(|end| end > group.applied.tiered.up_to);
                 // A segment that was recycled before the tier was configured had no live records.
@@ -409,7 +409,7 @@ impl Tier {
                     next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((at, segment)));
                     break;
                 }
-                lead.uploaded_through = segment;
+                leader_state.uploaded_through = segment;
             }
         }
         next
@@ -450,8 +450,8 @@ impl Tier {
             }
             Err(_) => {
                 // Resume at the same row, or some records would be uploaded twice.
-                if let (Some(lead), Some(after)) = (&mut groups[at].leader_state, info.after) {
-                    lead.partial_upload = Some((info.segment, after));
+                if let (Some(leader_state), Some(after)) = (&mut groups[at].leader_state, info.after) {
+                    leader_state.partial_upload = Some((info.segment, after));
                 }
                 self.needs_check = true;
                 self.retry_at_us = Some(now.mono_us + RETRY_US);

@@ -99,7 +99,11 @@ impl PeerServer {
         }
         match markers.iter().try_for_each(MarkerFile::remove) {
             Ok(()) => tracing::info!("node caught up; voting re-enabled"),
-            Err(error) => tracing::warn!(%error, "node caught up, but removing its recovery marker failed"),
+            Err(error) => tracing::warn!(
+                %error,
+                "node caught up and votes again, but cannot remove its recovery marker from the data directory; after \
+                 a restart it will not vote until it has caught up again"
+            ),
         }
     }
 
@@ -246,7 +250,7 @@ impl PeerServer {
             if !matches!(reply, Reply::Done) {
                 bail!(
                     "the node does not lead the group, a leadership transfer is in progress, or the target has \
-                     not caught up"
+                     not caught up. Check `millrace cluster status --groups`, then try again"
                 );
             }
         }

@@ -55,7 +55,9 @@ pub fn restore_directory(
             .map_err(StartError::io("write the restored log to", log.path()))?;
         streams.extend(restored);
     }
-    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
+    directory
+        .mark_clean_shutdown()
+        .map_err(StartError::io("record a clean shutdown after restoring the logs in", &directory.dir))?;
     Ok(streams)
 }
 

@@ -1,5 +1,5 @@
-//! The end of the append path: when an extent becomes durable, its entries are committed and applied, replies are sent,
-//! and waiting readers are woken.
+//! The end of the append path: once an entry is committed and locally durable, it is applied, replies are sent, and
+//! waiting readers are woken.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +24,8 @@ impl Shard {
     pub(super) fn on_extent_durable(&mut self, now: Now, lsn: Lsn, effects: &mut Effects) {
         self.log.mark_durable(lsn);
         self.process_durable_extents(now, effects);
-        // Writes to object storage cannot be torn and each object costs money, so storage-class shards write no idle
-        // extent.
+        // Writes to object storage cannot be torn and each object costs money, so storage-class shards skip the idle
+        // extent, which only records that the previous extent is durable.
         if self.cx.config.class_group().is_none() {
             self.timer.note_durable(now);
         }

@@ -118,8 +118,8 @@ impl Shard {
             Ok(None) => return self.groups.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects),
             Err(failure) => return self.groups.fail(to, failure, effects),
         };
-        // After this reply the requester releases its claim, which may be newer than the one this stream was created
-        // for.
+        // Storage-class shards only: after this reply, the group that owns the name releases its claim, which may be
+        // newer than the one this stream was created for. A delayed create must not use that claim's token.
         self.groups.consume_create_token(target);
         match self.groups.stream(stream_ref).status() {
             PendingStatus::Creating | PendingStatus::Active => {

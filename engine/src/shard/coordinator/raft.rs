@@ -177,14 +177,20 @@ impl Shard {
             effects.push(Effect::PublishLeader { group: group.id, leader, term });
             self.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
         }
-        let Some(lead) = lost else { return };
-        for to in lead.held_replies.into_values().flatten().map(|(to, _)| to).chain(lead.early_acks.into_waiters()) {
+        let Some(leader_state) = lost else { return };
+        for to in leader_state
+            .held_replies
+            .into_values()
+            .flatten()
+            .map(|(to, _)| to)
+            .chain(leader_state.early_acks.into_waiters())
+        {
             effects.reply(to, not_leader_reply());
         }
         self.replicator.abort_read_index(at, effects);
         self.reader.redirect_readers(self.groups[at].id);
         if !Mutation::SessionOutlivesLeader.is_on() {
-            self.poisoned.extend(lead.sessions);
+            self.poisoned.extend(leader_state.sessions);
         }
         let staged = self.log.withdraw_ops(at);
         staged.into_iter().filter_map(StagedOp::into_requester).for_each(|to| effects.reply(to, not_leader_reply()));
@@ -203,14 +209,17 @@ impl Shard {
             (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
         // The sender of an append addressed to another term treats it as failed, or soon will.
         let is_current_term = origin.is_none_or(|origin| origin.term == group.replica.term());
-        if let Some(lead) = group.leader_state.as_mut().filter(|_| planted!(is_current_term, OtherTermAccepted => true))
+        if let Some(leader_state) =
+            group.leader_state.as_mut().filter(|_| planted!(is_current_term, OtherTermAccepted => true))
         {
-            lead.sessions.extend(session);
+            leader_state.sessions.extend(session);
             if counts_as_load(&request.op) {
-                lead.client_locality.record_request(request.forwarded_by.unwrap_or(self.cx.config.voters.local_id));
+                leader_state
+                    .client_locality
+                    .record_request(request.forwarded_by.unwrap_or(self.cx.config.voters.local_id));
             }
             self.replicator.register_request(at, request.reply_to);
-            return lead.early_acks.defer_if_ahead(request, group.applied_index);
+            return leader_state.early_acks.defer_if_ahead(request, group.applied_index);
         }
         // Later appends of the session must fail too, even if this node is the leader again by then.
         self.poisoned.extend(session.filter(|_| !Mutation::SessionOutlivesLeader.is_on()));

@@ -19,21 +19,21 @@ impl Groups {
     ///
     /// Returns the acknowledgements, which the caller must send.
     pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, at: usize) -> Vec<EarlyAck> {
-        let Group { id, log, leader_state: lead, applied: agreed, committed, applied_index, .. } = &mut self.groups[at];
-        let Some(lead) = lead else { return Vec::new() };
-        lead.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
-        let (mut acks, acked_up_to) = (Vec::new(), lead.early_acks.up_to);
+        let Group { id, log, leader_state, applied, committed, applied_index, .. } = &mut self.groups[at];
+        let Some(leader_state) = leader_state else { return Vec::new() };
+        leader_state.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
+        let (mut acks, acked_up_to) = (Vec::new(), leader_state.early_acks.up_to);
         for entry in log.committed_mut(*committed).filter(|entry| entry.index > acked_up_to) {
             for op in &mut entry.ops {
                 // Other operations get their reply when they are applied, and so do appends to a stream that is not
                 // applied yet.
                 let StagedOp::Batch(op, reply @ BatchReply::Ack(_), times) = op else { continue };
                 // The client may learn of the append from another node that has applied it.
-                lead.early_acks.up_to = entry.index;
-                let stream = agreed.catalog.get(op.stream);
+                leader_state.early_acks.up_to = entry.index;
+                let stream = applied.catalog.get(op.stream);
                 if stream.is_none() {
-                    lead.early_acks.unapplied_streams.insert(op.stream, entry.index);
-                } else if let Some(last) = lead.early_acks.unapplied_streams.get_mut(&op.stream) {
+                    leader_state.early_acks.unapplied_streams.insert(op.stream, entry.index);
+                } else if let Some(last) = leader_state.early_acks.unapplied_streams.get_mut(&op.stream) {
                     *last = entry.index;
                     continue;
                 }
@@ -51,8 +51,8 @@ impl Groups {
     }
 
     pub(crate) fn pop_early_ack_waiter(&mut self, at: usize) -> Option<Request> {
-        let Group { leader_state: lead, applied_index, .. } = &mut self.groups[at];
-        let waiting = &mut lead.as_mut()?.early_acks.waiting;
+        let Group { leader_state, applied_index, .. } = &mut self.groups[at];
+        let waiting = &mut leader_state.as_mut()?.early_acks.waiting;
         waiting.front().filter(|(index, _)| *index <= *applied_index)?;
         waiting.pop_front().map(|(_, request)| request)
     }
@@ -62,8 +62,8 @@ impl Groups {
         if config.voters.is_single_node() {
             return;
         }
-        for lead in self.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
-            lead.early_acks.waiting.retain(|(_, request)| request.reply_to != to);
+        for leader_state in self.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
+            leader_state.early_acks.waiting.retain(|(_, request)| request.reply_to != to);
         }
     }
 

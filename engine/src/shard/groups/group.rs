@@ -3,6 +3,8 @@
 //! A group consists of its replicated state machine ([`AppliedState`]), its Raft replica and its unapplied entries.
 //! Only applying an entry changes the state machine. While this replica leads, it also has a [`LeaderState`] with the
 //! speculative effects of pending entries. Dropping that state is the only rollback.
+//!
+//! Each stream's index and the usage totals are local to a replica, so index maintenance also changes them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -425,7 +427,7 @@ impl Group {
         (self.applied_index < index && !self.log.is_durable(index)).then_some(lsn)
     }
 
-    /// Returns the extent before which every entry is applied or never will be.
+    /// Returns the extent before which every entry is applied or never will be, or `None` if that holds for all.
     pub(crate) fn settled_to(&self) -> Option<Lsn> {
         self.log.first_lsn().into_iter().chain(self.revivable_from()).min()
     }

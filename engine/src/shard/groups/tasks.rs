@@ -25,16 +25,16 @@ impl Groups {
     /// visible. Repeats the request to groups that have not confirmed it for a while.
     pub(crate) fn drop_basins(&mut self, cx: &mut Context, now: Now, effects: &mut Effects) {
         let Some(metadata) = self.group_index(GroupId::METADATA) else { return };
-        let Some(lead) = &mut self.groups[metadata].leader_state else { return };
+        let Some(leader_state) = &mut self.groups[metadata].leader_state else { return };
         let now_s = now_s(now);
-        if lead.basin_deletions.next_s().is_none_or(|at_s| at_s > now_s) {
+        if leader_state.basin_deletions.next_s().is_none_or(|at_s| at_s > now_s) {
             return;
         }
         let routes = &cx.config.routes;
         let all: Vec<_> =
             routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
         for _ in 0..DROPS_MAX {
-            let Some((basin, groups)) = lead.basin_deletions.next_due(now_s, &all) else { return };
+            let Some((basin, groups)) = leader_state.basin_deletions.next_due(now_s, &all) else { return };
             cx.work.add(groups.len() as u64);
             for to in groups {
                 effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });

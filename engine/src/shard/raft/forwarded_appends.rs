@@ -162,11 +162,11 @@ impl Replicator {
 
 /// Times out requests whose entries no quorum accepts, because most nodes are down or out of space. The entries stay in
 /// the log and may still commit.
-fn time_out_uncommitted(now: Now, Group { log, leader_state: lead, committed, .. }: &mut Group, effects: &mut Effects) {
+fn time_out_uncommitted(now: Now, Group { log, leader_state, committed, .. }: &mut Group, effects: &mut Effects) {
     for entry in
         log.uncommitted_mut(*committed).take_while(|entry| entry.submitted_us + UNCOMMITTED_TIMEOUT_US <= now.mono_us)
     {
-        let held = lead.as_mut().and_then(|lead| lead.held_replies.remove(&entry.index));
+        let held = leader_state.as_mut().and_then(|leader_state| leader_state.held_replies.remove(&entry.index));
         let requesters = entry.ops.iter_mut().filter_map(StagedOp::take_requester);
         requesters
             .chain(held.into_iter().flatten().map(|(to, _)| to))

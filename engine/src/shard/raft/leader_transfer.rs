@@ -359,12 +359,12 @@ impl Replicator {
     fn better_leader(&self, config: &ShardConfig, groups: &mut Groups, now: Now, at: usize) -> Option<Transfer> {
         let home = home_node(config, groups[at].id);
         let is_pinned = self.leader_transfer.pinned.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
-        let Group { id, replica, leader_state: lead, .. } = &mut groups[at];
+        let Group { id, replica, leader_state, .. } = &mut groups[at];
         // Storage-class shards move with their host group, which takes seconds, so such a group does not follow its
         // clients.
         let routes = &config.routes;
         let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
-        let wanted = lead
+        let wanted = leader_state
             .as_mut()?
             .client_locality
             .preferred_leader(now.mono_us, home)

@@ -1,4 +1,7 @@
-//! Replication status for `millrace cluster status` and `/metrics`. It is informational only and affects no decision.
+//! Replication status for `millrace cluster status` and `/metrics`.
+//!
+//! The code that records these latencies also advances each group's commit index, and reports the latency of local
+//! syncs to the health model.
 
 use model::GroupId;
 use replication::ReplicaId;
@@ -114,9 +117,9 @@ impl Replicator {
 
     /// Advances a group's commit index and records the commit latency of the new entries.
     pub(super) fn on_committed(&mut self, config: &ShardConfig, groups: &mut Groups, at: usize, index: u64) {
-        let Group { log, leader_state: lead, committed, .. } = &mut groups[at];
+        let Group { log, leader_state, committed, .. } = &mut groups[at];
         let before = std::mem::replace(committed, index);
-        if lead.is_some() && !config.voters.is_single_node() {
+        if leader_state.is_some() && !config.voters.is_single_node() {
             for since_us in (before + 1..=index).filter_map(|index| log.submitted_us(index)) {
                 self.waits.quorum.record(self.step_us.saturating_sub(since_us));
             }

@@ -9,11 +9,11 @@
 //!                                             -> the objects that are still unlisted are deleted
 //! ```
 //!
-//! An object is deleted only after a later catalog has been written. An older catalog shows streams starting with
-//! records in that object, so a restore from it would find a gap and drop everything after it.
+//! An object is deleted only after a later catalog (the group's stream metadata in the bucket) has been uploaded. An
+//! older catalog shows streams starting with records in that object, so a restore from it would find them missing.
 //!
-//! An object counts as old if its uploader recorded it in the group long ago, or never will because it lost leadership
-//! or its process ended.
+//! An object is old once it has reached `--tier-orphan-age-secs`. By then its uploader has either added it to the chunk
+//! list, or never will because it lost leadership or its process ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -287,8 +287,10 @@ impl Tier {
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
-        let Group { leader_state: lead, applied: agreed, .. } = &groups[at];
-        let has_all = lead.as_ref().is_some_and(|lead| lead.write_through.start_index() <= agreed.tiered.up_to);
+        let Group { leader_state, applied, .. } = &groups[at];
+        let has_all = leader_state
+            .as_ref()
+            .is_some_and(|leader_state| leader_state.write_through.start_index() <= applied.tiered.up_to);
         let is_hot = log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
         if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
             return None;
@@ -296,10 +298,10 @@ impl Tier {
         self.check_listing(groups, (at, term), (orphans, Vec::new()))
     }
 
-    /// Checks one page of a listing against the chunk list. After the last page, proposes the entry that confirms
-    /// leadership before the orphans are deleted.
+    /// Checks one page of a listing against the chunk list.
     ///
-    /// Returns the orphans once the check is complete.
+    /// Returns the orphans after the last page, or once [`ORPHANS_MAX`] are found. The caller then confirms leadership
+    /// before they are deleted.
     fn check_listing(
         &mut self,
         groups: &Groups,
@@ -403,8 +405,8 @@ impl Tier {
 
 /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
 fn needed_from(groups: &Groups, indexer: &Indexer, at: usize, stream: StreamId, end: u64) -> Option<u64> {
-    let Group { id, applied: agreed, .. } = &groups[at];
-    let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), agreed.catalog.get(stream)?.trim_point);
+    let Group { id, applied, .. } = &groups[at];
+    let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), applied.catalog.get(stream)?.trim_point);
     (live_from < end).then_some(live_from)
 }
 

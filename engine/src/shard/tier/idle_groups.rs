@@ -50,6 +50,7 @@ impl Tier {
 /// yet.
 fn needs_idle_entry(group: &Group, at: usize, indexed_through: u64, uploads: &BTreeMap<usize, UploadState>) -> bool {
     let is_ready = group.applied_term == group.replica.term() && group.is_exact();
-    let is_stored = group.leader_state.as_ref().is_some_and(|lead| lead.uploaded_through.0 >= indexed_through);
+    let is_stored =
+        group.leader_state.as_ref().is_some_and(|leader_state| leader_state.uploaded_through.0 >= indexed_through);
     is_ready && is_stored && !uploads.contains_key(&at) && group.applied_index > group.applied.tiered.up_to
 }

@@ -270,7 +270,7 @@ impl Tier {
     ) -> AckTiming {
         if let ControlOp::TrimStream { id, .. } = op
             && let Some((class, _)) =
-                groups[at].leader_state.as_ref().and_then(|lead| lead.write_through.streams.get(id))
+                groups[at].leader_state.as_ref().and_then(|leader_state| leader_state.write_through.streams.get(id))
         {
             // Records that expire before they are uploaded leave a gap. The next note must record the trim, or a
             // restore would end the stream there.
@@ -288,10 +288,10 @@ impl Tier {
             return AckTiming::Now;
         }
         let (id, class) = (stream.id, config.writes_through(&stream.config));
-        let Some(lead) = &mut groups[at].leader_state else {
+        let Some(leader_state) = &mut groups[at].leader_state else {
             return class.map_or(AckTiming::Now, |_| AckTiming::OutcomeUnknown);
         };
-        let tracked = &mut lead.write_through.streams;
+        let tracked = &mut leader_state.write_through.streams;
         let required_index = if creates {
             Some(0)
         } else if configures && tracked.get(&id).map(|(previous, _)| *previous) != class {
@@ -383,8 +383,8 @@ impl Tier {
         key: FlowKey,
         effects: &mut Effects,
     ) {
-        let Group { applied: agreed, applied_index, .. } = &groups[key.0];
-        let up_to = agreed.tiered.up_to;
+        let Group { applied, applied_index, .. } = &groups[key.0];
+        let up_to = applied.tiered.up_to;
         let before_us = now.mono_us.checked_sub(wait_us(cx.is_draining));
         let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
         let flow = flows.get_mut(&key).expect("the key was just listed");
@@ -493,7 +493,8 @@ fn encode_note(cx: &Context, groups: &Groups, at: usize, streams: &BTreeSet<Stre
         w.u32(group.id.0).u64(group.row_as_of(stream)).u32(1);
         put_row_without_index(&mut w, stream);
         pieces.push(PieceKind::Rows, w);
-        let name = group.leader_state.as_ref().and_then(|lead| lead.write_through.basins.get(&stream.basin));
+        let name =
+            group.leader_state.as_ref().and_then(|leader_state| leader_state.write_through.basins.get(&stream.basin));
         if let Some(name) = name {
             basins.entry(stream.basin).or_insert_with(|| BasinInfo {
                 id: stream.basin,

@@ -85,8 +85,8 @@ impl Indexer {
             || now.mono_us >= ended_us + SCAN_INTERVAL_US
     }
 
-    /// Discards the rows collected for the cleaner after a stream was purged. The stream may return with different row
-    /// boundaries.
+    /// Discards the rows collected for the cleaner after a snapshot install removed a stream in order to fetch it
+    /// again. Its rows may then have different boundaries.
     pub(crate) fn discard_collected_rows(&mut self, stream_key: StreamKey) {
         self.cleaner.forget_stream(stream_key);
         if let Some(scan) = &mut self.tables.scan {
@@ -300,5 +300,5 @@ fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
 const READAHEAD_BLOCKS: u32 = 16;
 /// The pause after a scan, as a multiple of its duration.
 const SCAN_PAUSE_FACTOR: u64 = 4;
-/// The maximum interval between scans while there is dead data.
+/// The interval between scans while there is dead data, unless the pause after a scan is longer.
 const SCAN_INTERVAL_US: u64 = 120_000_000;
