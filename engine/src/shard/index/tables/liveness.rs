@@ -273,8 +273,9 @@ impl Indexer {
         let Tables { scan, dead_bytes, last_scan_us, .. } = &self.tables;
         let (began_us, ended_us) = *last_scan_us;
         let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
-        let pause_us = if wants_rows { SCAN_PAUSE_FACTOR * (ended_us - began_us) } else { SCAN_INTERVAL_US };
-        (scan.is_none() && (*dead_bytes > 0 || wants_rows)).then_some(ended_us + pause_us)
+        let pause_us = SCAN_PAUSE_FACTOR * (ended_us - began_us);
+        let delay_us = if wants_rows { pause_us } else { pause_us.max(SCAN_INTERVAL_US) };
+        (scan.is_none() && (*dead_bytes > 0 || wants_rows)).then_some(ended_us + delay_us)
     }
 }
 
