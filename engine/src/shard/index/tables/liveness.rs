@@ -15,7 +15,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
-use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES, Tables};
+use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 
@@ -36,9 +36,9 @@ pub(super) struct LivenessScan {
     collected: RelocationBatch,
     /// The [`ScannedStream::ceiling`] of streams whose entries were flushed to tables that this scan does not cover.
     ceilings: BTreeMap<StreamKey, u64>,
-    /// The dead bytes that triggered this scan. See [`Tables::record_dead`].
+    /// The dead bytes that triggered this scan. See [`super::Tables::record_dead`].
     pub(super) dead_bytes: u64,
-    /// See [`Tables::grace_bytes`].
+    /// See [`super::Tables::grace_bytes`].
     grace_bytes: u64,
     pub(super) is_waiting: bool,
 }
@@ -72,17 +72,22 @@ impl LivenessScan {
 impl Indexer {
     /// Returns true if a liveness scan is due, because enough data has died or the cleaner needs rows.
     pub(super) fn is_liveness_scan_due(&self, log: &Log, now: Now) -> bool {
-        let dead_bytes = self.tables.dead_bytes;
-        let (began_us, ended_us) = self.tables.last_scan_us;
+        let Some((earliest_us, latest_us)) = self.scan_window_us() else { return false };
+        let is_urgent = || log.is_space_low() || self.tables.dead_bytes >= log.geometry().segment_bytes / 2;
+        now.mono_us >= latest_us || (now.mono_us >= earliest_us && is_urgent())
+    }
+
+    /// Returns the earliest and the latest start of the next scan, or `None` if no scan is needed.
+    fn scan_window_us(&self) -> Option<(u64, u64)> {
         let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
-        // The pause between scans is proportional to their duration.
-        if (dead_bytes == 0 && !wants_rows) || now.mono_us < ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us) {
-            return false;
+        if self.tables.dead_bytes == 0 && !wants_rows {
+            return None;
         }
-        log.is_space_low()
-            || wants_rows
-            || dead_bytes >= log.geometry().segment_bytes / 2
-            || now.mono_us >= ended_us + SCAN_INTERVAL_US
+        let (began_us, ended_us) = self.tables.last_scan_us;
+        // The pause between scans is proportional to their duration.
+        let earliest_us = ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us);
+        let latest_us = if wants_rows { earliest_us } else { earliest_us.max(ended_us + SCAN_INTERVAL_US) };
+        Some((earliest_us, latest_us))
     }
 
     /// Discards the rows collected for the cleaner after a snapshot install removed a stream in order to fetch it
@@ -270,12 +275,8 @@ impl Indexer {
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.
     pub(crate) fn next_liveness_scan_us(&self) -> Option<u64> {
-        let Tables { scan, dead_bytes, last_scan_us, .. } = &self.tables;
-        let (began_us, ended_us) = *last_scan_us;
-        let wants_rows = self.cleaner.next_batch().is_some() || self.cleaner.has_repairable_corruption();
-        let pause_us = SCAN_PAUSE_FACTOR * (ended_us - began_us);
-        let delay_us = if wants_rows { pause_us } else { pause_us.max(SCAN_INTERVAL_US) };
-        (scan.is_none() && (*dead_bytes > 0 || wants_rows)).then_some(ended_us + delay_us)
+        let (_, latest_us) = self.scan_window_us()?;
+        self.tables.scan.is_none().then_some(latest_us)
     }
 }
 
