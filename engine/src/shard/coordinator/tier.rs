@@ -139,8 +139,7 @@ impl Shard {
     fn mark_fully_tiered(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
         groups.retain(|at| {
             let has_capacity = self.log.writer().has_slot()
-                && self.log.writer().has_space_for(CONTROL_BYTES_MAX)
-                && self.log.stage().has_capacity();
+                && self.log.has_extent_capacity(|writer| writer.has_space_for(CONTROL_BYTES_MAX));
             let (applied_index, up_to) = (self.groups[*at].applied_index, self.groups[*at].next_index());
             let is_staged = has_capacity && up_to == applied_index + 1 && !self.log.stage().has_part(*at);
             if is_staged {

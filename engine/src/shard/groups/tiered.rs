@@ -104,11 +104,6 @@ impl WriteThroughStreams {
     pub(crate) const fn new(applied_index: u64) -> Self {
         Self { start_index: applied_index, streams: BTreeMap::new(), basins: BTreeMap::new() }
     }
-
-    /// Returns the last entry from before this leader's tracking started.
-    pub(crate) const fn start_index(&self) -> u64 {
-        self.start_index
-    }
 }
 
 impl Groups {

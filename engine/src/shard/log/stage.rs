@@ -127,7 +127,7 @@ impl StagingArea {
 
     /// Returns true if the extent can take more operations. They are limited because all of them are applied in one
     /// step.
-    pub(crate) const fn has_capacity(&self) -> bool {
+    const fn has_capacity(&self) -> bool {
         self.ops_count < OPS_MAX
     }
 

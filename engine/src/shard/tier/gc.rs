@@ -290,7 +290,7 @@ impl Tier {
         let Group { leader_state, applied, .. } = &groups[at];
         let has_all = leader_state
             .as_ref()
-            .is_some_and(|leader_state| leader_state.write_through.start_index() <= applied.tiered.up_to);
+            .is_some_and(|leader_state| leader_state.write_through.start_index <= applied.tiered.up_to);
         let is_hot = log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
         if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
             return None;
