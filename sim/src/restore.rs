@@ -221,8 +221,8 @@ impl RestoreScenario {
         let groups = expect_ready(inventory::load(&RestoreView { bucket: &bucket, omissions }, catalog::summarize));
         let groups = groups?;
         let losses = groups.iter().flat_map(TieredGroup::losses).collect();
-        let basins = noted_basins(&groups).map_err(|error| violation!("{error}"))?;
-        let (log, streams) = restore(&config(), groups, &basins, 0).map_err(|error| violation!("{error}"))?;
+        let basins = noted_basins(&groups).map_err(ScenarioViolation)?;
+        let (log, streams) = restore(&config(), groups, &basins, 0).map_err(ScenarioViolation)?;
         self.counts.restores += 1;
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);

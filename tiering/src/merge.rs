@@ -51,9 +51,9 @@ pub fn merge(
         let Some(part) = part else {
             return Err(TierError::Lost(format!("{}: frames at offset {start} are corrupt", chunk_name(group, *from))));
         };
-        merged.push(&row, &[part]).map_err(|error| TierError::Lost(error.to_string()))?;
+        merged.push(&row, &[part])?;
         last = Some(row);
     }
-    let finished = merged.finish().map_err(|error| TierError::Lost(error.to_string()))?;
+    let finished = merged.finish()?;
     finished.ok_or_else(|| TierError::Lost("the chunks to merge contain no live records".to_owned()))
 }

@@ -132,9 +132,8 @@ impl Cluster {
         }
         let tier = self.tier.without_zone(self.last_event_id);
         let groups: Vec<_> = self.routes.groups_of(ShardId(0)).map(|id| tier.group(id)).collect();
-        let (log, _) = noted_basins(&groups)
-            .and_then(|basins| restore(&config, groups, &basins, 0))
-            .map_err(|error| violation!("{error}"))?;
+        let (log, _) =
+            noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
         for stream in (0..STREAMS).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
