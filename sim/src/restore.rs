@@ -227,12 +227,20 @@ impl RestoreScenario {
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
         let mut node = RestoreNode::start(config(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
-        // Skipped sequence numbers look like a loss to a second restore until the skip has been uploaded.
+        // Skipped sequence numbers look like a loss to a second restore unless it finds the upload of the skip. With
+        // incomplete listings, that is certain only once a catalog lists the upload.
         for stream in streams.iter().filter(|stream| stream.abandoned_end.is_some()) {
             let target = (0..STREAMS).map(target).find(|target| target.stream.as_str() == stream.name);
-            let tail = node.request(Op::CheckTail { target: target.expect("the stream is known"), create: None })?;
-            if matches!(tail, Reply::Tail(tail) if tail.seq_num > stream.tail.seq_num) {
-                node.wait_for_uploads()?;
+            let target = target.expect("the stream is known");
+            let tail = node.request(Op::CheckTail { target: target.clone(), create: None })?;
+            if let Reply::Tail(tail) = tail
+                && tail.seq_num > stream.tail.seq_num
+            {
+                node.wait_for_catalogs()?;
+                // A stream without records skips by a trim, which needs no upload.
+                if stream.arrived_s > 0 {
+                    node.wait_until_gap_is_listed(target.group, tail.seq_num)?;
+                }
             }
         }
         Ok((node, losses))

@@ -126,16 +126,24 @@ impl RestoreNode {
         Err(violation!("a group has no catalog after a minute"))
     }
 
-    /// Runs until the current segment has been uploaded.
-    pub(super) fn wait_for_uploads(&mut self) -> Result<(), ScenarioViolation> {
-        self.run_for(self.config.tier_flush_us)?;
+    /// Runs until the newest catalog of `group` lists a chunk with a gap that ends at `end_seq_num`.
+    pub(super) fn wait_until_gap_is_listed(
+        &mut self,
+        group: GroupId,
+        end_seq_num: u64,
+    ) -> Result<(), ScenarioViolation> {
+        let mut seen = BTreeSet::new();
         for _ in 0..600 {
-            self.run_for(100_000)?;
-            if self.shard.stats().tier_pending_upload_bytes == 0 {
-                return Ok(());
+            for chunk in self.bucket.listed_chunks(group).iter().rev().filter(|chunk| seen.insert(chunk.id)) {
+                let exists = self.bucket.chunks.contains(group, chunk.id);
+                let rows = if exists { self.bucket.chunks.read_rows((group, chunk))? } else { Vec::new() };
+                if rows.iter().any(|row| row.records_count == 0 && row.end_seq_num == end_seq_num) {
+                    return Ok(());
+                }
             }
+            self.run_for(100_000)?;
         }
-        Err(violation!("uploads are incomplete after a minute: {}", self.shard.debug_state()))
+        Err(violation!("no catalog of group {} lists the skipped sequence numbers after a minute", group.0))
     }
 
     /// Sends a request and runs until its response arrives.
