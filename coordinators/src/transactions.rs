@@ -27,6 +27,6 @@ pub use key::TransactionKey;
 pub use limits::TransactionConfig;
 pub use listing::{ListFilter, read_replica};
 pub use message::{
-    ListRequest, MarkerDelivery, Participant, TransactionDescription, TransactionOp, TransactionRequest,
+    AbortReason, ListRequest, MarkerDelivery, Participant, TransactionDescription, TransactionOp, TransactionRequest,
     TransactionResponse, TransactionState, TransactionVersion,
 };

@@ -86,6 +86,17 @@ def test_transactions_need_the_append_permission(start_node):
     assert writer.commit().settled_state() == "CompleteCommit"
 
 
+def test_a_timeout_is_logged_and_counted(start_node):
+    node = start_node()
+    topic, producer = node.create_topic(), TransactionClient(node, version=1, timeout_ms=200).start()
+    producer.succeed(producer.add_partitions((topic, 0)))
+    message = "the coordinator aborted a transaction"
+    wait_until(lambda: message in node.log_end(), "the abort is logged", 60)
+    (line,) = [line for line in node.log_end().splitlines() if message in line]
+    assert f'transactional_id="{producer.transactional_id}"' in line and 'reason="timeout"' in line
+    assert node.metric("millrace_kafka_transaction_timeouts_total") == 1
+
+
 @pytest.mark.full
 def test_a_restarted_node_enforces_the_timeout_and_expires_the_id(start_node):
     node = start_node("--kafka-transaction-timeout-ms-max", 5_000, "--kafka-transactional-id-retention-secs", 3)

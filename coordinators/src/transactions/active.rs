@@ -12,7 +12,7 @@ use model::planted_bugs::planted;
 
 use super::key::TransactionKey;
 use super::limits::{PARTICIPANT_BYTES, UNFINISHED_BYTES_MAX};
-use super::message::{MarkerDelivery, TransactionState};
+use super::message::{AbortReason, MarkerDelivery, TransactionState};
 use super::outbox::Outbox;
 use super::rows;
 use super::transaction::Transaction;
@@ -62,7 +62,9 @@ impl ActiveTransactions {
             transaction.retire(now);
         }
         match self.phase(key) {
-            Some(Phase::Open(deadline_ms)) if deadline_ms <= now.mono_ms => transaction.time_out(now),
+            Some(Phase::Open(deadline_ms)) if deadline_ms <= now.mono_ms => {
+                transaction.abort(now, AbortReason::Timeout)
+            }
             Some(Phase::Delivered(_)) => transaction.complete(now),
             None if planted!(false, PreparedTransactionForgotten => transaction.state.is_completing()) => {
                 transaction.complete(now);
@@ -80,7 +82,7 @@ impl ActiveTransactions {
         let (before, bytes) = (self.phase(key), transaction.memory_bytes());
         let phase = if let Some(marker) = transaction.marker() {
             if before != Some(Phase::Delivering) {
-                self.outbox.insert(key, marker, transaction.participants.into_iter().collect(), now.mono_ms);
+                self.outbox.insert(key, marker, transaction.abort_reason, transaction.participants, now.mono_ms);
             }
             Some(Phase::Delivering)
         } else if transaction.state == TransactionState::Ongoing {

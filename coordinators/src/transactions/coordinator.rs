@@ -13,7 +13,7 @@ use super::key::TransactionKey;
 use super::limits::{STEP_ITEMS_MAX, TransactionConfig, WAIT_MS_MAX, WAITING_REQUESTS_MAX};
 use super::listing;
 use super::message::{
-    MarkerDelivery, Participant, TransactionOp, TransactionRequest, TransactionResponse, TransactionState,
+    AbortReason, MarkerDelivery, Participant, TransactionOp, TransactionRequest, TransactionResponse, TransactionState,
 };
 use super::scan::Scan;
 use super::transaction::{Conditions, Obstacle, Transaction};
@@ -203,7 +203,7 @@ impl<W: Copy> TransactionCoordinator<W> {
             TransactionOp::TimeOut { producer } => {
                 transaction.verify(*producer)?;
                 if transaction.state == TransactionState::Ongoing {
-                    transaction.time_out(cx.now);
+                    transaction.abort(cx.now, AbortReason::Operator);
                 }
                 Ok(confirmed(transaction, &[]))
             }

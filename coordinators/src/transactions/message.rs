@@ -168,6 +168,24 @@ pub struct MarkerDelivery {
     pub participant: Participant,
     /// The marker.
     pub marker: Marker,
+    /// Set in the first delivery of an abort that the coordinator decided, so that the caller reports it once. The
+    /// reason is not stored, so a failover before that delivery loses it.
+    pub abort_reason: Option<AbortReason>,
+}
+
+/// The reason that the coordinator aborted a transaction without an EndTxn request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AbortReason {
+    /// The transaction was open for longer than the producer's `transaction.timeout.ms`.
+    Timeout,
+    /// Another producer has started with the transactional ID.
+    NewProducer,
+    /// The producer has requested a new epoch to recover from an error (KIP-360).
+    ProducerRecovery,
+    /// An operator has requested the abort.
+    Operator,
+    /// The transaction was open in the state that a restore recovered.
+    Restore,
 }
 
 /// A transactional ID and its latest transaction.
@@ -235,6 +253,20 @@ impl TransactionRequest {
     pub const fn may_be_forwarded(&self) -> bool {
         use TransactionOp::{Add, TimeOut, Verify};
         matches!(self, Self::Transaction(_, Add { .. } | Verify { .. } | TimeOut { .. }))
+    }
+}
+
+impl AbortReason {
+    /// Returns the description of the reason in the server's log.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Timeout => "timeout",
+            Self::NewProducer => "new producer",
+            Self::ProducerRecovery => "producer recovery",
+            Self::Operator => "operator",
+            Self::Restore => "restore",
+        }
     }
 }
 

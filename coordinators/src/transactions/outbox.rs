@@ -10,7 +10,7 @@ use model::kafka::Marker;
 
 use super::key::TransactionKey;
 use super::limits::{MARKER_TIMEOUT_MS, MARKERS_MAX};
-use super::message::{MarkerDelivery, Participant};
+use super::message::{AbortReason, MarkerDelivery, Participant};
 
 /// The pause after the first failure, in milliseconds. It doubles with each further one.
 const BACKOFF_MS_MIN: u64 = 10;
@@ -30,6 +30,8 @@ type Schedule = BTreeSet<(u64, TransactionKey, Participant)>;
 #[derive(Debug)]
 struct Markers {
     marker: Marker,
+    /// Taken by the first delivery.
+    abort_reason: Option<AbortReason>,
     /// The scheduled participants. It is never empty.
     window: BTreeMap<Participant, Attempt>,
     queued: VecDeque<(Participant, Attempt)>,
@@ -43,10 +45,17 @@ struct Attempt {
 
 impl Outbox {
     /// Schedules the markers of a decided transaction, which must have participants.
-    pub(super) fn insert(&mut self, key: &TransactionKey, marker: Marker, all: Vec<Participant>, now_ms: u64) {
+    pub(super) fn insert(
+        &mut self,
+        key: &TransactionKey,
+        marker: Marker,
+        abort_reason: Option<AbortReason>,
+        participants: BTreeSet<Participant>,
+        now_ms: u64,
+    ) {
         let first = Attempt { due_ms: now_ms, backoff_ms: BACKOFF_MS_MIN };
-        let queued = all.into_iter().map(|participant| (participant, first)).collect();
-        let mut markers = Markers { marker, window: BTreeMap::new(), queued };
+        let queued = participants.into_iter().map(|participant| (participant, first)).collect();
+        let mut markers = Markers { marker, abort_reason, window: BTreeMap::new(), queued };
         markers.fill_window(key, now_ms, &mut self.schedule);
         self.transactions.insert(key.clone(), markers);
     }
@@ -66,11 +75,12 @@ impl Outbox {
         let due = self.schedule.iter().take_while(|(due_ms, ..)| *due_ms <= now_ms).take(MARKERS_MAX);
         let deliveries = due.cloned().map(|(_, key, participant)| {
             let marker = self.transactions[&key].marker;
-            MarkerDelivery { key, participant, marker }
+            MarkerDelivery { key, participant, marker, abort_reason: None }
         });
-        let deliveries: Vec<_> = deliveries.collect();
-        for delivery in &deliveries {
+        let mut deliveries: Vec<_> = deliveries.collect();
+        for delivery in &mut deliveries {
             if let Some((markers, attempt)) = unschedule(&mut self.transactions, &mut self.schedule, delivery) {
+                delivery.abort_reason = markers.abort_reason.take();
                 let next = Attempt { due_ms: now_ms + MARKER_TIMEOUT_MS, ..attempt };
                 markers.schedule(&delivery.key, delivery.participant.clone(), next, &mut self.schedule);
             }
@@ -114,7 +124,7 @@ impl Markers {
 fn unschedule<'a>(
     transactions: &'a mut BTreeMap<TransactionKey, Markers>,
     schedule: &mut Schedule,
-    MarkerDelivery { key, participant, marker }: &MarkerDelivery,
+    MarkerDelivery { key, participant, marker, .. }: &MarkerDelivery,
 ) -> Option<(&'a mut Markers, Attempt)> {
     let markers = transactions.get_mut(key).filter(|markers| markers.marker == *marker)?;
     let attempt = markers.window.remove(participant)?;

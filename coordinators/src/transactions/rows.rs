@@ -142,5 +142,6 @@ fn decode(value: Bytes) -> Option<Transaction> {
         updated_at_ms: row.updated_at_ms,
         term: row.term,
         is_changed: false,
+        abort_reason: None,
     })
 }

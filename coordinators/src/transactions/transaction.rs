@@ -11,7 +11,7 @@ use model::planted_bugs::planted;
 
 use super::key::TransactionKey;
 use super::limits::{FENCING_EPOCH, PARTICIPANTS_BYTES_MAX, TRANSACTION_BYTES};
-use super::message::{Participant, TransactionDescription, TransactionState, TransactionVersion};
+use super::message::{AbortReason, Participant, TransactionDescription, TransactionState, TransactionVersion};
 use crate::Time;
 
 /// A transactional ID's producer and its latest transaction.
@@ -39,6 +39,8 @@ pub(super) struct Transaction {
     pub(super) term: u64,
     /// True if the row must be written.
     pub(super) is_changed: bool,
+    /// Set if the coordinator has aborted the transaction since the row was read. It is not stored.
+    pub(super) abort_reason: Option<AbortReason>,
 }
 
 /// The reason that an operation has no result.
@@ -80,6 +82,7 @@ impl Transaction {
             updated_at_ms: cx.now.wall_ms,
             term: cx.now.term,
             is_changed: true,
+            abort_reason: None,
         })
     }
 
@@ -96,7 +99,8 @@ impl Transaction {
             return Err(ErrorCode::ProducerFenced.into());
         }
         if self.state == TransactionState::Ongoing {
-            self.fence(cx.now, current);
+            let reason = if current.is_some() { AbortReason::ProducerRecovery } else { AbortReason::NewProducer };
+            self.fence(cx.now, current, reason);
         }
         self.check_not_completing()?;
         cx.check_log_space()?;
@@ -170,15 +174,16 @@ impl Transaction {
         Ok(next)
     }
 
-    /// Aborts the open transaction after its timeout. The producer can continue in the next epoch.
-    pub(super) fn time_out(&mut self, now: Time) {
-        self.fence(now, Some(self.producer));
+    /// Aborts the open transaction without a request of its producer, which can continue in the next epoch.
+    pub(super) fn abort(&mut self, now: Time, reason: AbortReason) {
+        self.fence(now, Some(self.producer), reason);
     }
 
     /// Fences all epochs of the producer ID after a restore, and aborts the open transaction.
     pub(super) fn retire(&mut self, now: Time) {
         if self.state == TransactionState::Ongoing {
             self.decide(now, TransactionOutcome::Abort, ProducerEpoch { epoch: FENCING_EPOCH, ..self.producer });
+            self.abort_reason = Some(AbortReason::Restore);
         }
         self.is_retired = true;
         self.touch(now);
@@ -254,8 +259,8 @@ impl Transaction {
     }
 
     /// Aborts the open transaction with a new epoch, which only `previous` may adopt.
-    fn fence(&mut self, now: Time, previous: Option<ProducerEpoch>) {
-        (self.producer, self.previous) = (bumped(self.producer), previous);
+    fn fence(&mut self, now: Time, previous: Option<ProducerEpoch>, reason: AbortReason) {
+        (self.producer, self.previous, self.abort_reason) = (bumped(self.producer), previous, Some(reason));
         self.decide(now, TransactionOutcome::Abort, self.producer);
     }
 

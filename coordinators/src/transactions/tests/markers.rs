@@ -1,5 +1,7 @@
 //! Tests of the delivery of markers, and of the requests that wait for it.
 
+use model::lineage::RESTORE_TERM_STEP;
+
 use super::harness::*;
 use crate::transactions::limits::{MARKER_TIMEOUT_MS, MARKERS_MAX, WAIT_MS_MAX};
 
@@ -103,4 +105,29 @@ fn a_deleted_basin_leaves_no_markers_or_waiting_requests() {
     assert_eq!(responses, [(add, TransactionResponse::Failed(ErrorCode::NotCoordinator))]);
     host.sleep(0);
     assert_eq!((host.take_markers(), host.coordinator.next_deadline_ms()), (vec![], None));
+}
+
+#[test]
+fn the_reason_for_an_abort_by_the_coordinator_is_reported_once() {
+    let reasons_after = |event: fn(&mut Host, ProducerEpoch)| {
+        let (mut host, producer) = Host::with_open_transaction();
+        host.add(producer, [1]).unwrap();
+        event(&mut host, producer);
+        let first = host.take_markers();
+        host.sleep(MARKER_TIMEOUT_MS);
+        let repeated = host.take_markers();
+        assert_eq!((first.len(), repeated.len()), (2, 2));
+        first.iter().chain(&repeated).filter_map(|delivery| delivery.abort_reason).collect::<Vec<_>>()
+    };
+    assert_eq!(reasons_after(|host, _| host.sleep(TIMEOUT_MS)), [AbortReason::Timeout]);
+    assert_eq!(reasons_after(|host, _| _ = host.send_op(init_op(None))), [AbortReason::NewProducer]);
+    assert_eq!(reasons_after(|host, it| _ = host.send_op(init_op(Some(it)))), [AbortReason::ProducerRecovery]);
+    let by_operator = reasons_after(|host, producer| _ = host.send_op(TransactionOp::TimeOut { producer }));
+    assert_eq!(by_operator, [AbortReason::Operator]);
+    assert_eq!(reasons_after(|host, _| host.fail_over(RESTORE_TERM_STEP)), [AbortReason::Restore]);
+    assert_eq!(reasons_after(|host, producer| _ = host.end(producer, Abort, V2)), []);
+}
+
+const fn init_op(current: Option<ProducerEpoch>) -> TransactionOp {
+    TransactionOp::Init { timeout_ms: 1_000, current, new_producer_id: None }
 }

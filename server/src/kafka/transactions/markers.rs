@@ -14,7 +14,7 @@ use coordinators::CoordinatorResponse;
 use coordinators::cluster::Topic;
 use coordinators::groups::{GroupKey, GroupRequest, GroupResponse};
 use coordinators::transactions::limits::MARKER_TIMEOUT_MS;
-use coordinators::transactions::{MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
+use coordinators::transactions::{AbortReason, MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
 use engine::event::{BasinInfo, Op, Reply};
 use model::kafka::{Marker, TopicId};
 use model::{Failure, GroupId, Slot, Unavailable};
@@ -73,6 +73,7 @@ impl MarkerSender {
         {
             self.recent_count.set(self.recent_count.get() + due.len());
             for delivery in due {
+                self.log_abort(&delivery);
                 tokio::task::spawn_local(Rc::clone(&self).deliver(group, delivery));
             }
             if self.recent_count.get() >= DELIVERIES_BUSY_MIN {
@@ -80,6 +81,17 @@ impl MarkerSender {
             }
         }
         self.polled_groups.borrow_mut().remove(&group);
+    }
+
+    /// Logs an abort that the coordinator decided. The producer learns only that it is fenced, and not why.
+    fn log_abort(&self, MarkerDelivery { key, marker, abort_reason, .. }: &MarkerDelivery) {
+        let Some(reason) = *abort_reason else { return };
+        if reason == AbortReason::Timeout {
+            self.worker.metrics.kafka.transaction_timeouts_total.add(1);
+        }
+        let Some(basin) = self.worker.services.router.basins().get_by_id(key.basin()) else { return };
+        tracing::info!(basin = %basin.name, transactional_id = key.id(), producer_id = marker.producer.id,
+            reason = reason.name(), "the coordinator aborted a transaction");
     }
 
     /// Performs a delivery, and stops counting it when it ends or is no longer recent.
@@ -111,7 +123,7 @@ impl MarkerSender {
 /// Writes a marker. In a deleted basin this fails until the coordinator drops the basin's transactions.
 async fn write(
     services: &Services,
-    MarkerDelivery { key, participant, marker }: &MarkerDelivery,
+    MarkerDelivery { key, participant, marker, .. }: &MarkerDelivery,
 ) -> Result<(), Failure> {
     let basin = services.router.basins().get_by_id(key.basin()).ok_or(Unavailable::Conflict)?;
     match participant {

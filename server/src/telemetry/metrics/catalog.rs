@@ -111,6 +111,8 @@ catalog! {
         "Kafka connections closed because a request was malformed, too large or not supported.";
     KAFKA_AUTHENTICATION_FAILURES_TOTAL: Counter "millrace_kafka_authentication_failures_total" []
         "Kafka connections closed because SASL authentication failed or was omitted.";
+    KAFKA_TRANSACTION_TIMEOUTS_TOTAL: Counter "millrace_kafka_transaction_timeouts_total" []
+        "Kafka transactions that the coordinators on this node aborted because they exceeded their timeout.";
 
     ["Kafka consumer groups", "A node samples the groups that it coordinates, every `--kafka-lag-interval-secs`."]
     KAFKA_CONSUMER_GROUPS: Gauge "millrace_kafka_consumer_groups" ["state"]

@@ -24,6 +24,8 @@ pub(crate) struct KafkaMetrics {
     pub(crate) invalid_requests_total: Counter,
     /// Connections closed because the client failed to authenticate, or did not try.
     pub(crate) authentication_failures_total: Counter,
+    /// Transactions that the coordinators on this node aborted after their timeout.
+    pub(crate) transaction_timeouts_total: Counter,
     /// The consumer groups that this node coordinates.
     pub(crate) consumer_groups: LatestSample,
 }
@@ -37,6 +39,7 @@ impl Default for KafkaMetrics {
             connections: Counter::default(),
             invalid_requests_total: Counter::default(),
             authentication_failures_total: Counter::default(),
+            transaction_timeouts_total: Counter::default(),
             consumer_groups: LatestSample::default(),
         }
     }
@@ -79,6 +82,7 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, workers: &[&KafkaMetrics]) -> 
     page.single(&catalog::KAFKA_CONNECTIONS, sum(|worker| &worker.connections))?;
     page.single(&catalog::KAFKA_INVALID_REQUESTS_TOTAL, sum(|worker| &worker.invalid_requests_total))?;
     page.single(&catalog::KAFKA_AUTHENTICATION_FAILURES_TOTAL, sum(|worker| &worker.authentication_failures_total))?;
+    page.single(&catalog::KAFKA_TRANSACTION_TIMEOUTS_TOTAL, sum(|worker| &worker.transaction_timeouts_total))?;
     let (mut counts, mut latencies) = (Vec::new(), Vec::new());
     for api in ApiKey::iter() {
         let histograms = || workers.iter().map(|worker| worker.request_times[api as usize].get());
