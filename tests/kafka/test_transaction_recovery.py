@@ -107,7 +107,7 @@ def test_a_storage_class_aborts_transactions_that_the_restored_coordinators_do_n
     assert (result := restore(tmp_path, "restored", "--from-express", buckets[1])).returncode == 0, result
     restored = start_node(*buckets, tier=True, name="restored")
     check_open_transaction_is_aborted(restored, topic, producer, committed_offset=-1)
-    wait_until(lambda: "aborted a transaction after a restore" in restored.log_end(100_000), "the abort is logged")
+    wait_until(lambda: "aborted a transaction in one partition" in restored.log_end(100_000), "the abort is logged")
 
 
 @pytest.mark.full

@@ -125,6 +125,12 @@ impl Producers {
         Ok(Some(Marker { producer, outcome: TransactionOutcome::Abort, transaction_number }))
     }
 
+    /// Returns whether a transaction is open, or a pending event belongs to one.
+    #[must_use]
+    pub fn may_have_open_transaction<'a>(&self, mut pending: impl Iterator<Item = &'a ProducerEvent>) -> bool {
+        !self.open_transactions().is_empty() || pending.any(ProducerEvent::is_transactional)
+    }
+
     /// Returns the attachment for the next marker, which spills aborted ranges. It is usually empty.
     #[must_use]
     pub fn next_attachment<'a>(

@@ -23,6 +23,15 @@ impl ProducerEvent {
         }
     }
 
+    /// Returns whether the event is a marker or a batch of a transaction.
+    #[must_use]
+    pub const fn is_transactional(&self) -> bool {
+        match self {
+            Self::Batch(batch) => batch.is_transactional,
+            Self::Marker(_) => true,
+        }
+    }
+
     /// Returns the first offset of the frame.
     #[must_use]
     pub const fn offset(&self) -> u64 {

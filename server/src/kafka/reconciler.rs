@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coordinators::cluster::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
-use model::kafka::TopicId;
+use model::kafka::{ErrorCode, TopicId};
 use model::lineage::restores_between;
 use model::{Failure, GroupId, Rejected, Unavailable};
 use tokio::sync::Notify;
@@ -164,6 +164,13 @@ async fn sync_partition(
             {
                 return Ok(target.group);
             }
+            Err(Failure::Rejected(Rejected::Kafka(ErrorCode::ConcurrentTransactions))) => {
+                if Instant::now() >= deadline {
+                    return Err(Unavailable::Conflict.into());
+                }
+                // The next attempt shows whether a transaction remains.
+                _ = abort_transactions(services, basin, (topic, partition), u64::MAX).await;
+            }
             Err(failure) if is_transient(&failure) && Instant::now() < deadline => {}
             Err(failure) => return Err(failure),
         }
@@ -185,6 +192,16 @@ async fn abort_orphaned_transactions(
     if producer_id_min == 0 || !group.is_class_group() || topic.is_deleting {
         return Ok(());
     }
+    abort_transactions(services, basin, (topic, partition), producer_id_min).await
+}
+
+/// Aborts the open transactions of the producers with IDs below `producer_id_min`, in one partition only.
+async fn abort_transactions(
+    services: &Services,
+    basin: &BasinInfo,
+    (topic, partition): (&Topic, u32),
+    producer_id_min: u64,
+) -> Result<(), Failure> {
     let request = async |action| {
         let (shard, target) = services.router.target(basin, topic.stream(partition));
         let client = services.shard_client.authorized(&Access::INTERNAL);
@@ -195,8 +212,9 @@ async fn abort_orphaned_transactions(
     let Reply::Producers(producers) = reply else { unexpected_reply("a description of producers", &reply) };
     for producer in orphaned_producers(&producers, producer_id_min) {
         request(ProducersAction::Abort { producer, opened_before: u64::MAX }).await?;
-        let (topic, producer_id) = (&topic.name, producer.id);
-        tracing::info!(basin = %basin.name, %topic, partition, producer_id, "aborted a transaction after a restore");
+        let reason = if topic.is_deleting { "topic deleted" } else { "restore" };
+        tracing::info!(basin = %basin.name, topic = %topic.name, partition, producer_id = producer.id, reason,
+            "aborted a transaction in one partition");
     }
     Ok(())
 }

@@ -99,12 +99,19 @@ impl Shard {
         Err((Failure::from(Rejected::Invalid(reason.to_owned())), self.groups.apply_point(stream_ref)))
     }
 
+    /// Fails with `CONCURRENT_TRANSACTIONS` until the caller has aborted the open transactions. Their end must be in
+    /// the records, because a restore can replay those on a row from before this change.
     fn unbind(&mut self, target: &Target, topic_id: TopicId) -> Result<StreamRef, PendingFailure> {
         let stream_ref = self.groups.require_stream(&self.cx, target)?;
         if !self.is_bound_to(stream_ref, topic_id) {
             return Ok(stream_ref);
         }
-        let mut config = ResolvedStreamConfig::clone(self.groups.stream(stream_ref).config());
+        let stream = self.groups.stream(stream_ref);
+        if stream.applied.producers().may_have_open_transaction(stream.pending_events()) {
+            let refusal = Rejected::Kafka(ErrorCode::ConcurrentTransactions);
+            return Err((refusal.into(), self.groups.apply_point(stream_ref)));
+        }
+        let mut config = ResolvedStreamConfig::clone(stream.config());
         config.partition = None;
         self.configure_partition(stream_ref, config, WritePurpose::Reclaim)
     }

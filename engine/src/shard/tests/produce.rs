@@ -37,12 +37,16 @@ pub(super) fn create_partition(rig: &mut Rig, stream: &str) {
     assert!(matches!(reply, Reply::Stream(..)), "{reply:?}");
 }
 
-/// Removes the stream `p` from [`TOPIC`], and lets the topic with this ID adopt it.
-pub(super) fn rebind(rig: &mut Rig, topic_id: TopicId) {
-    let mut sync = |action| rig.request(Op::SyncPartition { target: target("p"), action: Box::new(action) });
-    sync(PartitionAction::Unbind(TOPIC));
-    let binding = PartitionBinding { topic_id, revision: 2, new_producer_id_min: 0, is_adopted: false };
-    sync(PartitionAction::Bind { binding, change: StreamChange::default(), create: None, may_adopt: true });
+/// Removes the stream `p` from [`TOPIC`].
+pub(super) fn unbind(rig: &mut Rig) -> Reply {
+    rig.request(Op::SyncPartition { target: target("p"), action: Box::new(PartitionAction::Unbind(TOPIC)) })
+}
+
+/// Lets a topic adopt the stream `p`. The revision must exceed that of the current binding.
+pub(super) fn bind(rig: &mut Rig, topic_id: TopicId, revision: u64) {
+    let binding = PartitionBinding { topic_id, revision, new_producer_id_min: 0, is_adopted: false };
+    let action = PartitionAction::Bind { binding, change: StreamChange::default(), create: None, may_adopt: true };
+    assert!(matches!(rig.request(Op::SyncPartition { target: target("p"), action: Box::new(action) }), Reply::Done));
 }
 
 pub(super) fn producers_of(rig: &Rig, stream: &str) -> Option<Box<Producers>> {
@@ -197,7 +201,8 @@ fn a_retry_on_a_write_through_stream_is_not_acknowledged_without_the_tier() {
 fn a_stream_that_moves_to_another_topic_forgets_its_producers() {
     let mut rig = with_partition(Rig::new());
     assert_eq!(offset(&mut rig, 0), 0);
-    rebind(&mut rig, TopicId(78));
+    unbind(&mut rig);
+    bind(&mut rig, TopicId(78), 2);
     assert_eq!(producers_of(&rig, "p"), None);
     let Op::Produce(produce) = numbered(0) else { panic!("a produce request") };
     let reply = rig.request(Op::Produce(Box::new(Produce { topic_id: TopicId(78), ..*produce })));

@@ -1,13 +1,14 @@
 //! Tests of transactions in a restore whose catalog is older or newer than its records, and in an adopted stream.
 
 use coordinators::producers::{Guard, Producers};
+use model::Rejected;
 use model::kafka::TransactionOutcome::{Abort, Commit};
-use model::kafka::{Compression, Marker, ProducerEpoch, ProducerSequence, TransactionOutcome};
+use model::kafka::{Compression, ErrorCode, Marker, ProducerEpoch, ProducerSequence, TopicId, TransactionOutcome};
 use records::{NewRecord, Rules, build_transactional_batch, validate};
 
-use super::appended;
-use super::produce::{TOPIC, create_partition, producers_of, rebind};
+use super::produce::{TOPIC, bind, create_partition, producers_of, unbind};
 use super::tier::{restored_without, rig, tiered};
+use super::{appended, rejected};
 use crate::event::{Op, Produce, Reply};
 use crate::shard::test_harness::{MemoryDisk, Rig, target};
 
@@ -29,6 +30,12 @@ pub(super) fn write(rig: &mut Rig, id: u64, sequence: u32) -> u64 {
 pub(super) fn end(rig: &mut Rig, id: u64, outcome: TransactionOutcome, transaction_number: u64) {
     let marker = Marker { producer: ProducerEpoch { id, epoch: 0 }, outcome, transaction_number };
     assert!(matches!(rig.request(Op::write_marker(target("p"), TOPIC, marker)), Reply::Done));
+}
+
+/// Gives the stream to another topic and back without unbinding it, as the reconciler may after a restore.
+fn rebind(rig: &mut Rig) {
+    bind(rig, TopicId(78), 2);
+    bind(rig, TOPIC, 3);
 }
 
 fn upload(rig: &mut Rig) -> MemoryDisk {
@@ -99,13 +106,29 @@ fn a_later_commit_marker_does_not_replace_an_abort_marker_in_a_lost_chunk() {
 }
 
 #[test]
+fn a_commit_in_the_next_topic_does_not_expose_an_open_transaction_of_the_previous_one() {
+    let mut rig = rig();
+    create_partition(&mut rig, "p");
+    write(&mut rig, 1, 0);
+    let old = upload(&mut rig);
+    assert_eq!(rejected(unbind(&mut rig)), Rejected::Kafka(ErrorCode::ConcurrentTransactions));
+    end(&mut rig, 1, Abort, 1);
+    assert!(matches!(unbind(&mut rig), Reply::Done));
+    bind(&mut rig, TOPIC, 2);
+    write(&mut rig, 1, 0);
+    end(&mut rig, 1, Commit, 2);
+    let new = upload(&mut rig);
+    assert_eq!(aborted(&mut restored_rig(&old, &new, &[], 0)), [(1, 0, 1)]);
+}
+
+#[test]
 fn an_adopted_stream_keeps_its_aborted_transactions_and_aborts_the_open_ones() {
     let mut rig = Rig::new();
     create_partition(&mut rig, "p");
     write(&mut rig, 1, 0);
     end(&mut rig, 1, Abort, 1);
     assert_eq!([write(&mut rig, 2, 0), write(&mut rig, 3, 0)], [2, 3]);
-    rebind(&mut rig, TOPIC);
+    rebind(&mut rig);
     assert_eq!(write(&mut rig, 2, 0), 4, "the batch is not mistaken for a retry");
     end(&mut rig, 2, Commit, 2);
     assert_eq!(aborted(&mut rig), [(1, 0, 1), (2, 2, 3), (3, 3, 3)]);
@@ -121,7 +144,7 @@ fn the_release_of_a_page_keeps_the_transactions_that_an_adoption_has_aborted() {
         write(&mut rig, 1, sequence);
         end(&mut rig, 1, Abort, u64::from(sequence) + 1);
     }
-    rebind(&mut rig, TOPIC);
+    rebind(&mut rig);
     let producers = producers_of(&rig, "p").expect("the ranges remain");
     assert_eq!(Producers::decode(&producers.encode()).as_ref(), Some(&*producers));
     assert_eq!(aborted(&mut rig).len(), 258);
