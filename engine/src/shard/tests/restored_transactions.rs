@@ -122,6 +122,22 @@ fn a_commit_in_the_next_topic_does_not_expose_an_open_transaction_of_the_previou
 }
 
 #[test]
+fn a_restore_finds_the_transactions_of_a_stream_that_was_adopted_after_the_catalog() {
+    let mut rig = rig();
+    create_partition(&mut rig, "p");
+    unbind(&mut rig);
+    let old = upload(&mut rig);
+    bind(&mut rig, TOPIC, 2);
+    assert_eq!([write(&mut rig, 1, 0), write(&mut rig, 2, 0), write(&mut rig, 3, 0)], [0, 1, 2]);
+    end(&mut rig, 1, Abort, 1);
+    end(&mut rig, 2, Commit, 1);
+    let new = upload(&mut rig);
+    let mut restored = restored_rig(&old, &new, &[], 0);
+    bind(&mut restored, TOPIC, 2);
+    assert_eq!(aborted(&mut restored), [(1, 0, 3), (3, 2, 5)]);
+}
+
+#[test]
 fn an_adopted_stream_keeps_its_aborted_transactions_and_aborts_the_open_ones() {
     let mut rig = Rig::new();
     create_partition(&mut rig, "p");

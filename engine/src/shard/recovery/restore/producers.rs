@@ -22,8 +22,8 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::stream::state::Stream;
 
-/// Reads the chunks with records of Kafka partitions that are newer than their rows, and keeps the batch headers in
-/// `group` for the restore. A corrupt chunk is skipped, because its records cannot be restored either.
+/// Reads the chunks with records that are newer than their streams' rows, and keeps the batch headers of Kafka
+/// partitions in `group` for the restore. A corrupt chunk is skipped, because its records cannot be restored either.
 ///
 /// # Errors
 ///
@@ -38,7 +38,33 @@ pub(crate) async fn load_recent_batches_with(
     group: &mut TieredGroup,
     read_frames: impl AsyncFn(Chunk) -> Result<Bytes, TierError>,
 ) -> Result<(), TierError> {
-    let tails = partition_tails(group);
+    let (mut tails, unbound_tails) = stream_tails(group);
+    // A topic may have adopted a stream since its row was written. The heads of the other streams would waste memory.
+    visit_recent_spans(group, &unbound_tails, &read_frames, |_, stream, span| {
+        if batch_heads(span).any(|(_, event)| event.is_some_and(|event| event.is_transactional())) {
+            tails.insert(stream, unbound_tails[&stream]);
+        }
+    })
+    .await?;
+    let mut heads = BTreeMap::new();
+    visit_recent_spans(group, &tails, &read_frames, |chunk, _, span| {
+        let writer = heads.entry(chunk).or_insert_with(Writer::new);
+        for (head, _) in batch_heads(span) {
+            writer.bytes(head);
+        }
+    })
+    .await?;
+    group.batch_heads.extend(heads.into_iter().map(|(chunk, writer)| (chunk, writer.finish())));
+    Ok(())
+}
+
+/// Calls `visit` with the frames of each row that extends beyond the tail of its stream in `tails`.
+async fn visit_recent_spans(
+    group: &TieredGroup,
+    tails: &Tails,
+    read_frames: &impl AsyncFn(Chunk) -> Result<Bytes, TierError>,
+    mut visit: impl FnMut(ChunkId, StreamId, &[u8]),
+) -> Result<(), TierError> {
     let is_recent = |row: &&Row| tails.get(&row.key.stream).is_some_and(|tail| row.end_seq_num > *tail);
     for (chunk, rows) in group.chunks.iter().filter(|(_, rows)| rows.iter().any(|row| is_recent(&row))) {
         let frames = match read_frames(*chunk).await {
@@ -46,18 +72,19 @@ pub(crate) async fn load_recent_batches_with(
             Err(TierError::Lost(_)) => continue,
             Err(error @ TierError::Unavailable(_)) => return Err(error),
         };
-        let spans = rows
-            .iter()
-            .filter(is_recent)
-            .filter_map(|row| frames.get(usize::try_from(row.location.offset).ok()?..)?.get(..row.span_bytes as usize));
-        let mut heads = Writer::new();
-        for head in spans.flat_map(batch_heads) {
-            heads.bytes(head);
+        let span_of =
+            |row: &Row| frames.get(usize::try_from(row.location.offset).ok()?..)?.get(..row.span_bytes as usize);
+        for row in rows.iter().filter(is_recent) {
+            if let Some(span) = span_of(row) {
+                visit(chunk.id, row.key.stream, span);
+            }
         }
-        group.batch_heads.push((chunk.id, heads.finish()));
     }
     Ok(())
 }
+
+/// The next sequence number of each stream, according to the catalog.
+type Tails = BTreeMap<StreamId, u64>;
 
 /// The frames that [`load_recent_batches`] found.
 #[derive(Debug)]
@@ -126,33 +153,37 @@ fn abort_at_loss(producers: &mut Producers, offset: u64, arrived_s: u32) {
     }
 }
 
-/// Returns the tail of each partition in the newest of its rows. The restore reports a corrupt catalog.
-fn partition_tails(group: &TieredGroup) -> BTreeMap<StreamId, u64> {
+/// Returns the newest tails in the rows of partitions, and in the other rows. The restore reports a corrupt catalog.
+fn stream_tails(group: &TieredGroup) -> (Tails, Tails) {
     let pages = group.catalog.iter().chain(&group.notes).filter_map(|bytes| {
         let (_, pieces) = catalog::open(bytes).ok()?;
         SnapshotPage::decode(pieces, group.id).ok()
     });
-    let mut tails = BTreeMap::new();
-    for (_, stream) in pages.flat_map(|page| page.rows).filter(|(_, stream)| stream.config.partition.is_some()) {
+    let (mut bound, mut unbound) = (Tails::new(), Tails::new());
+    for (_, stream) in pages.flat_map(|page| page.rows) {
+        let tails = if stream.config.partition.is_some() { &mut bound } else { &mut unbound };
         let tail = tails.entry(stream.id).or_insert(0);
         *tail = stream.tail.seq_num.max(*tail);
     }
-    tails
+    unbound.retain(|stream, _| !bound.contains_key(stream));
+    (bound, unbound)
 }
 
-/// Returns the head of each intact frame: its header, and the part of its payload that changes the producer state.
-fn batch_heads(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Returns the head and the event of each intact frame. The head is the frame's header, and the part of its payload
+/// that changes the producer state.
+fn batch_heads(mut frames: &[u8]) -> impl Iterator<Item = (&[u8], Option<ProducerEvent>)> {
     let next_frame = move || {
         let header = FrameHeader::decode(frames).ok()?;
         Some((header, frames.split_off(..header.frame_bytes())?))
     };
     std::iter::from_fn(next_frame).filter_map(|(header, frame)| {
         let payload = &frame[FRAME_HEADER_BYTES..];
-        let kept_bytes = match producer_event(&header, payload) {
+        let event = producer_event(&header, payload);
+        let kept_bytes = match event {
             Some(ProducerEvent::Batch(_)) => BatchHeader::BYTES,
             Some(ProducerEvent::Marker(_)) => payload.len(),
             None => 0,
         };
-        (crc32c::crc32c(payload) == header.payload_crc).then(|| &frame[..FRAME_HEADER_BYTES + kept_bytes])
+        (crc32c::crc32c(payload) == header.payload_crc).then(|| (&frame[..FRAME_HEADER_BYTES + kept_bytes], event))
     })
 }
