@@ -35,7 +35,7 @@ use self::consumer_group::{GroupWorkload, MemberCall};
 use self::group::{GroupCall, GroupHistory};
 use self::partition::{PartitionHistory, ReadCall};
 use self::producer::{Producer, ProducerCall};
-use self::transactions::{TransactionCounts, TransactionWorkload, TransactionalCall};
+use self::transactions::{TransactionCounts, TransactionWorkload, WorkloadCall};
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;
 
@@ -71,7 +71,7 @@ pub(crate) enum Call {
     Consumer(usize, ConsumerCall),
     Admin(AdminCall),
     Compaction(CompactionCall),
-    Transactions(TransactionalCall),
+    Transactions(WorkloadCall),
     Member(MemberCall),
     /// A request of a tool that commits or fetches the offsets of a group.
     Offsets(usize, GroupCall),

@@ -1,8 +1,8 @@
 //! The state machine of one transactional ID. It follows Apache Kafka, except for the differences in
 //! docs/reference/kafka-compatibility.md.
 //!
-//! A retry is recognized by its epoch. When a request or a timeout bumps the epoch of a running producer, the ID keeps
-//! the previous one, and that producer can still obtain the result. A new producer clears it, which fences the old one.
+//! A retry is recognized by its epoch. When a request or a timeout bumps the epoch of a running producer, the old epoch
+//! is kept in `previous`, so that its retries succeed. A new producer clears `previous`, which fences the old producer.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ pub(super) enum Obstacle {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Conditions {
     pub(super) now: Time,
-    /// If true, only the end of an open transaction may be written.
+    /// If true, only the end of an open transaction, or a retry of that request, may write.
     pub(super) is_log_full: bool,
     /// False if the basin has used up its share of the memory for unfinished transactions.
     pub(super) has_memory: bool,
@@ -205,7 +205,8 @@ impl Transaction {
         Some(Marker { producer: self.marker_producer, outcome, transaction_number: self.transaction_number })
     }
 
-    /// Returns the time until the open transaction times out. A clock that has jumped back cannot extend the timeout.
+    /// Returns the time until the open transaction times out. It is at most `timeout_ms`, even if the clock has jumped
+    /// back.
     pub(super) fn time_left_ms(&self, now: Time) -> u64 {
         u64::from(self.timeout_ms).saturating_sub(now.wall_ms.saturating_sub(self.started_at_ms))
     }

@@ -53,7 +53,7 @@ pub(crate) struct TransactionWorkload {
     consumers: Vec<CommittedConsumer>,
     marker_tasks: Vec<MarkerTask>,
     /// The requests that are held back, each with the time at which it is sent.
-    delayed: Vec<(u64, TransactionalCall, Op)>,
+    delayed: Vec<(u64, WorkloadCall, Op)>,
     data_groups: Vec<GroupId>,
     /// The data groups that have had no unfinished transaction since the producers stopped.
     quiet_groups: BTreeSet<GroupId>,
@@ -62,7 +62,7 @@ pub(crate) struct TransactionWorkload {
 
 /// The context of a request.
 #[derive(Debug, Clone)]
-pub(crate) enum TransactionalCall {
+pub(crate) enum WorkloadCall {
     Producer(usize, TransactionCall),
     Burst(BurstCall),
     Consumer(usize, FetchCall),
@@ -112,7 +112,7 @@ impl TransactionWorkload {
     }
 
     /// Returns the requests that are due. Unless `is_running`, each producer stops after one more commit.
-    pub(crate) fn poll(&mut self, now_us: u64, is_running: bool) -> Vec<(TransactionalCall, Op)> {
+    pub(crate) fn poll(&mut self, now_us: u64, is_running: bool) -> Vec<(WorkloadCall, Op)> {
         (self.histories.now_us, self.is_running) = (now_us, is_running);
         let due = self.delayed.extract_if(.., |(at_us, ..)| *at_us <= now_us);
         let mut requests: Vec<_> = due.map(|(_, call, op)| (call, op)).collect();
@@ -121,40 +121,38 @@ impl TransactionWorkload {
         let is_quiet = self.is_quiet();
         let Self { rng, histories, bursts, consumers, .. } = self;
         let burst = bursts.poll(is_running, histories, rng);
-        requests.extend(burst.into_iter().map(|(call, op)| (TransactionalCall::Burst(call), op)));
+        requests.extend(burst.into_iter().map(|(call, op)| (WorkloadCall::Burst(call), op)));
         for (at, consumer) in consumers.iter_mut().enumerate() {
             let sent = consumer.poll(is_quiet, histories);
-            requests.extend(sent.map(|(call, op)| (TransactionalCall::Consumer(at, call), op)));
+            requests.extend(sent.map(|(call, op)| (WorkloadCall::Consumer(at, call), op)));
         }
         requests.extend(self.poll_tools());
         requests
     }
 
     /// Checks a reply, and passes it to its client.
-    pub(crate) fn on_reply(&mut self, call: TransactionalCall, reply: Reply) -> Result<(), ScenarioViolation> {
+    pub(crate) fn on_reply(&mut self, call: WorkloadCall, reply: Reply) -> Result<(), ScenarioViolation> {
         let Self { rng, histories, .. } = self;
         match call {
-            TransactionalCall::Producer(at, call) => {
+            WorkloadCall::Producer(at, call) => {
                 self.producers[at].on_reply((call, reply), self.is_running, histories, rng)
             }
-            TransactionalCall::Burst(call) => self.bursts.on_reply((call, reply), histories),
-            TransactionalCall::Consumer(at, call) => self.consumers[at].on_reply((call, reply), histories, rng),
-            TransactionalCall::Markers(at, call) => self.marker_tasks[at].on_reply((call, reply), histories),
-            TransactionalCall::Offsets(call) => {
-                histories.offsets.on_fetched(call, reply, &mut histories.ledger).map(drop)
-            }
-            TransactionalCall::List(group) if transient_failure(&reply).is_none() => {
+            WorkloadCall::Burst(call) => self.bursts.on_reply((call, reply), histories),
+            WorkloadCall::Consumer(at, call) => self.consumers[at].on_reply((call, reply), histories, rng),
+            WorkloadCall::Markers(at, call) => self.marker_tasks[at].on_reply((call, reply), histories),
+            WorkloadCall::Offsets(call) => histories.offsets.on_fetched(call, reply, &mut histories.ledger).map(drop),
+            WorkloadCall::List(group) if transient_failure(&reply).is_none() => {
                 let response = transaction_response(reply)?;
                 if response == (TransactionResponse::Listed { items: Vec::new(), resume_after: None }) {
                     self.quiet_groups.insert(group);
                 }
                 Ok(())
             }
-            TransactionalCall::List(_) | TransactionalCall::Trim => Ok(()),
+            WorkloadCall::List(_) | WorkloadCall::Trim => Ok(()),
         }
     }
 
-    /// Describes the work that remains after the last poll with `is_running`.
+    /// Returns why the workload has not settled after it was stopped, or `None` if it has.
     pub(crate) fn unfinished_work(&self) -> Option<&'static str> {
         let unfinished = self.consumers.iter().position(|consumer| !consumer.is_finished());
         if !self.are_producers_idle() {
@@ -221,54 +219,54 @@ impl TransactionWorkload {
         self.quiet_groups.len() == self.data_groups.len()
     }
 
-    fn poll_producers(&mut self, requests: &mut Vec<(TransactionalCall, Op)>) {
+    fn poll_producers(&mut self, requests: &mut Vec<(WorkloadCall, Op)>) {
         for at in 0..PRODUCERS {
             let sent = self.producers[at].poll(self.is_running, &mut self.histories, &mut self.rng);
             let Some((call, op)) = sent else { continue };
             if call.is_delayed() {
-                self.delay(TransactionalCall::Producer(at, call), op);
+                self.delay(WorkloadCall::Producer(at, call), op);
                 continue;
             }
             if self.is_running && call.may_repeat() && self.rng.one_in(12) {
                 self.producers[at].on_request_copied();
-                self.delay(TransactionalCall::Producer(at, call.clone()), op.clone());
+                self.delay(WorkloadCall::Producer(at, call.clone()), op.clone());
             }
-            requests.push((TransactionalCall::Producer(at, call), op));
+            requests.push((WorkloadCall::Producer(at, call), op));
         }
     }
 
-    fn poll_marker_tasks(&mut self, requests: &mut Vec<(TransactionalCall, Op)>) {
+    fn poll_marker_tasks(&mut self, requests: &mut Vec<(WorkloadCall, Op)>) {
         for at in 0..self.marker_tasks.len() {
             for (call, op) in self.marker_tasks[at].poll(self.histories.now_us) {
                 if self.is_running && matches!(call, MarkerCall::Write(..)) && self.rng.one_in(5) {
-                    self.delay(TransactionalCall::Markers(at, call.clone()), op.clone());
+                    self.delay(WorkloadCall::Markers(at, call.clone()), op.clone());
                 }
-                requests.push((TransactionalCall::Markers(at, call), op));
+                requests.push((WorkloadCall::Markers(at, call), op));
             }
         }
     }
 
     /// Returns a request of a client that keeps no state between requests.
-    fn poll_tools(&mut self) -> Option<(TransactionalCall, Op)> {
+    fn poll_tools(&mut self) -> Option<(WorkloadCall, Op)> {
         match self.rng.below(10) {
             0 => {
                 let (call, op) = self.histories.offsets.fetch(self.producers.iter().map(TransactionalProducer::id));
-                Some((TransactionalCall::Offsets(call), op))
+                Some((WorkloadCall::Offsets(call), op))
             }
             1 if self.is_running && self.rng.one_in(200) => {
                 let partition = &mut self.histories.partitions[self.rng.index(PARTITIONS)];
-                Some((TransactionalCall::Trim, partition.history.trim_op(&mut self.rng)))
+                Some((WorkloadCall::Trim, partition.history.trim_op(&mut self.rng)))
             }
             2 if self.are_producers_idle() && !self.is_quiet() => {
                 let group = self.rng.pick(&self.data_groups);
                 let list = ListRequest { basin: self.basin, after: None, only_unfinished: true };
-                Some((TransactionalCall::List(group), Op::transaction(group, TransactionRequest::List(list))))
+                Some((WorkloadCall::List(group), Op::transaction(group, TransactionRequest::List(list))))
             }
             _ => None,
         }
     }
 
-    fn delay(&mut self, call: TransactionalCall, op: Op) {
+    fn delay(&mut self, call: WorkloadCall, op: Op) {
         self.delayed.push((self.histories.now_us + self.rng.delay_us(DELAY_US), call, op));
     }
 
@@ -309,7 +307,7 @@ impl fmt::Display for TransactionCounts {
     }
 }
 
-impl TransactionalCall {
+impl WorkloadCall {
     pub(crate) const fn connection(&self) -> Option<Connection> {
         match self {
             Self::Consumer(at, call) => Some(call.connection(*at)),

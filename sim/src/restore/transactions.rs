@@ -11,13 +11,13 @@ use model::{Routes, Unavailable};
 
 use super::node::RestoreNode;
 use crate::kafka::POLL_US;
-use crate::kafka::transactions::{TransactionCounts, TransactionWorkload, TransactionalCall};
+use crate::kafka::transactions::{TransactionCounts, TransactionWorkload, WorkloadCall};
 use crate::violation::{ScenarioViolation, violation};
 
 pub(super) struct RestoreTransactions {
     workload: TransactionWorkload,
     /// The outstanding requests by token.
-    calls: BTreeMap<u64, TransactionalCall>,
+    calls: BTreeMap<u64, WorkloadCall>,
 }
 
 impl RestoreTransactions {

@@ -110,7 +110,8 @@ impl ConsumerGroup {
         Err(ErrorCode::RebalanceInProgress)
     }
 
-    /// Checks a join. It carries no metadata, so its new topics are resolved with the next heartbeat of another member.
+    /// Checks a join. JoinGroup has no topic IDs or partition counts, so the next heartbeat of another member resolves
+    /// the new topics.
     fn admit_classic(&self, id: &str, settings: Settings, bytes_max: usize) -> Result<Admission, ErrorCode> {
         if id.len() > MEMBER_ID_BYTES_MAX {
             return Err(ErrorCode::UnknownMemberId);

@@ -61,9 +61,10 @@ pub(in crate::groups) fn check_heartbeat(request: &ConsumerHeartbeat) -> Result<
 
 impl ConsumerGroup {
     /// Checks the heartbeat of a member that joins or stays. If it changes the member, the group may then use at most
-    /// `bytes_max` bytes. Otherwise that limit does not apply, because no member can proceed without current topics.
+    /// `bytes_max` bytes. A heartbeat that only refreshes the topics may exceed that limit while the coordinator has
+    /// headroom, because no member can proceed without current topics.
     ///
-    /// The session of a known member is extended even if the heartbeat is refused, because the member is alive.
+    /// A member with a valid epoch is alive, so its session is extended even if a later check refuses the heartbeat.
     pub(in crate::groups) fn admit<W>(
         &mut self,
         cx: &mut Context<'_, W>,

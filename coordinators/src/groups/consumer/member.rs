@@ -58,7 +58,7 @@ pub(super) struct ClassicSettings {
 }
 
 impl Member {
-    /// Restores a member whose target is its assignment. Its timeouts have not started.
+    /// Loads a member. Targets are not stored, so its target starts as its assignment. Its timeouts have not started.
     pub(super) fn from_row(mut row: MemberRow) -> Result<Self, ErrorCode> {
         let consumer = row.consumer.take().ok_or(UNREADABLE)?;
         let names = consumer.topic_names.iter().map(|name| TopicName::try_from(name.as_str()).map_err(|_| UNREADABLE));

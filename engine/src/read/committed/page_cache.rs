@@ -1,7 +1,7 @@
 //! A cache of the pages of aborted ranges that readers have fetched from the log or the tier.
 //!
-//! A page never changes, and a stream ID is never reused, so entries need no invalidation. Readers move forward, so the
-//! oldest entry is evicted first.
+//! A page is an immutable list of aborted ranges, stored in a transaction marker. A stream ID is never reused, so
+//! entries need no invalidation. Readers move forward, so the oldest entry is evicted first.
 
 use std::collections::{BTreeMap, VecDeque};
 

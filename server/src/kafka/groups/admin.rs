@@ -130,7 +130,7 @@ fn not_found(version: i16, id: &str) -> DescribedGroup {
     if version < 6 {
         return dead;
     }
-    let message = text(format!("no group `{id}` uses the classic protocol"));
+    let message = text(format!("group `{id}` does not exist, or is not a classic group"));
     dead.with_error_code(ErrorCode::GroupIdNotFound.code()).with_error_message(Some(message))
 }
 

@@ -169,12 +169,19 @@ fn assignment(partitions: &BTreeSet<PartitionId>) -> Assignment {
 /// Explains the errors that stop a consumer. Clients show the text to their users.
 fn explanation(error: ErrorCode) -> Option<&'static str> {
     const TEXTS: [(ErrorCode, &str); 6] = [
-        (ErrorCode::InvalidRequest, "an ID is empty or too long, the epoch is invalid, or a join is incomplete"),
+        (
+            ErrorCode::InvalidRequest,
+            "the member ID, instance ID or rack ID is empty or too long, the member epoch is invalid, or a join \
+             lacks a required field",
+        ),
         (ErrorCode::UnsupportedAssignor, "the assignor is unknown; use `uniform` or `range`"),
         (ErrorCode::InvalidRegularExpression, "the regular expression is malformed, unsupported or too large"),
         (ErrorCode::UnreleasedInstanceId, "another member with this instance ID has not left the group"),
         (ErrorCode::GroupMaxSizeReached, "the group has too many members, subscriptions or partitions"),
-        (ErrorCode::GroupIdNotFound, "the group does not exist, or is a classic group that cannot be converted"),
+        (
+            ErrorCode::GroupIdNotFound,
+            "the group does not exist, or its classic members must stop before this one joins",
+        ),
     ];
     TEXTS.into_iter().find_map(|(code, text)| (code == error).then_some(text))
 }

@@ -111,7 +111,8 @@ pub(in crate::kafka) async fn require_feature_level(cx: &RequestContext) -> Resu
     // Boxed, so that the futures of ordinary requests stay small.
     Box::pin(cx.services().require_feature_level(FeatureLevel::Transactions)).await.map_err(|failure| {
         if cx.kafka.should_warn() {
-            tracing::warn!(client_id = %cx.client_id, reason = %failure, "a Kafka feature is not available yet");
+            tracing::warn!(client_id = %cx.client_id, reason = %failure,
+                "cannot enable Kafka transactions and the consumer protocol yet");
         }
         ErrorCode::CoordinatorLoadInProgress
     })

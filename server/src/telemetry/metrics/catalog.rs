@@ -124,7 +124,7 @@ catalog! {
         "Members of a consumer group.";
     KAFKA_CONSUMER_LAG: Gauge "millrace_kafka_consumer_lag" ["basin", "consumer_group", "topic"]
         "End offset minus committed offset, summed over the partitions of a topic for which a consumer group has an \
-         offset. The lag ends at the oldest open transaction, unless the group has passed its start.";
+         offset. The last stable offset is used as the end offset, unless the group has committed beyond it.";
     KAFKA_CONSUMER_PARTITION_LAG_MAX: Gauge "millrace_kafka_consumer_partition_lag_max"
         ["basin", "consumer_group", "topic"]
         "Largest lag of a consumer group in any one partition of a topic, in offsets.";
