@@ -62,6 +62,18 @@ def test_an_operator_aborts_an_open_transaction_in_all_of_its_partitions(broker,
     assert producer.end_txn(commit=True) in (Code.PRODUCER_FENCED, Code.INVALID_TXN_STATE)
 
 
+def test_deleting_a_topic_aborts_the_open_transactions_in_a_stream_that_remains(broker):
+    broker.metadata()
+    config = {"millrace.stream": broker.basin().create_stream().name}
+    topic = broker.create_topic(config=config)
+    for value in (b"a", b"b"):
+        TransactionClient(broker).start().write(topic, [value])
+    assert broker.call("DeleteTopics", 5, topic_names=[topic], timeout_ms=30_000).responses[0].error_code == Code.NONE
+    successor = broker.create_topic(config=config)
+    assert PartitionReader(broker, successor).log() == [(0, b"a"), (1, b"b"), (2, "abort"), (3, "abort")]
+    assert broker.values(successor) == []
+
+
 def test_describing_producers_and_aborting_need_permissions(start_node):
     node = start_node(root_token="root-token-of-the-test")
     sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
