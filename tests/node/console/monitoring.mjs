@@ -30,7 +30,7 @@ browserTest("the Kafka pages lead from a group's lag to its unread records", asy
   await page.getByRole("link", { name: "orders" }).click();
   await eventually(async () => (await page.cells()).map((row) => row.toSpliced(2, 1)), [["0", "orders/0", "0", "5"]]);
   await page.getByRole("link", { name: "Consumer groups" }).click();
-  await eventually(page.cells, [[group, "Empty", "orders", "0", "3"]]);
+  await eventually(page.cells, [[group, "Empty", "classic", "orders", "0", "3"]]);
   await page.getByRole("link", { name: group }).click();
   await eventually(page.cells, [["orders", "0", "–", "2", "5", "3"]]);
   await page.getByRole("link", { name: "2", exact: true }).click();

@@ -11,6 +11,7 @@ import { KafkaListPage, kafkaLink, useKafkaBasin, useKafkaList, usePartitions } 
 
 interface Group {
   id: string;
+  group_protocol: string;
   state: string;
   members_count: number;
   topics: string[];
@@ -56,6 +57,7 @@ export function GroupsPage() {
   const columns: Column<Group>[] = [
     { title: "Group", cell: ({ id }) => <Name name={id} href={kafkaLink(basin, "groups", id)} /> },
     { title: "State", cell: ({ state }) => <State state={state} /> },
+    { title: "Protocol", cell: (group) => group.group_protocol },
     { title: "Topics", cell: (group) => <span class="wrap">{topicsOf(group)}</span> },
     { title: "Members", kind: "number", cell: (group) => formatNumber(group.members_count) },
     { title: "Lag", kind: "number", cell: (group) => formatNumber(group.lag) },
