@@ -1,7 +1,10 @@
 """Transactions as one partition sees them: verification, markers, spilled aborted ranges, and aborts by an operator."""
 
+import signal
+
 import pytest
 
+from millrace_process import wait_until
 from raw_kafka import record_batch
 from raw_routing import Code, error_codes_in, to_leader
 from raw_transactions import READ_UNCOMMITTED, PartitionReader, TransactionClient
@@ -66,12 +69,44 @@ def test_deleting_a_topic_aborts_the_open_transactions_in_a_stream_that_remains(
     broker.metadata()
     config = {"millrace.stream": broker.basin().create_stream().name}
     topic = broker.create_topic(config=config)
-    for value in (b"a", b"b"):
-        TransactionClient(broker).start().write(topic, [value])
+    producers = [TransactionClient(broker, version).start() for version in (1, 2)]
+    for producer, value in zip(producers, (b"a", b"b"), strict=True):
+        producer.write(topic, [value])
     assert broker.call("DeleteTopics", 5, topic_names=[topic], timeout_ms=30_000).responses[0].error_code == Code.NONE
     successor = broker.create_topic(config=config)
     assert PartitionReader(broker, successor).log() == [(0, b"a"), (1, b"b"), (2, "abort"), (3, "abort")]
     assert broker.values(successor) == []
+    for producer in producers:
+        producer.abort().write(successor, [b"later"])
+        producer.commit()
+    assert broker.values(successor) == [b"later", b"later"]
+
+
+@pytest.mark.full
+def test_deleting_a_topic_waits_for_the_marker_of_a_committed_transaction(start_cluster):
+    cluster = start_cluster()
+    cluster.metadata()
+
+    def create_topic_and_producer():
+        """Returns them if the partition's leader is neither the coordinator nor the leader of the metadata group."""
+        config = {"millrace.stream": cluster.basin().create_stream().name}
+        topic, producer = cluster.create_topic(config=config), TransactionClient(cluster).start()
+        leader, status = cluster.leader(topic), cluster.status()
+        leader_id = next(node["id"] for node in status["nodes"] if node["address"] == leader.peer)
+        coordinator = cluster.node_at(cluster.coordinator_address(producer.transactional_id, key_type=1))
+        is_separate = coordinator is not leader and status["groups"][0]["leader"] != leader_id
+        return is_separate and (config, topic, producer, leader)
+
+    config, topic, producer, leader = wait_until(create_topic_and_producer, "separate leaders", 60)
+    producer.write(topic, [b"committed"])
+    leader.process.send_signal(signal.SIGSTOP)
+    assert producer.end_txn(commit=True) == Code.NONE
+    deletion = {"topic_names": [topic], "timeout_ms": 30_000}
+    assert producer.coordinator.connect().call("DeleteTopics", 5, **deletion).responses[0].error_code == Code.NONE
+    leader.process.send_signal(signal.SIGCONT)
+
+    assert producer.settled_state() == "CompleteCommit"
+    assert cluster.values(cluster.create_topic(config=config)) == [b"committed"]
 
 
 def test_describing_producers_and_aborting_need_permissions(start_node):

@@ -12,13 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coordinators::cluster::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
+use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
-use model::kafka::{ErrorCode, TopicId};
+use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use model::lineage::restores_between;
 use model::{Failure, GroupId, Rejected, Unavailable};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::transactions::coordinator::find_unfinished;
 use crate::auth::Access;
 use crate::http::Worker;
 use crate::service::{Services, join_all};
@@ -196,6 +198,10 @@ async fn abort_orphaned_transactions(
 }
 
 /// Aborts the open transactions of the producers with IDs below `producer_id_min`, in one partition only.
+///
+/// If the topic is being deleted, the producers and their coordinators can still be active. A committed transaction is
+/// then left to its coordinator. The others are aborted with a higher epoch, so that a producer cannot write the rest
+/// of its transaction to the partition and commit only that part.
 async fn abort_transactions(
     services: &Services,
     basin: &BasinInfo,
@@ -210,13 +216,31 @@ async fn abort_transactions(
     };
     let reply = request(ProducersAction::Describe).await?;
     let Reply::Producers(producers) = reply else { unexpected_reply("a description of producers", &reply) };
-    for producer in orphaned_producers(&producers, producer_id_min) {
+    let participant = Participant::Partition { topic_id: topic.id, index: partition };
+    for mut producer in orphaned_producers(&producers, producer_id_min) {
+        if topic.is_deleting {
+            if may_be_committed(services, basin, producer, &participant).await {
+                continue;
+            }
+            producer.epoch = (producer.epoch + 1).min(i16::MAX.cast_unsigned());
+        }
         request(ProducersAction::Abort { producer, opened_before: u64::MAX }).await?;
         let reason = if topic.is_deleting { "topic deleted" } else { "restore" };
         tracing::info!(basin = %basin.name, topic = %topic.name, partition, producer_id = producer.id, reason,
             "aborted a transaction in one partition");
     }
     Ok(())
+}
+
+/// Returns true if the producer's coordinator has yet to write a commit marker to the partition, or cannot be asked.
+async fn may_be_committed(
+    services: &Services,
+    basin: &BasinInfo,
+    producer: ProducerEpoch,
+    partition: &Participant,
+) -> bool {
+    let found = find_unfinished(services, &Access::INTERNAL, basin.id, producer, partition).await;
+    found.map_or(true, |found| found.is_some_and(|found| found.state == TransactionState::PrepareCommit))
 }
 
 fn leader_term(services: &Services) -> Option<u64> {

@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use coordinators::transactions::{
-    Participant, TransactionDescription, TransactionOp, TransactionRequest, TransactionState,
-};
+use coordinators::transactions::{Participant, TransactionOp, TransactionState};
 use engine::event::{Op, ProducersAction};
 use kafka_protocol::messages::write_txn_markers_request::WritableTxnMarker;
 use kafka_protocol::messages::write_txn_markers_response::{
@@ -22,7 +20,7 @@ use super::changes::Deadline;
 use super::producers::producers_of;
 use crate::kafka::context::RequestContext;
 use crate::kafka::topics::{TopicKey, resolve_partition, resolve_topic};
-use crate::kafka::transactions::coordinator::{Coordinator, call_leader};
+use crate::kafka::transactions::coordinator::{call_leader, find_unfinished};
 
 pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
     let (deadline, mut markers) = (Deadline::after(ABORT_TIME_MAX), Vec::new());
@@ -80,7 +78,7 @@ async fn abort_at_coordinator(
     partition: &Participant,
 ) -> Result<(), ErrorCode> {
     loop {
-        match find_unfinished(cx, producer, partition).await {
+        match find_unfinished(cx.services(), &cx.access, cx.basin.id, producer, partition).await {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found.state == TransactionState::PrepareCommit => {
                 return Err(ErrorCode::InvalidTxnState);
@@ -91,27 +89,6 @@ async fn abort_at_coordinator(
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Searches all coordinators, because a partition does not know the transactional ID of a producer.
-async fn find_unfinished(
-    cx: &RequestContext,
-    producer: ProducerEpoch,
-    partition: &Participant,
-) -> Result<Option<TransactionDescription>, ErrorCode> {
-    let (services, mut found) = (cx.services(), None);
-    let barrier = services.read_barrier(services.router.data_groups()).await;
-    barrier.map_err(|failure| ErrorCode::for_coordinator(&failure))?;
-    let is_wanted = |item: &TransactionDescription| item.may_end(producer) && item.participants.contains(partition);
-    for data_group in services.router.data_groups() {
-        let visit = |page: Vec<_>| {
-            found = found.take().or_else(|| page.into_iter().find(is_wanted));
-            Ok(())
-        };
-        let coordinator = Coordinator::new(services, &cx.access, data_group);
-        coordinator.visit(TransactionRequest::ReadReplica, cx.basin.id, true, visit).await?;
-    }
-    Ok(found)
 }
 
 /// The time after which the remaining partitions get REQUEST_TIMED_OUT.

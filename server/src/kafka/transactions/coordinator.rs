@@ -5,10 +5,11 @@ use std::time::Duration;
 use coordinators::CoordinatorResponse;
 use coordinators::cluster::{ClusterRequest, ClusterResponse};
 use coordinators::transactions::{
-    ListRequest, TransactionDescription, TransactionKey, TransactionOp, TransactionRequest, TransactionResponse,
+    ListRequest, Participant, TransactionDescription, TransactionKey, TransactionOp, TransactionRequest,
+    TransactionResponse,
 };
 use engine::event::{Op, Reply};
-use model::kafka::ErrorCode;
+use model::kafka::{ErrorCode, ProducerEpoch};
 use model::{BasinId, Failure, GroupId, Operation, Rejected, ShardId};
 
 use crate::auth::Access;
@@ -95,6 +96,31 @@ pub(in crate::kafka) async fn call_leader(
     let data_group = coordinator_group(cx, id);
     let reply = cx.shard_client().request(cx.services().router.shard(data_group), Op::transaction(data_group, request));
     within_timeout(async { response_of(reply.await) }).await
+}
+
+/// Returns the transaction of `producer` that may still send a marker to `partition`, if there is one.
+///
+/// It searches all coordinators, because a partition does not know the transactional ID of a producer.
+pub(in crate::kafka) async fn find_unfinished(
+    services: &Services,
+    access: &Access,
+    basin: BasinId,
+    producer: ProducerEpoch,
+    partition: &Participant,
+) -> Result<Option<TransactionDescription>, ErrorCode> {
+    let barrier = services.read_barrier(services.router.data_groups()).await;
+    barrier.map_err(|failure| ErrorCode::for_coordinator(&failure))?;
+    let is_wanted = |item: &TransactionDescription| item.may_end(producer) && item.participants.contains(partition);
+    let mut found = None;
+    for data_group in services.router.data_groups() {
+        let visit = |page: Vec<_>| {
+            found = found.take().or_else(|| page.into_iter().find(is_wanted));
+            Ok(())
+        };
+        let coordinator = Coordinator::new(services, access, data_group);
+        coordinator.visit(TransactionRequest::ReadReplica, basin, true, visit).await?;
+    }
+    Ok(found)
 }
 
 /// Checks that the client may use the transactional IDs of its basin.

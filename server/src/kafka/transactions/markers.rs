@@ -140,13 +140,17 @@ async fn write(
 
 /// Returns the topic of a participant, or `None` if it is deleted or a restore has undone the partition's creation.
 /// This node's view of the topics can lag, so a linearizable read must confirm that.
+///
+/// A topic whose stream outlives it receives markers until its deletion has finished.
 async fn live_topic(
     services: &Services,
     basin: &BasinInfo,
     id: TopicId,
     index: u32,
 ) -> Result<Option<Arc<Topic>>, Failure> {
-    let is_live = |topic: &&Arc<Topic>| !topic.is_deleting && index < topic.partitions_count;
+    let is_live = |topic: &&Arc<Topic>| {
+        (!topic.is_deleting || topic.config.exposed_stream.is_some()) && index < topic.partitions_count
+    };
     let find = || services.router.cluster_view().topic_by_id(basin.id, id).filter(is_live).cloned();
     if find().is_none() {
         services.refresh_metadata(None).await?;
