@@ -38,7 +38,7 @@ impl Producers {
     pub fn restore_markers(&self) -> Vec<Marker> {
         let open = self.producers.iter().filter(|producer| producer.open_offset.is_some());
         let marker_of = |producer: &Producer| Marker {
-            producer: ProducerEpoch { id: producer.id, epoch: (producer.epoch + 1).min(i16::MAX.cast_unsigned()) },
+            producer: ProducerEpoch { id: producer.id, epoch: producer.epoch }.bumped(),
             outcome: TransactionOutcome::Abort,
             // Only the coordinator assigns new numbers.
             transaction_number: producer.last_marker.map_or(0, |last| last.number),

@@ -167,7 +167,7 @@ impl Transaction {
         }
         let (marker_producer, next, previous) = match version {
             TransactionVersion::V1 => (self.producer, self.producer, None),
-            TransactionVersion::V2 => (bumped(self.producer), self.next_producer(cx)?, Some(self.producer)),
+            TransactionVersion::V2 => (self.producer.bumped(), self.next_producer(cx)?, Some(self.producer)),
         };
         (self.producer, self.previous) = (next, previous);
         self.decide(cx.now, outcome, marker_producer);
@@ -261,7 +261,7 @@ impl Transaction {
 
     /// Aborts the open transaction with a new epoch, which only `previous` may adopt.
     fn fence(&mut self, now: Time, previous: Option<ProducerEpoch>, reason: AbortReason) {
-        (self.producer, self.previous, self.abort_reason) = (bumped(self.producer), previous, Some(reason));
+        (self.producer, self.previous, self.abort_reason) = (self.producer.bumped(), previous, Some(reason));
         self.decide(now, TransactionOutcome::Abort, self.producer);
     }
 
@@ -283,7 +283,7 @@ impl Transaction {
     }
 
     fn next_producer(&self, cx: Conditions) -> Result<ProducerEpoch, Obstacle> {
-        if self.is_retired { cx.new_producer() } else { cx.usable(bumped(self.producer)) }
+        if self.is_retired { cx.new_producer() } else { cx.usable(self.producer.bumped()) }
     }
 
     fn is_previous(&self, producer: ProducerEpoch) -> bool {
@@ -328,8 +328,4 @@ impl From<ErrorCode> for Obstacle {
     fn from(code: ErrorCode) -> Self {
         Self::Refused(code)
     }
-}
-
-fn bumped(producer: ProducerEpoch) -> ProducerEpoch {
-    ProducerEpoch { epoch: producer.epoch.saturating_add(1).min(FENCING_EPOCH), ..producer }
 }

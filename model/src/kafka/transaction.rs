@@ -21,6 +21,12 @@ impl ProducerEpoch {
     pub const fn to_wire(self) -> (i64, i16) {
         (self.id.cast_signed(), self.epoch.cast_signed())
     }
+
+    /// Returns the same producer with the next epoch, which fences the current one. The epoch stops at `i16::MAX`.
+    #[must_use]
+    pub fn bumped(self) -> Self {
+        Self { epoch: self.epoch.saturating_add(1).min(i16::MAX.cast_unsigned()), ..self }
+    }
 }
 
 /// The way in which a transaction ends.

@@ -222,7 +222,7 @@ async fn abort_transactions(
             if may_be_committed(services, basin, producer, &participant).await {
                 continue;
             }
-            producer.epoch = (producer.epoch + 1).min(i16::MAX.cast_unsigned());
+            producer = producer.bumped();
         }
         request(ProducersAction::Abort { producer, opened_before: u64::MAX }).await?;
         let reason = if topic.is_deleting { "topic deleted" } else { "restore" };
@@ -232,7 +232,9 @@ async fn abort_transactions(
     Ok(())
 }
 
-/// Returns true if the producer's coordinator has yet to write a commit marker to the partition, or cannot be asked.
+/// Returns true if the producer's transaction is committed and its marker for the partition is still pending.
+///
+/// It also returns true if a coordinator is unavailable, because the outcome of the transaction is then unknown.
 async fn may_be_committed(
     services: &Services,
     basin: &BasinInfo,
