@@ -327,11 +327,22 @@ def test_a_new_controller_finishes_an_interrupted_creation(start_cluster):
     wait_until(lambda: survivor.stream("wide").send("GET").status == 200, "the first partition exists", interval=0.005)
     lost.kill()
     wait_until(lambda: len(survivor.metadata("wide").topics[0].partitions) == 10_000, "the topic is complete", 60)
-    wait_until(lambda: len(survivor.metadata().brokers) == 2, "the lost broker is no longer listed")
+    wait_until(lambda: len(survivor.metadata("wide").brokers) == 2, "the lost broker is no longer listed")
     metadata = survivor.metadata("wide")
     assert controller.node_id not in [each.node_id for each in metadata.brokers]
     assert metadata.topics[0].partitions[0].offline_replicas == [controller.node_id]
     assert survivor.stream("wide", 9999).send("GET").status == 200
+
+
+@pytest.mark.full
+def test_a_lost_broker_disappears_first_from_responses_without_topics(start_cluster):
+    """Java's admin client waits for every broker in such a response. librdkafka needs the broker in the others."""
+    cluster = start_cluster()
+    topic, (lost, survivor, _) = cluster.create_topic(), cluster.nodes
+    lost.kill()
+    wait_until(lambda: len(survivor.metadata().brokers) == 2, "the lost broker is no longer listed")
+    assert len(survivor.metadata(topic).brokers) == 3
+    wait_until(lambda: len(survivor.metadata(topic).brokers) == 2, "responses with topics omit it too")
 
 
 @pytest.mark.full

@@ -72,10 +72,13 @@ impl Brokers {
 
     /// Returns the brokers whose addresses a Metadata response lists.
     ///
-    /// A lost broker stays for a few seconds. If one response removes it and also moves its partitions, librdkafka
-    /// forgets their new leaders until its next refresh, a second later.
-    pub(super) fn listed(&self) -> impl Iterator<Item = &Arc<Broker>> {
-        self.online.iter().chain(&self.recently_lost)
+    /// A lost broker stays for a few seconds in responses that have topics. If one response removes it and also moves
+    /// its partitions, librdkafka forgets their new leaders until its next refresh, a second later.
+    ///
+    /// A response without topics omits it at once. The Java admin client sends ListTransactions and ListGroups to every
+    /// broker in such a response, and waits for an unreachable one until the call times out.
+    pub(super) fn listed(&self, has_topics: bool) -> impl Iterator<Item = &Arc<Broker>> {
+        self.online.iter().chain(self.recently_lost.iter().filter(move |_| has_topics))
     }
 
     /// Returns the broker to which clients should send administrative requests. Any broker would forward them.

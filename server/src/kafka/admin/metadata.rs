@@ -35,6 +35,10 @@ pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> M
     };
     let brokers = Brokers::load(cx).await;
     cx.wait_for_response_space().await;
+    let addresses = brokers.listed(!found.is_empty()).map(|broker| {
+        let address = MetadataResponseBroker::default().with_host(text(&broker.host)).with_port(broker.port.into());
+        address.with_node_id(BrokerId(broker.id)).with_rack(broker.rack.as_deref().map(text))
+    });
     let topics = found.into_iter().map(|found| match found {
         Ok(topic) => describe(cx, &topic, &brokers, request.include_topic_authorized_operations),
         Err((topic, code)) => {
@@ -42,10 +46,6 @@ pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> M
             let name = name.or_else(|| (cx.version < TOPIC_ID_VERSION).then(Default::default));
             MetadataResponseTopic::default().with_name(name).with_topic_id(topic.topic_id).with_error_code(code.code())
         }
-    });
-    let addresses = brokers.listed().map(|broker| {
-        let address = MetadataResponseBroker::default().with_host(text(&broker.host)).with_port(broker.port.into());
-        address.with_node_id(BrokerId(broker.id)).with_rack(broker.rack.as_deref().map(text))
     });
     let includes_operations = request.include_cluster_authorized_operations;
     MetadataResponse::default()
