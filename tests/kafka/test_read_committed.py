@@ -235,7 +235,8 @@ def test_aborted_transactions_are_dropped_when_records_and_pages_are_in_the_tier
     producer.abort()
     node.restart()
     assert consumed(node, topic) == committed
-    assert node.metric("millrace_shard_tier_reads_total") > 0
+    # A busy shard publishes its statistics only every 50 ms.
+    wait_until(lambda: node.metric("millrace_shard_tier_reads_total") > 0, "a read of the tier is counted")
 
 
 @pytest.mark.full

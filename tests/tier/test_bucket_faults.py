@@ -228,5 +228,5 @@ def test_small_read_fetches_few_chunks_of_another_stream(server, endpoint):
         assert [stream.read(seq_num=seq_num, count=1).status for seq_num in range(3)] == [200] * 3
     fetched = {key for operation, key in endpoint.requests if operation == "GET"}
     large = {key for key in endpoint.bucket.keys(".chunk") if len(endpoint.bucket.objects[key][0]) > MIB}
-    assert server.metric("millrace_shard_tier_reads_total") >= len(short)
+    wait_until(lambda: server.metric("millrace_shard_tier_reads_total") >= len(short), "every read is counted")
     assert len(fetched & large) <= len(large) // 2
