@@ -10,7 +10,7 @@ import subprocess
 import time
 
 import millrace_process
-from millrace_process import Millrace
+from millrace_process import Millrace, wait_until
 
 READY_SECONDS_MAX = 30
 
@@ -62,6 +62,12 @@ class Cluster:
             timeout=120,
             check=False,
         )
+
+    def move_leader(self, stream, node):
+        """Pins the group of `stream`, which is given as BASIN/STREAM, to `node`. Client locality does not move it."""
+        group = self.status("--stream", stream)["groups"][0]["group"]
+        arguments = ["--data", str(node.data), str(group), node.peer]
+        wait_until(lambda: self.command("move-leader", *arguments).returncode == 0, "the leader moves", 90)
 
     def move_all_leaders_to(self, node):
         """Moves all leadership to `node` by draining the others, which stay drained until they restart."""

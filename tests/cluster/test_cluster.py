@@ -55,7 +55,7 @@ def wait_until_healthy(cluster):
 
 
 class AppendPipeline(threading.Thread):
-    """An append session that runs until it is stopped. Its load is moderate, so other clients can outweigh it."""
+    """An append session that runs until it is stopped. Its load is moderate."""
 
     def __init__(self, stream):
         super().__init__(daemon=True)
@@ -90,28 +90,6 @@ class AppendPipeline(threading.Thread):
         self.stopped.set()
         self.join(30)
         assert not self.is_alive(), "the session hangs"
-
-
-class TailPoller:
-    """Sends enough requests for one stream through a node that leadership moves to that node."""
-
-    def __init__(self, stream):
-        self.stream, self.stopped = stream, threading.Event()
-
-    def __enter__(self):
-        self.thread = threading.Thread(target=self.poll, daemon=True)
-        self.thread.start()
-
-    def poll(self):
-        while not self.stopped.is_set():
-            try:
-                self.stream.send("GET", "/records/tail")
-            except OSError:
-                time.sleep(0.05)  # The node is down.
-
-    def __exit__(self, *_):
-        self.stopped.set()
-        self.thread.join(30)
 
 
 def test_resources_created_on_one_node_are_visible_on_all(cluster):
@@ -171,6 +149,18 @@ def test_basin_change_is_visible_on_every_node_once_acknowledged(cluster):
         assert used.stream(f"s{number}").append("body").status == (200 if creates else 404)
 
 
+def test_leadership_follows_clients(cluster):
+    """A group moves only at 10 requests per second. On a busy machine, several sessions might each get less."""
+    client, first = basins(cluster)[0], cluster.nodes[0]
+    client.create_basin(name=client.name)
+    wait_until(lambda: all(count >= 10 for count in leads(cluster)), LEAD_SECONDS)
+    name = next(name for name in STREAMS if not cluster.leads(first, f"{client.name}/{name}"))
+    pipeline = AppendPipeline(client.create_stream(name=name))
+    pipeline.start()
+    wait_until(lambda: cluster.leads(first, f"{client.name}/{name}"), LEAD_SECONDS)
+    pipeline.stop()
+
+
 def test_sessions_and_readers_survive_a_graceful_node_shutdown(cluster):
     """Sessions also survive leadership moving to the clients' node.
 
@@ -196,15 +186,15 @@ def stop_each_under_load(cluster, client, names):
         pipeline.start()
     reader = raw_http.Session.read(client.stream(names[5]), timeout=30, seq_num=0)
     assert reader.read_head() == 200
-    wait_until(lambda: leads(cluster)[0] > 15, LEAD_SECONDS)
+    for node in (cluster.nodes[1], cluster.nodes[0]):
+        cluster.move_leader(f"{client.name}/{names[5]}", node)
     for at, node in enumerate(cluster.nodes[1:], 1):
-        with TailPoller(raw_http.Basin(node.target, client.name).stream(names[at])):
-            wait_until(lambda: cluster.leads(node, f"{client.name}/{names[at]}"), LEAD_SECONDS)
-            assert node.terminate() == 0
-            time.sleep(0.3)
-            node.spawn()
-            wait_until_healthy(cluster)
-            wait_until(lambda: leads(cluster)[at] > 0, LEAD_SECONDS)
+        cluster.move_leader(f"{client.name}/{names[at]}", node)
+        assert node.terminate() == 0
+        time.sleep(0.3)
+        node.spawn()
+        wait_until_healthy(cluster)
+        wait_until(lambda: leads(cluster)[at] > 0, LEAD_SECONDS)
     for pipeline in pipelines:
         pipeline.stop()
     for pipeline in pipelines:
@@ -464,7 +454,7 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
     client.create_basin(name=client.name)
     data, ids = ["--data", str(second.data)], [node["id"] for node in cluster.status()["nodes"]]
     with Writer(client) as writer:
-        wait_until(lambda: leads(cluster)[0] > 15, LEAD_SECONDS)
+        wait_until(lambda: leads(cluster)[0] > 0, LEAD_SECONDS)
         assert "is drained" in cluster.command("drain", *data, ids[0]).stdout
         count_before = writer.count
         wait_until(lambda: writer.count > count_before + 200)

@@ -43,9 +43,7 @@ def streams_in_distinct_groups(cluster, count):
 
 
 def move_leader(cluster, stream, node):
-    """Makes `node` the leader of the stream's group, and keeps it there whatever clients do."""
-    arguments = ["--data", str(node.data), str(group_of(cluster, stream)["group"]), node.peer]
-    wait_until(lambda: cluster.command("move-leader", *arguments).returncode == 0, "the leader moves", 90)
+    cluster.move_leader(f"{stream.basin.name}/{stream.name}", node)
 
 
 def read_bodies(session):

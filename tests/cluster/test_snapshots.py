@@ -45,11 +45,6 @@ def names_in_one_group(cluster, count):
     return names
 
 
-def move_leader(cluster, name, node):
-    arguments = ["--data", str(node.data), str(group_of(cluster, name)), node.peer]
-    wait_until(lambda: cluster.command("move-leader", *arguments).returncode == 0, "the leader moves", 90)
-
-
 class Load:
     """Appends to streams in turn, and remembers each acknowledged record."""
 
@@ -99,7 +94,7 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
     first, _, lost = cluster.nodes
     basin = raw_http.Account(first.target).create_basin(name=BASIN)
     names = names_in_one_group(cluster, streams_count)
-    move_leader(cluster, names[0], first)
+    cluster.move_leader(f"{BASIN}/{names[0]}", first)
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: basin.create_stream(name=name), names))
     with Load(first, names, writers_count) as load:
@@ -115,7 +110,7 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
         ("groups_copied", "damaged_reads") if is_previous_release else ("snapshots_installed", "corrupt_reads")
     )
     assert new.metric(f"millrace_shard_{installed}_total") > 0
-    move_leader(cluster, names[0], new)
+    cluster.move_leader(f"{BASIN}/{names[0]}", new)
     for name in names[:: max(1, streams_count // 100)]:
         bodies = dict(enumerate(read_all(raw_http.Basin(new.target, BASIN).stream(name))))
         assert load.acknowledged[name].items() <= bodies.items(), name
