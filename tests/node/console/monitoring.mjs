@@ -42,6 +42,8 @@ browserTest("a transaction is listed until it is committed", async (page) => {
   const id = "<img class=pwn src=x>";
   await page.open("/transactions");
   await page.sees("No open transactions");
+  kcat(["-P", "-t", "payments"], "before\n");
+  kcat(["-G", "blocked", "-e", "-q", "payments"]);
   // kcat commits at the end of its input, and reads that input in blocks.
   const producer = spawn("kcat", kcatArguments(["-P", "-t", "payments", "-X", `transactional.id=${id}`]));
   try {
@@ -49,6 +51,9 @@ browserTest("a transaction is listed until it is committed", async (page) => {
     const withoutTimeAndProducer = (row) => [row[0].replace(/\s*Producer \d+, epoch 0/, ""), row[1], ...row.slice(3)];
     const expected = [id, "Ongoing", "1 minute", "payments", "–", "1"];
     await eventually(async () => (await page.cells()).map(withoutTimeAndProducer), [expected]);
+    await page.open("/groups/blocked");
+    await page.getByRole("link", { name: "open transaction at 1" }).click();
+    await page.sees("Ongoing");
     producer.stdin.end();
     await page.sees("No open transactions");
   } finally {

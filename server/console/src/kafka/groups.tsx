@@ -72,7 +72,7 @@ export function GroupsPage() {
   return (
     <KafkaListPage
       title="Consumer groups"
-      description="Lag is the number of records after a group’s committed offsets."
+      description="Lag is the number of records after a group’s committed offsets, up to the first open transaction."
     >
       <Listing noun="groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />
     </KafkaListPage>
@@ -89,6 +89,7 @@ export function GroupPage({ group }: { group: string }) {
           <>
             <div class="stats">
               <Stat label="State">{description.state}</Stat>
+              <Stat label="Protocol">{description.group_protocol}</Stat>
               <Stat label="Total lag">
                 {description.lag === null ? MISSING : formatCount(description.lag, "record")}
               </Stat>
@@ -125,7 +126,7 @@ function Partitions({ basin, description: { partitions, members } }: { basin: st
     { title: "Partition", cell: ({ partition }) => partition },
     { title: "Consumer", cell: (partition) => <span class="wrap">{printable(clientOf(partition))}</span> },
     { title: "Committed offset", kind: "number", cell: committed },
-    { title: "End offset", kind: "number", cell: (partition) => formatNumber(partition.end_offset) },
+    { title: "End offset", kind: "number", cell: (partition) => <EndOffset basin={basin} {...partition} /> },
     {
       title: "Lag",
       kind: "number",
@@ -133,6 +134,21 @@ function Partitions({ basin, description: { partitions, members } }: { basin: st
     },
   ];
   return <Table columns={columns} rows={partitions} />;
+}
+
+/** The lag stops at the last stable offset, so an end offset beyond it shows that a transaction is open. */
+function EndOffset({ basin, committed_offset: committed, end_offset: end, lag }: Partition & { basin: string }) {
+  const stable = lag === null ? null : BigInt(committed) + BigInt(lag);
+  return (
+    <>
+      {formatNumber(end)}
+      {stable !== null && end !== null && stable < BigInt(end) && (
+        <small>
+          <a href={kafkaLink(basin, "transactions")}>open transaction at {formatNumber(String(stable))}</a>
+        </small>
+      )}
+    </>
+  );
 }
 
 function State({ state }: { state: string }) {

@@ -52,7 +52,14 @@ export function TransactionsPage() {
       title="Transactions"
       description="A read_committed consumer cannot read past the first record of an open transaction."
     >
-      <Listing noun="transactions" page={page} columns={columns} nameOf={({ id }) => id} empty={empty} />
+      <Listing
+        noun="transactions"
+        page={page}
+        columns={columns}
+        nameOf={({ id }) => id}
+        nameLabel="transactional ID"
+        empty={empty}
+      />
     </KafkaListPage>
   );
 }

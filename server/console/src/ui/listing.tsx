@@ -35,11 +35,13 @@ interface ListingProps<T> {
   columns: Column<T>[];
   /** Returns the name by which the list is sorted. */
   nameOf: (row: T) => string;
+  /** What that name is called, if users could mistake another column for it. */
+  nameLabel?: string;
   /** The content if the whole list is empty. */
   empty: ComponentChildren;
 }
 
-export function Listing<T>({ noun, page, columns, nameOf, empty }: ListingProps<T>) {
+export function Listing<T>({ noun, page, columns, nameOf, nameLabel, empty }: ListingProps<T>) {
   const [prefix, after] = [useParameter("prefix"), useParameter("after")];
   // The API pages only forwards, so the start of each visited page is kept under the start of its successor.
   const previousStarts = useRef(new Map<string, string>()).current;
@@ -50,13 +52,13 @@ export function Listing<T>({ noun, page, columns, nameOf, empty }: ListingProps<
   };
   const noMatch = (
     <Empty icon={SearchX} title={`No ${noun} found`}>
-      {after ? "The list ends before this page." : `No name starts with “${printable(prefix)}”.`}
+      {after ? "The list ends before this page." : `No ${nameLabel ?? "name"} starts with “${printable(prefix)}”.`}
     </Empty>
   );
   return (
     <div class="card">
       <div class="toolbar">
-        <SearchBox parameter="prefix" resets={["after"]} label={`Search ${noun} by prefix`} />
+        <SearchBox parameter="prefix" resets={["after"]} label={`Search ${noun} by ${nameLabel ?? "prefix"}`} />
         <Pager
           previousLabel={!after || previousStarts.has(after) ? "Previous" : "First"}
           onPrevious={after ? () => updateQuery({ after: previousStarts.get(after) }) : undefined}
