@@ -22,4 +22,4 @@ jobs:
       - name: Install the toolchain that rust-toolchain.toml names
         run: rustup toolchain install --no-self-update
       - name: Run the default test suite
-        run: scripts/test
+        run: .ci/run
