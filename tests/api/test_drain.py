@@ -19,6 +19,7 @@ import pytest
 import raw_h2
 import millrace_process
 import raw_http
+from markers import full_except_first
 from raw_http import Session, append_input
 
 pytestmark = pytest.mark.millrace_only
@@ -479,7 +480,7 @@ def test_locked_and_invalid_directories_have_distinct_exit_statuses(server, tmp_
 
 
 @pytest.mark.parametrize(
-    "arguments", [["sim", "--seeds", "1..3", "--minutes", "1"], ["inspect"]], ids=["sim", "inspect"]
+    "arguments", full_except_first([["inspect"], ["sim", "--seeds", "1..3", "--minutes", "1"]]), ids=["inspect", "sim"]
 )
 def test_closed_pipe_ends_a_command_silently(server, arguments):
     if arguments == ["inspect"]:

@@ -275,6 +275,7 @@ def test_a_session_beyond_the_tail_ends_and_one_at_the_tail_follows(client, stre
         session.cancel()
 
 
+@pytest.mark.full
 def test_first_heartbeat_is_immediate_when_requested(client, stream):
     append(client, stream, "x")
     session = client.ReadSession(stream=stream, heartbeats=True)

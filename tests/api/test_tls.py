@@ -159,6 +159,7 @@ def test_malformed_handshake_closes_only_its_own_connection(tls_server, sent):
     assert tls_server.healthy() and "panicked" not in tls_server.log_end(100_000)
 
 
+@pytest.mark.full
 def test_stalled_handshake_times_out(tls_server):
     with socket.create_connection(("127.0.0.1", tls_server.port), timeout=25) as stream:
         started_at = time.monotonic()

@@ -124,6 +124,7 @@ def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
         restart(cluster, first)
 
 
+@pytest.mark.full
 def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
     ca = CertificateAuthority(tmp_path, "ours")
     cluster = Cluster(tmp_path, arguments=ARGUMENTS)

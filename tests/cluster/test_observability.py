@@ -76,6 +76,7 @@ def test_api_request_during_startup_gets_a_retryable_error(tmp_path, driver):
         assert (response.status, response.code) == (503, "server_draining")
 
 
+@pytest.mark.full
 def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--workers", "2"])
     isolated, second, third = cluster.nodes

@@ -213,6 +213,7 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
 
 
 @pytest.mark.parametrize("command", ["remove", "replace"])
+@pytest.mark.full
 def test_node_lost_while_being_added_can_be_removed_or_replaced(cluster, command):
     data, lost = cluster.nodes[0].data, cluster.node(4)
     cluster.spawn_new(lost)

@@ -10,6 +10,7 @@ import time
 import pytest
 
 from command import run
+from markers import full_except_first
 from millrace_process import ROOT
 
 SIMULATOR = os.environ.get("SIMULATOR_BIN") or ROOT / "target/debug/millrace-sim"
@@ -20,24 +21,29 @@ def simulate(arguments):
     run("nice", "-n", "19", SIMULATOR, *arguments.split())
 
 
+def split_seeds(mode, first, default_end, end):
+    """Returns two runs of a mode: one with the first seeds, and one with the others for the full suite."""
+    return full_except_first([f"{mode} --seeds {first}..{default_end}", f"{mode} --seeds {default_end}..{end}"])
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
-        "--seeds 1..3 --minutes 1 --twice",
-        "--seeds 3..13 --minutes 1",
-        "--tier --seeds 1..6 --minutes 1",
-        "--nodes 3 --seeds 1..6 --minutes 1",
-        "--nodes 3 --tier --seeds 1..4 --minutes 1",
+        *split_seeds("--minutes 1 --twice", 1, 2, 3),
+        *split_seeds("--minutes 1", 3, 5, 13),
+        *split_seeds("--tier --minutes 1", 1, 2, 6),
+        *split_seeds("--nodes 3 --minutes 1", 1, 3, 6),
+        *split_seeds("--nodes 3 --tier --minutes 1", 1, 2, 4),
         "--multi-shard --tier --seeds 1..2 --minutes 1",
-        "--nodes 5 --seeds 1..2 --minutes 1 --twice",
-        "--nodes 4 --operator membership --seeds 1..3 --minutes 1",
-        "--nodes 3 --operator backups --seeds 1..3 --minutes 1",
-        "--classes --seeds 1..3 --minutes 1 --twice",
-        "--lasting --seeds 1..4",
-        "--restore --seeds 1..9 --minutes 1 --twice",
+        pytest.param("--nodes 5 --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
+        *split_seeds("--nodes 4 --operator membership --minutes 1", 1, 2, 3),
+        *split_seeds("--nodes 3 --operator backups --minutes 1", 1, 2, 3),
+        *split_seeds("--classes --minutes 1 --twice", 1, 2, 3),
+        *split_seeds("--lasting", 1, 2, 4),
+        *split_seeds("--restore --minutes 1 --twice", 1, 3, 9),
         "--kafka --seeds 1..2 --minutes 1 --twice",
-        "--kafka --nodes 3 --tier --seeds 2..3 --minutes 1",
-        "--kafka --restore --seeds 2..4 --minutes 1",
+        pytest.param("--kafka --nodes 3 --tier --seeds 2..3 --minutes 1", marks=pytest.mark.full),
+        *split_seeds("--kafka --restore --minutes 1", 2, 3, 4),
         "--kafka --restore --seed 103 --minutes 1",
     ],
 )

@@ -15,6 +15,7 @@ import pytest
 import millrace_process
 import raw_http
 from buckets import BUCKET, S3, FaultyProxy, wait_for
+from markers import full_except_first
 from millrace_cluster import Cluster
 from millrace_process import Millrace
 from test_tier import DRIVER, SMALL, reopen, append, check
@@ -104,7 +105,7 @@ class Writers:
         assert [(seq_num, body) for seq_num, body in self.acknowledged if found[seq_num : seq_num + 1] != [body]] == []
 
 
-@pytest.mark.parametrize("storage_class", CLASSES)
+@pytest.mark.parametrize("storage_class", full_except_first(reversed(CLASSES)))
 def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     assert not (tmp_path / "bucket" / "journal").exists(), "an unused class should have no journal"
     stream, count = basin_of(server, storage_class).create_stream(), 300
@@ -177,6 +178,7 @@ def test_concurrent_appends_to_a_new_name_create_one_stream(server):
     assert sorted(response.json()["start"]["seq_num"] for response in responses) == list(range(20)), responses
 
 
+@pytest.mark.full
 def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
     basin = basin_of(server, "express")
     for n in range(12):

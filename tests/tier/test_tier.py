@@ -173,6 +173,7 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
         check(stream, tail - 5, tail + 20)
 
 
+@pytest.mark.full
 def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
     """Follows the procedures in docs/guides/tiered-storage.md."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
@@ -657,6 +658,7 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     assert tool("verify", f"file:{tmp_path}/typo").returncode != 0 and not (tmp_path / "typo").exists()
 
 
+@pytest.mark.full
 def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
     """With an unmounted volume or a wrong path, records stay in the log until the tier is back."""
     bucket, count = tmp_path / "bucket", LOG_MIB * 3 // 2
