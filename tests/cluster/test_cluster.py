@@ -55,7 +55,7 @@ def wait_until_healthy(cluster):
 
 
 class AppendPipeline(threading.Thread):
-    """An append session that runs until it is stopped. Its load is moderate."""
+    """An append session that runs until it is stopped."""
 
     def __init__(self, stream):
         super().__init__(daemon=True)
@@ -150,7 +150,7 @@ def test_basin_change_is_visible_on_every_node_once_acknowledged(cluster):
 
 
 def test_leadership_follows_clients(cluster):
-    """A group moves only at 10 requests per second. On a busy machine, several sessions might each get less."""
+    """A group moves if it gets at least 10 requests per second. One session achieves that even on a busy machine."""
     client, first = basins(cluster)[0], cluster.nodes[0]
     client.create_basin(name=client.name)
     wait_until(lambda: all(count >= 10 for count in leads(cluster)), LEAD_SECONDS)
@@ -186,6 +186,7 @@ def stop_each_under_load(cluster, client, names):
         pipeline.start()
     reader = raw_http.Session.read(client.stream(names[5]), timeout=30, seq_num=0)
     assert reader.read_head() == 200
+    # The first move ensures that the second one is a transfer to the clients' node.
     for node in (cluster.nodes[1], cluster.nodes[0]):
         cluster.move_leader(f"{client.name}/{names[5]}", node)
     for at, node in enumerate(cluster.nodes[1:], 1):

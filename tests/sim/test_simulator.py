@@ -1,7 +1,7 @@
 """Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
 
 The default suite runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The full
-suite runs each mode on all cores for a fixed time.
+suite adds more fixed seeds, and runs each mode on all cores for a fixed time.
 """
 
 import os

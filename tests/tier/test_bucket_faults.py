@@ -188,7 +188,8 @@ def test_download_that_makes_progress_outlasts_the_read_timeout(server, endpoint
     stream = reopen(stream, server.start())
     # One page of 1 MiB takes 16 s.
     response = stream.send("GET", "/records?seq_num=0&count=1", headers={"accept": "application/protobuf"}, timeout=120)
-    assert response.status == 200 and server.metric("millrace_shard_tier_reads_total") == 1
+    assert response.status == 200
+    assert wait_until(lambda: server.metric("millrace_shard_tier_reads_total"), "the read is counted") == 1
 
 
 @pytest.mark.full
