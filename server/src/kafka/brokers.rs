@@ -75,8 +75,8 @@ impl Brokers {
     /// A lost broker stays for a few seconds in responses that have topics. If one response removes it and also moves
     /// its partitions, librdkafka forgets their new leaders until its next refresh, a second later.
     ///
-    /// A response without topics omits it at once. The Java admin client sends ListTransactions and ListGroups to every
-    /// broker in such a response, and waits for an unreachable one until the call times out.
+    /// A response without topics omits it as soon as its groups have new leaders. The Java admin client sends
+    /// ListTransactions to every broker in such a response, and waits for an unreachable one until the call times out.
     pub(super) fn listed(&self, has_topics: bool) -> impl Iterator<Item = &Arc<Broker>> {
         self.online.iter().chain(self.recently_lost.iter().filter(move |_| has_topics))
     }
