@@ -63,11 +63,11 @@ class Cluster:
             check=False,
         )
 
-    def move_leader(self, stream, node):
+    def move_leader(self, stream, node, seconds=90):
         """Pins the group of `stream`, which is given as BASIN/STREAM, to `node`. Client locality does not move it."""
         group = self.status("--stream", stream)["groups"][0]["group"]
-        arguments = ["--data", str(node.data), str(group), node.peer]
-        wait_until(lambda: self.command("move-leader", *arguments).returncode == 0, "the leader moves", 90)
+        move = ("move-leader", "--data", node.data, str(group), node.peer)
+        wait_until(lambda: self.command(*move).returncode == 0 and self.leads(node, stream), "a transfer", seconds, 0.3)
 
     def move_all_leaders_to(self, node):
         """Moves all leadership to `node` by draining the others, which stay drained until they restart."""

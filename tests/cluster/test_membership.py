@@ -63,12 +63,6 @@ def unwritable(node, name):
     obstacle.rmdir()
 
 
-def move_leader(cluster, stream, node):
-    group = str(cluster.status("--stream", stream)["groups"][0]["group"])
-    move = ("move-leader", "--data", node.data, group, node.peer)
-    wait_until(lambda: cluster.command(*move).returncode == 0 and cluster.leads(node, stream), "a transfer", 90, 0.3)
-
-
 @pytest.mark.full
 def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
     a, b, c = cluster.start().nodes
@@ -168,7 +162,7 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
     restored, leader, third = cluster.start().nodes
     acknowledged = Acknowledged(leader, {"s": {}})
     stream = f"{acknowledged.basin}/s"
-    move_leader(cluster, stream, restored)
+    cluster.move_leader(stream, restored)
     acknowledged.append(restored, "s")
     leader.kill()
     third.kill()
@@ -181,7 +175,7 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
     acknowledged.append(leader, "s")
     restored.spawn()
     wait_until_healthy(cluster)
-    move_leader(cluster, stream, leader)
+    cluster.move_leader(stream, leader)
     for _ in range(20):
         acknowledged.append(leader, "s")
     wait_until_healthy(cluster)
@@ -197,7 +191,7 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
         wait_until(lambda: "entries that this node acknowledged are missing" in log(restored), "lost state is detected")
     wait_until(lambda: "node caught up" in log(restored), "the node rejoins", 90)
     wait_until_healthy(cluster)
-    move_leader(cluster, stream, restored)
+    cluster.move_leader(stream, restored)
     acknowledged.check(restored)
 
 

@@ -151,15 +151,8 @@ def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     original_arguments, small.arguments = small.arguments, [*small.arguments[:-1], "112MiB"]
     basin = new_basin(cluster.start().nodes[0])
     writer = Writer(basin)
-    large, status = basin.create_stream(name="large"), cluster.status("--stream", "some-basin/large")
-    wait_until(
-        lambda: (
-            cluster.command(
-                "move-leader", "--data", small.data, str(status["groups"][0]["group"]), small.peer
-            ).returncode
-            == 0
-        )
-    )
+    large = basin.create_stream(name="large")
+    cluster.move_leader("some-basin/large", small, seconds=20)
     for _ in range(200):
         wait_until(lambda: large.append("x" * 900_000).status == 200)
     wait_until(lambda: leads(cluster)[0] == 0)
