@@ -3,6 +3,7 @@
 //! Log lines pass through a bounded [`queue::Queue`] to a dedicated thread, so a slow or closed stderr never blocks or
 //! fails a serving thread. Panics are logged in the same way.
 
+mod flood;
 mod queue;
 
 use std::fs::File;
@@ -74,7 +75,7 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> anyhow::Result<()> 
         .spawn(move || QUEUE.write_all(File::from(out), log_dropped_lines))
         .context("cannot start the log thread")?;
     let (filter, handle) = reload::Layer::new(filter);
-    let registry = tracing_subscriber::registry().with(filter);
+    let registry = tracing_subscriber::registry().with(filter).with(flood::FloodFilter::default());
     // Formatter errors would bypass the queue and go directly to stderr.
     let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(QueueWriter);
     let initialized = match format {
@@ -106,7 +107,7 @@ pub(crate) fn set_filter(filter: EnvFilter) -> anyhow::Result<()> {
 /// Returns the number of log lines dropped since the process started.
 #[must_use]
 pub(crate) fn dropped_total() -> u64 {
-    QUEUE.dropped_total()
+    QUEUE.dropped_total() + flood::suppressed_total()
 }
 
 /// Reports a fatal error in the log, or directly on stderr if logging has not started.

@@ -45,7 +45,7 @@ catalog! {
     PANICS_TOTAL: Counter "millrace_panics_total" []
         "Panics caught in a worker, each of which closed one connection. Should be 0.";
     LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []
-        "Server log lines dropped because stderr was blocked or not writable.";
+        "Server log lines dropped because a message repeated too often, or stderr was blocked or not writable.";
 
     ["Process", "A metric is absent if the kernel does not provide its value."]
     PROCESS_CPU_SECONDS_TOTAL: Counter "process_cpu_seconds_total" []
