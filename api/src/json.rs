@@ -32,7 +32,7 @@ pub use resource::{BasinInfo, StreamInfo, basin_info, basin_list, cipher_name, s
 pub use resource_spec::{BasinResource, ResourceSpec, ResourceSpecError, StreamResource, parse_resources};
 use schemars::SchemaGenerator;
 use serde_json::Value;
-pub use time::rfc3339;
+pub use time::{parse_rfc3339, rfc3339};
 pub use token::{
     IssueAccessToken, access_token_info, access_token_list, issued_access_token, parse_issue_access_token,
 };

@@ -13,6 +13,7 @@ mod resources;
 mod runtime;
 pub mod signals;
 pub mod size;
+mod time;
 
 pub use command::ClientCommand;
 pub use connection::ConnectionArgs;

@@ -20,7 +20,8 @@ pub(crate) fn rfc3339_ns(unix_ms: u64, sub_ns: u32) -> String {
 /// second is treated as the first second of the next minute.
 ///
 /// Returns `None` if the text is invalid or the time is before 1970.
-pub(crate) fn parse_rfc3339(text: &str) -> Option<(u64, u32)> {
+#[must_use]
+pub fn parse_rfc3339(text: &str) -> Option<(u64, u32)> {
     // chrono also accepts the Unicode minus sign in an offset, which RFC 3339 does not allow.
     let time = DateTime::parse_from_rfc3339(text).ok().filter(|time| text.is_ascii() && time.year() >= 1970)?;
     Some((u64::try_from(time.timestamp_millis()).ok()?, time.timestamp_subsec_nanos() % 1_000_000))

@@ -1,5 +1,6 @@
 //! `millrace read` and `millrace tail`: print records, and optionally follow the stream.
 
+use std::collections::VecDeque;
 use std::io::{self, IsTerminal};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,6 +15,7 @@ use super::json_lines;
 use crate::address::StreamAddress;
 use crate::connection::ConnectionArgs;
 use crate::output::{self, OutputArgs};
+use crate::time::parse_rfc3339;
 
 /// The arguments of `read`.
 #[derive(Debug, clap::Args)]
@@ -21,7 +23,7 @@ pub struct ReadArgs {
     /// Start at this sequence number
     #[arg(short, long, group = "start")]
     seq_num: Option<u64>,
-    /// Start at this time: RFC 3339 in UTC, Unix milliseconds, or a duration before now such as `10m`
+    /// Start at this time: RFC 3339, Unix milliseconds, or a duration before now such as `10m`
     #[arg(long, value_name = "TIME", group = "start", value_parser = parse_time)]
     since: Option<u64>,
     /// Start this many records before the tail
@@ -72,7 +74,7 @@ struct CommonArgs {
 pub(crate) async fn read(args: ReadArgs) -> anyhow::Result<()> {
     let start = match (args.since, args.last) {
         (Some(timestamp), _) => ReadStart::Timestamp(timestamp),
-        (None, Some(count)) => ReadStart::TailOffset(count),
+        (None, Some(count)) => start_of_last(&args.common, count).await?,
         (None, None) => ReadStart::SeqNum(args.seq_num.unwrap_or(0)),
     };
     print_range(&args.common, start, args.count, args.until).await
@@ -85,7 +87,50 @@ pub(crate) async fn tail(args: TailArgs) -> anyhow::Result<()> {
         let response: Value = connection.client()?.json(&request).await.context(format!("cannot read {stream}"))?;
         return output.print(&response["tail"], || response["tail"]["seq_num"].to_string());
     }
-    print_range(&args.common, ReadStart::TailOffset(args.count), (!follow).then_some(args.count), None).await
+    let start = start_of_last(&args.common, args.count).await?;
+    print_range(&args.common, start, (!follow).then_some(args.count), None).await
+}
+
+/// Finds the start of the last `count` records.
+///
+/// `tail_offset` counts sequence numbers, but transaction markers and compacted records leave numbers without a record.
+/// The search therefore widens until it has enough records, or has reached the first one.
+async fn start_of_last(args: &CommonArgs, count: u64) -> anyhow::Result<ReadStart> {
+    let mut offset = count;
+    loop {
+        let found = last_seq_nums(args, ReadStart::TailOffset(offset), offset, count).await?;
+        let start = found.front().map_or(ReadStart::TailOffset(offset), |first| ReadStart::SeqNum(*first));
+        if found.len() as u64 == count || offset == u64::MAX {
+            return Ok(start);
+        }
+        let oldest = last_seq_nums(args, ReadStart::SeqNum(0), 1, 1).await?;
+        if oldest.is_empty() || oldest.front() == found.front() {
+            return Ok(start);
+        }
+        offset = offset.saturating_mul(4);
+    }
+}
+
+/// Reads up to `read_count` records, and returns the sequence numbers of the last `kept_count`.
+async fn last_seq_nums(
+    args: &CommonArgs,
+    start: ReadStart,
+    read_count: u64,
+    kept_count: u64,
+) -> anyhow::Result<VecDeque<u64>> {
+    let query = ReadQuery { start, clamp: false, count: Some(read_count), bytes: None, until: None, wait_secs: None };
+    let mut reader = Reader::new(args.connection.endpoint()?, args.key.target(&args.stream)?, query, false);
+    let mut found = VecDeque::new();
+    while let Some(event) = reader.next_event().await.with_context(|| format!("cannot read {}", args.stream))? {
+        let ReadEvent::Batch { message, .. } = event else { continue };
+        for record in api::proto::decode_read_batch(&message)?.records.flatten() {
+            found.push_back(record.position.seq_num);
+            if found.len() as u64 > kept_count {
+                found.pop_front();
+            }
+        }
+    }
+    Ok(found)
 }
 
 async fn print_range(
@@ -154,11 +199,10 @@ fn parse_time(text: &str) -> Result<u64, &'static str> {
     if let Ok(unix_ms) = text.parse() {
         return Ok(unix_ms);
     }
-    let before_now = |age| SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH);
-    let time = humantime::parse_duration(text).map(before_now).or_else(|_| humantime::parse_rfc3339_weak(text));
-    let time =
-        time.map_err(|_| "expected a time such as 2030-01-31T12:00:00Z, Unix milliseconds, or an age such as 10m")?;
-    Ok(u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let time = humantime::parse_duration(text).ok().map(|age| now.saturating_sub(age)).or_else(|| parse_rfc3339(text));
+    let time = time.ok_or("expected a time such as 2030-01-31T12:00:00Z, Unix milliseconds, or an age such as 10m")?;
+    Ok(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
@@ -169,6 +213,8 @@ mod tests {
     fn time_is_absolute_or_an_age() {
         assert_eq!(parse_time("1500"), Ok(1500));
         assert_eq!(parse_time("1970-01-01T00:00:01.5Z"), Ok(1500));
+        assert_eq!(parse_time("1970-01-01T02:00:01+02:00"), Ok(1000));
+        assert_eq!(parse_time("1970-01-01 00:00:01"), Ok(1000));
         assert_eq!(parse_time("1000years"), Ok(0));
         assert!(parse_time("2h").expect("valid") < parse_time("1h").expect("valid"));
         assert!(parse_time("yesterday").is_err());

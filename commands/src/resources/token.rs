@@ -139,14 +139,11 @@ fn parse_permission(text: &str) -> Result<String, String> {
 }
 
 fn parse_expiry(text: &str) -> Result<String, &'static str> {
-    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let expiry: Duration = match humantime::parse_duration(text) {
-        Ok(lifetime) => since_epoch(SystemTime::now()).saturating_add(lifetime),
-        Err(_) => since_epoch(
-            humantime::parse_rfc3339_weak(text)
-                .map_err(|_| "expected a duration such as 30d, or a time such as 2030-01-31T12:00:00Z")?,
-        ),
-    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let after_lifetime = humantime::parse_duration(text).ok().map(|lifetime| now.saturating_add(lifetime));
+    let expiry: Duration = after_lifetime
+        .or_else(|| crate::time::parse_rfc3339(text))
+        .ok_or("expected a duration such as 30d, or a time such as 2030-01-31T12:00:00Z")?;
     Ok(format_timestamp(u64::try_from(expiry.as_millis()).unwrap_or(u64::MAX)))
 }
 
