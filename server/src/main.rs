@@ -70,7 +70,10 @@ enum Command {
     Sim(Box<sim::SimArgs>),
     /// Benchmark a server against raw disk and loopback baselines
     Bench(Box<benches::BenchArgs>),
-    /// Take a consistent backup of a running server or cluster
+    /// Back up a running server or cluster
+    ///
+    /// The backup has every record that was acknowledged before it started. A Kafka transaction that commits during the
+    /// backup may be included only in part.
     Backup(cli::backup::BackupArgs),
     /// Rebuild a data directory from a backup or from the tier
     Restore(restore::RestoreArgs),

@@ -62,6 +62,12 @@ macro_rules! settings {
             $($($(#[doc = $doc])+ pub(crate) $name: $type,)+)+
         }
 
+        impl Default for Settings {
+            fn default() -> Self {
+                Self { $($($name: $default,)+)+ }
+            }
+        }
+
         /// The unparsed flags. They are parsed later, so that an error can name the value's source.
         #[derive(Debug, Args)]
         struct Flags {

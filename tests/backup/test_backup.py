@@ -205,6 +205,14 @@ def test_no_server_starts_on_the_restore_of_a_corrupt_backup(server, tmp_path, d
     assert [backup["is_complete"] for backup in list_backups(tmp_path / "backups")] == [False, True]
 
 
+def test_a_restore_chooses_as_many_shards_as_a_new_server(tmp_path):
+    shards = lambda data: len(succeeded(finish(spawn("inspect", "--json", data)))["shards"])
+    with Millrace(tmp_path / "data", "inline") as server:
+        back_up(server, tmp_path / "backups")
+    succeeded(restore(tmp_path / "backups", tmp_path / "restored", shards=0))
+    assert shards(tmp_path / "restored") == shards(tmp_path / "data") > 0
+
+
 def test_wrong_input_is_explained(server, tmp_path):
     backups, nowhere = tmp_path / "backups", types.SimpleNamespace(target=f"http://127.0.0.1:{free_port()}")
     back_up(server, backups)

@@ -213,6 +213,7 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
         lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
         for result in (lab.restore(f"restored-{number}", "--no-verify"), lab.run("tier", "verify", Bucket.URL)):
             assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
+    assert "is complete" not in lab.restore("verified").stdout
 
 
 def test_a_tier_with_express_streams_needs_their_buckets(lab):

@@ -132,7 +132,7 @@ impl NodeConfig {
             dir,
             driver: Driver::Auto,
             shards: None,
-            shards_default: default_shards_count(),
+            shards_default: 1,
             pin_threads: false,
             workers: 1,
             groups_per_shard: 8,
@@ -299,13 +299,6 @@ impl Superblock {
         let half = u64::try_from(self.directory_id >> 64).expect("the upper half fits in 64 bits");
         ReplicaId(half | 1 << 63)
     }
-}
-
-/// One shard for every two cores. This conservative count is for tools such as `restore`, which do not know the memory
-/// and log space that the server will have.
-fn default_shards_count() -> u16 {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    u16::try_from(cores / 2).unwrap_or(SHARDS_MAX).clamp(1, SHARDS_MAX)
 }
 
 /// Bounds threads and file descriptors. The two decimal digits in shard directory names are only a minimum width.

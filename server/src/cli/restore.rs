@@ -26,6 +26,7 @@ use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
 use crate::cli::backup::location::BackupLocation;
 use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::cli::sizing;
 use crate::cli::tier::open_tier;
 use crate::size::ByteSize;
 use crate::tier::listing::{
@@ -53,7 +54,7 @@ pub(crate) struct RestoreArgs {
     /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
     #[arg(long, conflicts_with = "from_express")]
     without_express: bool,
-    /// Number of shards in the new data directory. 0 means half the number of cores
+    /// Number of shards in the new data directory. 0 means the number that `millrace serve` would choose on this machine
     #[arg(long, default_value_t = 0)]
     shards: u16,
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
@@ -97,6 +98,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     match found {
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
+            config.shards_default = sizing::default_shards_count(&config, "");
             restore_backup(&runtime, (&location, &backup), config, args.skip_seq_nums, args.output)
         }
         Ok(None) if !location.is_url() => {
@@ -161,6 +163,7 @@ fn restore_tier(args: &RestoreArgs, mut config: NodeConfig) -> ExitCode {
     let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     config.groups_count = u32::try_from(groups.len() - 1).ok();
+    config.shards_default = sizing::default_shards_count(&config, &args.from);
     let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
         Ok(streams) => streams,
         Err(error) => return exit_with_start_error(&error),
@@ -254,7 +257,7 @@ async fn verify(
     express: &[Bucket],
     chunks: Vec<(GroupId, ChunkId)>,
 ) -> anyhow::Result<()> {
-    log.line("verifying all records; the restore is complete, and this step is safe to interrupt");
+    log.line("verifying all records; the data directory is already written, so this step is safe to interrupt");
     if verify_journals(bucket).await?.1 > 0 {
         bail!("a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`");
     }

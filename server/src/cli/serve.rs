@@ -340,9 +340,6 @@ fn fit_to_descriptor_limit(settings: &Settings, descriptors: DescriptorLimit, no
     let users = DescriptorUsers { workers: settings.workers, shards, segments_max: report.segments_max };
     let requested = settings.connections_max;
     let description = descriptors.describe(requested, users);
-    if descriptors.limits_connections(requested, users) {
-        tracing::warn!(detail = %description, "file descriptor limit is too low for connections-max");
-    }
     let connections_max = descriptors.connections_max(requested, users);
     FittedSettings { settings: Settings { connections_max, ..settings.clone() }, description }
 }

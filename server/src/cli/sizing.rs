@@ -46,6 +46,14 @@ pub(super) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Op
     }))
 }
 
+/// Returns the number of shards that `serve` would choose for the new data directory of `config`, with the tier at the
+/// URL `tier` (empty for none) and no other settings.
+pub(super) fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
+    let (data, segment_bytes) = (config.dir.clone(), ByteSize(config.segment_bytes));
+    let settings = Settings { data, segment_bytes, tier: tier.to_owned(), ..Settings::default() };
+    Plan::choose(&settings, &Machine::detect(&settings)).shards_count
+}
+
 /// Estimates [`total_bytes`] for settings whose defaults are filled in.
 pub(super) fn planned_bytes(loaded: &LoadedSettings) -> u64 {
     Plan { settings: loaded.settings.clone(), shards_count: loaded.shards_count }.bytes()
