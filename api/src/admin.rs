@@ -13,8 +13,9 @@ pub use cluster::{
 };
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};
 pub use kafka::{
-    ConsumerGroup, ConsumerGroupDescription, ConsumerGroupList, ConsumerGroupMember, OpenTransaction, PartitionLag,
-    PartitionQuery, TopicDescription, TopicList, TopicPartition, TopicSummary, TransactionList,
+    AbortedQuery, AbortedRecords, ConsumerGroup, ConsumerGroupDescription, ConsumerGroupList, ConsumerGroupMember,
+    OpenTransaction, PartitionLag, PartitionQuery, SeqNumRange, TopicDescription, TopicList, TopicPartition,
+    TopicSummary, TransactionList,
 };
 pub use node::{Identity, NodeSettings, Setting};
 use schemars::SchemaGenerator;
@@ -38,5 +39,6 @@ pub(crate) fn describe_responses(generator: &mut SchemaGenerator) {
     generator.subschema_for::<TopicDescription>();
     generator.subschema_for::<ConsumerGroupList>();
     generator.subschema_for::<TransactionList>();
+    generator.subschema_for::<AbortedRecords>();
     generator.subschema_for::<ConsumerGroupDescription>();
 }

@@ -3,6 +3,7 @@
 //! `connection` reads requests and writes responses, `sasl` authenticates the client, and `apis` maps each request to
 //! its handler. A handler receives a `context::RequestContext` and the decoded request, and returns the response.
 
+pub(crate) mod aborted_records;
 mod admin;
 pub(crate) mod apis;
 pub(crate) mod brokers;

@@ -90,6 +90,8 @@ pub(crate) enum KafkaRoute<'a> {
     Group(&'a str),
     /// `/v1/admin/kafka/transactions`
     Transactions,
+    /// `/v1/admin/kafka/aborted/{stream}`
+    Aborted(&'a str),
 }
 
 /// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
@@ -297,6 +299,7 @@ impl<'a> AdminRoute<'a> {
                 Self::Kafka(group.map_or(KafkaRoute::Groups, KafkaRoute::Group))
             }
             [Some("kafka"), Some("transactions"), None, _] => Self::Kafka(KafkaRoute::Transactions),
+            [Some("kafka"), Some("aborted"), Some(stream), None] => Self::Kafka(KafkaRoute::Aborted(stream)),
             _ => return None,
         })
     }
@@ -311,7 +314,8 @@ impl<'a> AdminRoute<'a> {
             Self::Kafka(KafkaRoute::Topic(_)) => AdminRoute::Kafka(KafkaRoute::Groups),
             Self::Kafka(KafkaRoute::Groups) => AdminRoute::Kafka(KafkaRoute::Group("{group}")),
             Self::Kafka(KafkaRoute::Group(_)) => AdminRoute::Kafka(KafkaRoute::Transactions),
-            Self::Kafka(KafkaRoute::Transactions) => return None,
+            Self::Kafka(KafkaRoute::Transactions) => AdminRoute::Kafka(KafkaRoute::Aborted("{stream}")),
+            Self::Kafka(KafkaRoute::Aborted(_)) => return None,
         })
     }
 }

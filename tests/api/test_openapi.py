@@ -170,7 +170,8 @@ def call_admin(account):
     basin = account.create_basin()
     for path in ("identity", "cluster", "history", "settings", "kafka/topics", "kafka/groups", "kafka/transactions"):
         basin.send("GET", "/admin/" + path)
-    for path in ("topics", "groups"):
+    basin.send("GET", "/admin/kafka/aborted/" + raw_http.segment(basin.create_stream().name))
+    for path in ("topics", "groups", "aborted"):
         assert basin.send("GET", f"/admin/kafka/{path}/none").status == 404
 
 
@@ -575,6 +576,7 @@ PARAMETERS = {
     "start_after": NAMES,
     "limit": NUMBERS,
     "seq_num": NUMBERS,
+    "end_seq_num": NUMBERS,
     "timestamp": NUMBERS,
     "tail_offset": NUMBERS,
     "count": NUMBERS,

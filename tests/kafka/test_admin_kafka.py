@@ -108,6 +108,17 @@ def test_every_node_reports_the_members_and_lag_of_a_group(broker):
         assert (len(page["partitions"]), page["has_more"], page["lag"]) == (1, True, 2)
 
 
+def test_lag_includes_partitions_without_a_committed_offset(node):
+    topic, group = node.create_topic(2), unique("group")
+    node.produce(topic, [b"a", b"b", b"c"], partition=1)
+    member = GroupClient(node, group, topics=[topic], instance="static")
+    assert member.join(5).error_code == member.sync({member.member_id: assignment(topic, 1)}).error_code == NONE
+    assert get(node.basin(), f"groups/{group}")["lag"] == 3, "the member has not committed anything"
+    node.commit_offset(other := unique("group"), topic, 0)
+    partitions = get(node.basin(), f"groups/{other}")["partitions"]
+    assert [(it["committed_offset"], it["lag"]) for it in partitions] == [(0, 0), (None, 3)]
+
+
 def test_groups_are_paged_in_the_order_of_their_ids(broker):
     topic, prefix = broker.create_topic(), unique("group")
     groups = [prefix + suffix for suffix in ("aaaa", "b", "bbb", "cc", "d")]
@@ -145,6 +156,9 @@ def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
         assert {partition["topic"] for partition in get(basin, "groups/shared")["partitions"]} == {"mine"}
         assert basin.send("GET", "/admin/kafka/topics/secret").code == "topic_not_found"
         assert basin.send("GET", "/admin/kafka/groups/hidden").code == "consumer_group_not_found"
+
+        assert get(basin, "aborted/mine%2F0")["ranges"] == []
+        assert basin.send("GET", "/admin/kafka/aborted/secret%2F0").code == "permission_denied"
 
         basin = client(streams={"exact": "mine/0"})
         for path in ("topics/mine", "groups/shared"):

@@ -7,6 +7,7 @@ import pytest
 
 import grpc_client
 import raw_http
+from client_command import Cli, address
 from millrace_process import wait_until
 from raw_kafka import batches, record_batch
 from raw_routing import Code
@@ -253,3 +254,31 @@ def test_a_storage_class_keeps_open_and_aborted_transactions_across_a_restart(st
     assert consumed(node, topic) == [(2, b"committed")]
     producer.commit()
     assert consumed(node, topic) == [(2, b"committed"), (4, b"open")]
+
+
+def test_admin_api_lists_aborted_records_through_every_node(broker):
+    topic = broker.create_topic()
+    aborting, committing = TransactionClient(broker).start(), TransactionClient(broker).start()
+    aborting.write(topic, [b"aborted"] * 2)
+    committing.write(topic, [b"committed"])
+    aborting.write(topic, [b"aborted"])
+    aborting.abort()
+    committing.commit()
+    open_offset = aborting.write(topic, [b"open"])
+    path = "/admin/kafka/aborted/" + raw_http.segment(f"{topic}/0")
+    ranges = [{"seq_num": 0, "end_seq_num": 2}, {"seq_num": 3, "end_seq_num": 4}]
+    for server in getattr(broker, "nodes", [broker]):
+        for query, expected in [("", ranges), ("?seq_num=2", ranges[1:]), ("?end_seq_num=3", ranges[:1])]:
+            page = server.basin().send("GET", path + query).json()
+            assert page == {"ranges": expected, "last_stable_offset": open_offset, "next_seq_num": None}
+
+
+def test_tail_command_counts_records_instead_of_markers(node):
+    topic, cli = node.create_topic(), Cli(node.target)
+    producer, name = TransactionClient(node).start(), address(node.stream(topic))
+    for value in (b"a", b"b", b"c"):
+        producer.write(topic, [value])
+        producer.commit()
+    for count, expected in [(0, ""), (1, "c"), (2, "bc"), (10, "abc")]:
+        assert cli.text("tail", "-n", count, name).split() == list(expected)
+    assert cli.text("read", "--last", 2, name).split() == ["b", "c"]

@@ -122,12 +122,13 @@ pub struct PartitionLag {
     pub topic: String,
     /// The zero-based index of the partition.
     pub partition: u32,
-    /// The offset of the next record that the group will consume.
-    pub committed_offset: u64,
+    /// The offset of the next record that the group will consume, or null if it has not committed one.
+    pub committed_offset: Option<u64>,
     /// The offset of the partition's next record, or null while the partition is unavailable.
     pub end_offset: Option<u64>,
-    /// The end offset minus the committed offset, and at least 0. If the group has not passed the start of an open
-    /// transaction, the lag ends there. Null while the partition is unavailable.
+    /// The end offset minus the committed offset, and at least 0. Without a committed offset, the lag starts at the
+    /// first record. If the group has not passed the start of an open transaction, the lag ends there. Null while the
+    /// partition is unavailable.
     pub lag: Option<u64>,
     /// The ID of the member to which the partition is assigned. Null while a classic group rebalances.
     pub member: Option<String>,
@@ -163,6 +164,64 @@ pub struct OpenTransaction {
     pub topics: Vec<String>,
     /// The first 100 consumer groups whose offsets the transaction commits.
     pub groups: Vec<String>,
+}
+
+/// The records of a stream that belong to aborted transactions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AbortedRecords {
+    /// The aborted records, in order. A range has whole batches, so it can extend beyond the requested one.
+    pub ranges: Vec<SeqNumRange>,
+    /// The first record of the oldest open transaction, or the tail. The ranges end here.
+    pub last_stable_offset: u64,
+    /// The `seq_num` of the next page, or null if this page is the last.
+    pub next_seq_num: Option<u64>,
+}
+
+/// Consecutive sequence numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SeqNumRange {
+    /// The first sequence number.
+    pub seq_num: u64,
+    /// The sequence number after the last one.
+    pub end_seq_num: u64,
+}
+
+/// The sequence numbers in which to search for aborted records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AbortedQuery {
+    /// The first sequence number.
+    pub seq_num: u64,
+    /// The sequence number after the last one.
+    pub end_seq_num: u64,
+}
+
+impl AbortedQuery {
+    /// Parses a query string, without the leading `?`.
+    ///
+    /// # Errors
+    ///
+    /// 400 `bad_query` if a value is malformed or duplicated.
+    pub fn parse(query: &str) -> Result<Self, ApiError> {
+        let (mut seq_num, mut end_seq_num) = (None, None);
+        for pair in pairs(query) {
+            let (name, value) = pair?;
+            match &*name {
+                "seq_num" => set_once(&mut seq_num, "seq_num", &value)?,
+                "end_seq_num" => set_once(&mut end_seq_num, "end_seq_num", &value)?,
+                _ => {}
+            }
+        }
+        Ok(Self { seq_num: seq_num.unwrap_or(0), end_seq_num: end_seq_num.unwrap_or(u64::MAX) })
+    }
+
+    /// Describes the parameters for OpenAPI.
+    #[must_use]
+    pub fn parameters() -> Vec<Parameter> {
+        vec![
+            Parameter::optional("seq_num", "Start at this sequence number.", schema::u64("Default: 0.")),
+            Parameter::optional("end_seq_num", "Stop before this sequence number.", schema::u64("Default: no limit.")),
+        ]
+    }
 }
 
 /// The parameters that select a page of partitions.

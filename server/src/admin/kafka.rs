@@ -3,18 +3,22 @@
 use std::time::Duration;
 
 use api::admin::{
-    ConsumerGroupDescription, ConsumerGroupList, PartitionQuery, TopicDescription, TopicList, TransactionList,
+    AbortedQuery, AbortedRecords, ConsumerGroupDescription, ConsumerGroupList, PartitionQuery, TopicDescription,
+    TopicList, TransactionList,
 };
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use http::request::Parts;
 use http::uri::Authority;
+use model::Operation;
 use model::token::AccessTarget;
 use serde::Serialize;
 
 use crate::auth::operation;
 use crate::connection::timeouts::ClientConnection;
 use crate::http::Worker;
+use crate::http::control::stream_name;
+use crate::kafka::aborted_records::list_aborted;
 use crate::kafka::groups::inspect::{describe_group, list_groups};
 use crate::kafka::inspect::{Inspector, describe_topic, list_topics};
 use crate::kafka::transactions::inspect::list_transactions;
@@ -30,6 +34,7 @@ pub(super) enum KafkaResponse {
     Groups(ConsumerGroupList),
     Group(ConsumerGroupDescription),
     Transactions(TransactionList),
+    Aborted(AbortedRecords),
 }
 
 /// Authorizes and serves a request.
@@ -75,6 +80,12 @@ async fn dispatch(inspector: Inspector<'_>, route: KafkaRoute<'_>, query: &str) 
             KafkaResponse::Group(describe_group(inspector, &decode_segment(id)?, partitions()?).await?)
         }
         KafkaRoute::Transactions => KafkaResponse::Transactions(list_transactions(inspector, &names()?).await?),
+        KafkaRoute::Aborted(segment) => {
+            let stream = stream_name(segment)?;
+            let target = AccessTarget { basin: Some(&inspector.basin.name), stream: Some(&stream), token: None };
+            inspector.access.permit_any(&[Operation::Read], target)?;
+            KafkaResponse::Aborted(list_aborted(inspector, stream, AbortedQuery::parse(query)?).await?)
+        }
     })
 }
 

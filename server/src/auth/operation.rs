@@ -60,6 +60,7 @@ pub(crate) fn required_operations(route: &Route<'_>, method: &Method) -> &'stati
         (Route::Admin(AdminRoute::Cluster | AdminRoute::History | AdminRoute::Settings), _) => &[AccountMetrics],
         (Route::Admin(AdminRoute::Kafka(KafkaRoute::Topics)), _) => &[ListStreams],
         (Route::Admin(AdminRoute::Kafka(KafkaRoute::Topic(_))), _) => &[CheckTail, Read],
+        (Route::Admin(AdminRoute::Kafka(KafkaRoute::Aborted(_))), _) => &[Read],
         (Route::Admin(AdminRoute::Kafka(KafkaRoute::Groups | KafkaRoute::Group(_) | KafkaRoute::Transactions)), _) => {
             &[Read]
         }

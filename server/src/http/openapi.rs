@@ -105,6 +105,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Groups)) => &["/v1/admin/kafka/groups"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Group(_))) => &["/v1/admin/kafka/groups/{group}"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Transactions)) => &["/v1/admin/kafka/transactions"],
+        Route::Admin(AdminRoute::Kafka(KafkaRoute::Aborted(_))) => &["/v1/admin/kafka/aborted/{stream}"],
     }
 }
 

@@ -47,7 +47,8 @@ impl Inspector<'_> {
         }
     }
 
-    fn sees_topic(self, topic: &Topic) -> bool {
+    /// Returns true if the topic is ready, and the client's scope includes its first partition.
+    pub(super) fn sees_topic(self, topic: &Topic) -> bool {
         topic.is_visible() && self.sees_partition(topic, 0)
     }
 }

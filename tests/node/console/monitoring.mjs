@@ -61,6 +61,23 @@ browserTest("a transaction is listed until it is committed", async (page) => {
   }
 });
 
+browserTest("the records of open and aborted transactions are marked", async (page) => {
+  const transactional = ["-P", "-t", "refunds", "-X", "transactional.id=refunds"];
+  const producer = spawn("kcat", kcatArguments(transactional));
+  try {
+    producer.stdin.write("doubtful\n".repeat(2000));
+    await page.open("/topics/refunds");
+    await page.getByRole("link", { name: "refunds/0" }).click();
+    await page.getByRole("option", { name: "doubtful not stable" }).first().waitFor();
+  } finally {
+    producer.kill("SIGKILL");
+  }
+  // A new producer with the same ID aborts the transaction.
+  kcat(transactional, "certain\n");
+  await page.getByRole("option", { name: "doubtful aborted" }).last().waitFor();
+  await page.getByRole("option", { name: /certain \d/ }).waitFor();
+});
+
 browserTest("the overview draws the server's history", async (page) => {
   const stream = await newStream();
   await eventually(async () => {
@@ -86,8 +103,10 @@ browserTest("the cluster page shows nodes, conditions, events and redacted setti
   const [id, address] = ["9c8b7a6f5e4d3c2b", "10.0.3.5:7070"];
   const unknown = Object.fromEntries(Object.keys(status.nodes[0]).map((name) => [name, null]));
   status.nodes.push({ ...unknown, id, address, is_up: false, leads: [] });
-  const json = { ...status, health: "degraded", conditions: [{ node: id, message: `node ${id} is unreachable` }] };
+  const conditions = [{ node: id, message: `node ${id} is unreachable` }];
+  const json = { ...status, cluster: "0123456789abcdef", health: "degraded", conditions };
   await page.route("**/admin/cluster", (route) => route.fulfill({ json }));
   await page.sees(`node ${address} is unreachable`);
   await page.getByRole("cell", { name: "Down" }).waitFor();
+  await page.sees("1 node down; the others:");
 });

@@ -53,7 +53,6 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
 ];
 
 function Nodes({ status }: { status: ClusterStatus }) {
-  const largest = (field: "lag_entries" | "lag_ms") => Math.max(0, ...status.groups.map((group) => group[field] ?? 0));
   const tiers = status.nodes.flatMap((node) => node.tier ?? []);
   const backlogBytes = tiers.reduce((sum, tier) => sum + tier.pending_bytes, 0);
   return (
@@ -63,14 +62,7 @@ function Nodes({ status }: { status: ClusterStatus }) {
         <Stat label="Leaders" note="Raft groups with a leader">
           {status.leaders_count} of {status.groups_count}
         </Stat>
-        <Stat
-          label="Replication lag"
-          note={
-            status.cluster ? `Slowest replica; entries behind: ${formatNumber(largest("lag_entries"))}` : "No replicas"
-          }
-        >
-          {status.cluster ? formatLag(largest("lag_ms")) : MISSING}
-        </Stat>
+        <LagStat status={status} />
         <Stat label="Tier backlog" note={tiers.length > 0 ? "Not yet in object storage" : "No tier is configured"}>
           {tiers.length > 0 ? formatBytes(backlogBytes) : MISSING}
         </Stat>
@@ -155,6 +147,22 @@ function Groups({ status }: { status: ClusterStatus }) {
     <Card title="Raft groups" note="Each stream belongs to one group. Group 0 holds the basins and tokens.">
       <Table columns={columns} rows={status.groups} />
     </Card>
+  );
+}
+
+/** Leaders measure only the replicas that they can reach, so the lag of a node that is down is unknown. */
+function LagStat({ status }: { status: ClusterStatus }) {
+  const largest = (field: "lag_entries" | "lag_ms") => Math.max(0, ...status.groups.map((group) => group[field] ?? 0));
+  const downCount = status.nodes.filter((node) => !node.is_up).length;
+  const [value, note] = !status.cluster
+    ? [MISSING, "No replicas"]
+    : downCount > 0
+      ? ["Unknown", `${formatCount(downCount, "node")} down; the others: ${formatLag(largest("lag_ms"))}`]
+      : [formatLag(largest("lag_ms")), `Slowest replica; entries behind: ${formatNumber(largest("lag_entries"))}`];
+  return (
+    <Stat label="Replication lag" note={note}>
+      {value}
+    </Stat>
   );
 }
 

@@ -28,7 +28,7 @@ interface Member {
 interface Partition {
   topic: string;
   partition: number;
-  committed_offset: U64;
+  committed_offset: U64 | null;
   end_offset: U64 | null;
   lag: U64 | null;
   member: string | null;
@@ -72,7 +72,7 @@ export function GroupsPage() {
   return (
     <KafkaListPage
       title="Consumer groups"
-      description="Lag is the number of records after a group’s committed offsets, up to the first open transaction."
+      description="Lag is the number of records after a group’s committed offsets, up to the first open transaction. A partition without a committed offset counts in full."
     >
       <Listing noun="groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />
     </KafkaListPage>
@@ -116,11 +116,14 @@ function Partitions({ basin, description: { partitions, members } }: { basin: st
   if (partitions.length === 0) return <p class="muted padded">The group has not committed an offset.</p>;
   const largestLag = Math.max(...partitions.map(({ lag }) => Number(lag)));
   const clientOf = ({ member }: Partition) => members.find(({ id }) => id === member)?.client_id ?? member ?? MISSING;
-  const committed = ({ topic, partition, committed_offset: offset }: Partition) => (
-    <a href={streamLink(basin, `${topic}/${partition}`, { seq_num: offset })} title="Show the records from here on">
-      {formatNumber(offset)}
-    </a>
-  );
+  const committed = ({ topic, partition, committed_offset: offset }: Partition) =>
+    offset === null ? (
+      "none"
+    ) : (
+      <a href={streamLink(basin, `${topic}/${partition}`, { seq_num: offset })} title="Show the records from here on">
+        {formatNumber(offset)}
+      </a>
+    );
   const columns: Column<Partition>[] = [
     { title: "Topic", cell: ({ topic }) => <Name name={topic} href={kafkaLink(basin, "topics", topic)} /> },
     { title: "Partition", cell: ({ partition }) => partition },
@@ -138,7 +141,7 @@ function Partitions({ basin, description: { partitions, members } }: { basin: st
 
 /** The lag stops at the last stable offset, so an end offset beyond it shows that a transaction is open. */
 function EndOffset({ basin, committed_offset: committed, end_offset: end, lag }: Partition & { basin: string }) {
-  const stable = lag === null ? null : BigInt(committed) + BigInt(lag);
+  const stable = lag === null || committed === null ? null : BigInt(committed) + BigInt(lag);
   return (
     <>
       {formatNumber(end)}

@@ -55,7 +55,7 @@ export function RecordBrowser({ source, enterKey }: BrowserProps) {
           <NoRecords {...{ source, feed, state, filter }} />
         ) : (
           <RecordList
-            {...{ view, isFollowing, selected }}
+            {...{ source, view, isFollowing, selected }}
             records={state.records}
             onScrollBack={() => feed.pause()}
             onSelect={({ seqNum }) => {

@@ -2,9 +2,11 @@
 
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import type { StreamRecord } from "../api/records";
+import type { StreamRecord, StreamRef } from "../api/records";
 import { formatBytes, formatTime } from "../lib/format";
+import { Badge } from "../ui/layout";
 import { Preview, headerText, type BodyView } from "./content";
+import { useOutcomes, type Outcome } from "./outcomes";
 import { commandOf } from "./record";
 
 /** The value of `--row-height` in the style sheet. */
@@ -12,6 +14,7 @@ const ROW_PX = 32;
 const OVERSCAN_ROWS = 4;
 
 interface ListProps {
+  source: StreamRef;
   records: StreamRecord[];
   view: BodyView;
   /** Keeps the newest record in view. */
@@ -24,9 +27,11 @@ interface ListProps {
   after: ComponentChildren;
 }
 
-export function RecordList({ records, view, isFollowing, selected, onSelect, onScrollBack, ...ends }: ListProps) {
+export function RecordList(props: ListProps) {
+  const { source, records, view, isFollowing, selected, onSelect, onScrollBack, ...ends } = props;
   const { scroller, onScroll, firstRow, rowsCount } = useViewport(records, isFollowing, onScrollBack);
   const visible = records.slice(firstRow, firstRow + rowsCount);
+  const outcomeOf = useOutcomes(source, visible);
   const hasKeys = records.some((record) => keyOf(record) !== undefined);
   const today = formatTime(Date.now()).slice(0, 10);
   const hasDates = [records[0]!, records.at(-1)!].some(({ timestamp }) => !formatTime(timestamp).startsWith(today));
@@ -57,7 +62,11 @@ export function RecordList({ records, view, isFollowing, selected, onSelect, onS
           style={{ height: `${records.length * ROW_PX}px`, paddingTop: `${firstRow * ROW_PX}px` }}
         >
           {visible.map((record) => (
-            <Row {...{ record, view, hasKeys, hasDates, onSelect }} isSelected={record === selected} />
+            <Row
+              {...{ record, view, hasKeys, hasDates, onSelect }}
+              isSelected={record === selected}
+              outcome={outcomeOf(record)}
+            />
           ))}
         </div>
         <div class="list-end">{ends.after}</div>
@@ -71,9 +80,10 @@ interface RowProps extends Pick<ListProps, "view" | "onSelect"> {
   hasKeys: boolean;
   hasDates: boolean;
   isSelected: boolean;
+  outcome?: Outcome;
 }
 
-function Row({ record, view, hasKeys, hasDates, isSelected, onSelect }: RowProps) {
+function Row({ record, view, hasKeys, hasDates, isSelected, outcome, onSelect }: RowProps) {
   const key = keyOf(record);
   const time = formatTime(record.timestamp);
   const headersCount = commandOf(record) ? 0 : record.headers.length - Number(key !== undefined);
@@ -93,6 +103,8 @@ function Row({ record, view, hasKeys, hasDates, isSelected, onSelect }: RowProps
         <span>
           <Preview record={record} view={view} />
         </span>
+        {outcome === "aborted" && <Badge tone="warning">aborted</Badge>}
+        {outcome === "unstable" && <Badge>not stable</Badge>}
         {headersCount > 0 && <small>{headersCount === 1 ? "1 header" : `${headersCount} headers`}</small>}
       </span>
       <span class="number muted">{formatBytes(record.body.length)}</span>

@@ -1,9 +1,10 @@
 //! OpenAPI descriptions of the admin API.
 
 use api::Code::{
-    BadPath, BasinDeletionPending, ConsumerGroupNotFound, HotServer, TopicNotFound, Unavailable, UpstreamTimeout,
+    BadPath, BasinDeletionPending, ConsumerGroupNotFound, HotServer, StreamDeletionPending, StreamNotFound,
+    TopicNotFound, Unavailable, UpstreamTimeout,
 };
-use api::admin::{HistoryQuery, PartitionQuery};
+use api::admin::{AbortedQuery, HistoryQuery, PartitionQuery};
 use api::query::ListQuery;
 use api::schema::{NameKind, reference};
 
@@ -42,6 +43,11 @@ pub(super) fn describe(route: AdminRoute<'_>) -> OperationSpec {
                     new("list_transactions", "List open Kafka transactions", TRANSACTIONS, "TransactionList")
                         .query(names)
                 }
+                KafkaRoute::Aborted(_) => {
+                    new("list_aborted_records", "List the aborted records of a stream", ABORTED, "AbortedRecords")
+                        .query(AbortedQuery::parameters())
+                        .errors(&[BadPath, StreamNotFound, StreamDeletionPending])
+                }
             };
             operation.in_basin().errors(&[BasinDeletionPending, HotServer, Unavailable, UpstreamTimeout])
         }
@@ -64,3 +70,5 @@ const GROUP: &str =
     "Returns a consumer group with its members, and with its lag in each partition in the token's scope.";
 const TRANSACTIONS: &str = "Lists at most 100 transactions that have not finished. A token that is limited to some \
     streams sees only the transactions that include one of those streams.";
+const ABORTED: &str = "Lists the records that belong to aborted Kafka transactions. A read returns them like any other \
+    record.";

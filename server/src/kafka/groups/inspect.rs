@@ -6,12 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use api::admin::{
     ConsumerGroup, ConsumerGroupDescription, ConsumerGroupList, ConsumerGroupMember, PartitionLag, PartitionQuery,
 };
 use api::query::ListQuery;
 use api::{ApiError, Code};
+use coordinators::cluster::Topic;
+use coordinators::groups::limits::PAGE_ITEMS_MAX;
 use coordinators::groups::{
     self, CONSUMER_PROTOCOL_TYPE, GroupDescription, GroupKey, GroupResponse, GroupState, GroupType, MemberIdentity,
     Page, PartitionId, ReplicaRead, visit_assignment,
@@ -20,8 +23,7 @@ use model::kafka::ErrorCode;
 use model::{GroupId, Slot};
 
 use super::coordinator::{Coordinator, unexpected};
-use super::lag::partition_lags;
-use super::stored_offsets::topic_of;
+use super::lag::{Position, partition_lags};
 use crate::kafka::inspect::{Inspector, is_in_page};
 
 /// The maximum number of groups in a page. Each costs a scan of its offsets.
@@ -106,55 +108,112 @@ async fn read_group(
 ) -> Result<Option<ConsumerGroupDescription>, ErrorCode> {
     let data_group = inspector.services.router.group(Slot::of_consumer_group(&inspector.basin.name, key.id()));
     let coordinator = replica(inspector, data_group);
-    let mut offsets = read_offsets(inspector, coordinator, key, &page).await?;
-    if offsets.count == 0 && !inspector.sees_all_streams() {
+    let mut topics = read_offsets(inspector, coordinator, key).await?;
+    if topics.is_empty() && !inspector.sees_all_streams() {
         return Ok(None);
     }
-    let (mut group, members) = match coordinator.read_replica(ReplicaRead::Describe(key.clone())).await {
-        Ok(GroupResponse::Described(group)) => classic_group(group, &mut offsets.page),
-        Ok(GroupResponse::DescribedConsumerGroup(group)) => consumer_group(inspector, group, &mut offsets.page),
-        Ok(response) => unexpected(&response),
+    let described = match coordinator.read_replica(ReplicaRead::Describe(key.clone())).await {
         Err(ErrorCode::GroupIdNotFound) => return Ok(None),
-        Err(error) => return Err(error),
+        result => result?,
     };
-    (group.id, group.topics, group.lag) = (key.id().to_owned(), offsets.topics, offsets.lag);
-    Ok(Some(ConsumerGroupDescription { group, members, partitions: offsets.page, has_more: offsets.count > page.end }))
+    add_assigned_topics(inspector, &described, &mut topics);
+    let mut lags = sum_lags(inspector, &topics, &page).await;
+    let (mut group, members) = if let GroupResponse::Described(group) = described {
+        classic_group(group, &mut lags.page)
+    } else {
+        let GroupResponse::DescribedConsumerGroup(group) = described else { unexpected(&described) };
+        consumer_group(inspector, group, &mut lags.page)
+    };
+    (group.id, group.topics, group.lag) = (key.id().to_owned(), lags.topics, lags.total);
+    Ok(Some(ConsumerGroupDescription { group, members, partitions: lags.page, has_more: lags.count > page.end }))
 }
 
-/// The totals over the offsets that the client may see, and a page of those offsets.
-struct VisibleOffsets {
-    count: usize,
-    lag: Option<u64>,
-    topics: Vec<String>,
-    page: Vec<PartitionLag>,
+/// The topics that a group consumes, by name.
+type ConsumedTopics = BTreeMap<String, ConsumedTopic>;
+
+struct ConsumedTopic {
+    topic: Arc<Topic>,
+    /// The committed offsets, by partition.
+    offsets: BTreeMap<u32, u64>,
 }
 
+fn add_topic<'a>(topics: &'a mut ConsumedTopics, topic: &Arc<Topic>) -> &'a mut ConsumedTopic {
+    let new = || ConsumedTopic { topic: Arc::clone(topic), offsets: BTreeMap::new() };
+    topics.entry(topic.name.as_str().to_owned()).or_insert_with(new)
+}
+
+/// Returns the committed offsets that the client may see.
 async fn read_offsets(
     inspector: Inspector<'_>,
     coordinator: Coordinator<'_>,
     key: &GroupKey,
-    page: &Range<usize>,
-) -> Result<VisibleOffsets, ErrorCode> {
-    let Inspector { services, basin, .. } = inspector;
-    let (mut visible, mut after) = (VisibleOffsets { count: 0, lag: Some(0), topics: vec![], page: vec![] }, None);
+) -> Result<ConsumedTopics, ErrorCode> {
+    let (mut topics, mut after) = (ConsumedTopics::new(), None);
     loop {
         let response = coordinator.read_replica(ReplicaRead::AllOffsets { key: key.clone(), after }).await?;
-        let GroupResponse::Offsets { page: Page { mut items, has_more }, .. } = response else { unexpected(&response) };
+        let GroupResponse::Offsets { page: Page { items, has_more }, .. } = response else { unexpected(&response) };
         after = items.last().map(|last| last.partition.clone());
-        items.retain(|offset| {
-            let topic = topic_of(&services.router, basin.id, offset);
-            topic.is_some_and(|topic| inspector.sees_partition(&topic, offset.partition.index))
-        });
-        for partition in partition_lags(services, basin, items).await {
-            visible.lag = visible.lag.zip(partition.lag).map(|(sum, lag)| sum.saturating_add(lag));
-            if visible.topics.len() < TOPICS_MAX && visible.topics.last() != Some(&partition.topic) {
-                visible.topics.push(partition.topic.clone());
-            }
-            visible.page.extend(page.contains(&visible.count).then_some(partition));
-            visible.count += 1;
+        let positions = items.iter().filter_map(|offset| Position::of(inspector.services, inspector.basin, offset));
+        for position in positions.filter(|it| inspector.sees_partition(&it.topic, it.partition)) {
+            let offset = position.committed_offset.map(|offset| (position.partition, offset));
+            add_topic(&mut topics, &position.topic).offsets.extend(offset);
         }
         if !has_more {
-            return Ok(visible);
+            return Ok(topics);
+        }
+    }
+}
+
+/// Adds the topics that are assigned to a member. A consumer that fails on its first record never commits an offset.
+fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topics: &mut ConsumedTopics) {
+    let (view, basin) = (inspector.services.router.cluster_view(), inspector.basin.id);
+    let mut add = |topic: Option<&Arc<Topic>>| {
+        if let Some(topic) = topic.filter(|it| !topics.contains_key(it.name.as_str()) && inspector.sees_topic(it)) {
+            add_topic(topics, topic);
+        }
+    };
+    if let GroupResponse::Described(group) = described
+        && group.protocol_type == CONSUMER_PROTOCOL_TYPE
+    {
+        for member in &group.members {
+            visit_assignment(&member.assignment, |name, _| add(view.topic(basin, name)));
+        }
+    } else if let GroupResponse::DescribedConsumerGroup(group) = described {
+        for partition in group.members.iter().flat_map(|member| member.assigned.iter()) {
+            add(view.topic_by_id(basin, partition.topic_id));
+        }
+    }
+}
+
+/// The totals over the partitions that the client may see, and a page of those partitions.
+struct Lags {
+    count: usize,
+    total: Option<u64>,
+    topics: Vec<String>,
+    page: Vec<PartitionLag>,
+}
+
+/// Computes the lag in every partition of `topics`, whether or not it has a committed offset.
+async fn sum_lags(inspector: Inspector<'_>, topics: &ConsumedTopics, page: &Range<usize>) -> Lags {
+    let names = topics.keys().take(TOPICS_MAX).cloned().collect();
+    let mut lags = Lags { count: 0, total: Some(0), topics: names, page: Vec::new() };
+    let mut positions = topics.values().flat_map(|ConsumedTopic { topic, offsets }| {
+        let visible = (0..topic.ready_count).filter(move |partition| inspector.sees_partition(topic, *partition));
+        visible.map(|partition| Position {
+            topic: Arc::clone(topic),
+            partition,
+            committed_offset: offsets.get(&partition).copied(),
+        })
+    });
+    loop {
+        let part: Vec<_> = positions.by_ref().take(PAGE_ITEMS_MAX).collect();
+        if part.is_empty() {
+            return lags;
+        }
+        for partition in partition_lags(inspector.services, inspector.basin, &part).await {
+            lags.total = lags.total.zip(partition.lag).map(|(sum, lag)| sum.saturating_add(lag));
+            lags.page.extend(page.contains(&lags.count).then_some(partition));
+            lags.count += 1;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::admin::PartitionLag;
+use coordinators::cluster::Topic;
 use coordinators::groups::limits::PAGE_ITEMS_MAX;
 use coordinators::groups::{CommittedOffset, GroupListing, GroupOp, GroupState, Page};
 use engine::event::{BasinInfo, Watch};
@@ -110,7 +111,8 @@ async fn lags_of(
         let (Page { items, has_more }, _) = group.call_for_offsets(GroupOp::FetchAllOffsets { after }).await.ok()?;
         after = items.last().map(|last| last.partition.clone());
         allowance.offsets = allowance.offsets.saturating_sub(items.len());
-        for partition in partition_lags(services, basin, items).await {
+        let positions: Vec<_> = items.iter().filter_map(|offset| Position::of(services, basin, offset)).collect();
+        for partition in partition_lags(services, basin, &positions).await {
             lags.entry(partition.topic).or_default().add(partition.lag?);
         }
         if !has_more {
@@ -121,25 +123,36 @@ async fn lags_of(
     None
 }
 
-/// Returns the lag for each of a page of offsets. Skips negative offsets, and those of deleted topics.
+/// The progress of a group in one partition.
+pub(super) struct Position {
+    pub(super) topic: Arc<Topic>,
+    pub(super) partition: u32,
+    pub(super) committed_offset: Option<u64>,
+}
+
+impl Position {
+    /// Returns `None` for a negative offset, and for one of a deleted topic.
+    pub(super) fn of(services: &Services, basin: &BasinInfo, offset: &CommittedOffset) -> Option<Self> {
+        let topic = topic_of(&services.router, basin.id, offset)?;
+        let committed_offset = Some(u64::try_from(offset.offset).ok()?);
+        Some(Self { topic, partition: offset.partition.index, committed_offset })
+    }
+}
+
+/// Returns the lag at each of at most [`PAGE_ITEMS_MAX`] positions.
 pub(super) async fn partition_lags(
     services: &Services,
     basin: &BasinInfo,
-    offsets: Vec<CommittedOffset>,
+    positions: &[Position],
 ) -> Vec<PartitionLag> {
-    let locate = |offset: CommittedOffset| {
-        let topic = topic_of(&services.router, basin.id, &offset)?;
-        let location = locate_partition(&services.router, basin, &topic, offset.partition.index);
-        Some(((offset.partition, u64::try_from(offset.offset).ok()?), location))
-    };
-    let (committed, locations): (Vec<_>, Vec<_>) = offsets.into_iter().filter_map(locate).unzip();
-    let ranges = offset_ranges(services, basin, &locations).await;
-    let lags = committed.into_iter().zip(ranges).map(|((partition, committed_offset), range)| PartitionLag {
-        topic: partition.topic.as_str().to_owned(),
-        partition: partition.index,
-        committed_offset,
+    let locate = |position: &Position| locate_partition(&services.router, basin, &position.topic, position.partition);
+    let ranges = offset_ranges(services, basin, &positions.iter().map(locate).collect::<Vec<_>>()).await;
+    let lags = positions.iter().zip(ranges).map(|(position, range)| PartitionLag {
+        topic: position.topic.name.as_str().to_owned(),
+        partition: position.partition,
+        committed_offset: position.committed_offset,
         end_offset: range.end,
-        lag: range.lag(committed_offset),
+        lag: range.lag(position.committed_offset.or(range.start).unwrap_or(0)),
         member: None,
     });
     lags.collect()

@@ -1,0 +1,86 @@
+//! The records of a partition that belong to aborted transactions, for the admin API.
+//!
+//! The S2 API returns these records like any other, and does not name their producer. This module reads the batches as
+//! a `read_committed` fetch does, so that the console can mark them.
+
+use api::admin::{AbortedQuery, AbortedRecords, SeqNumRange};
+use api::{ApiError, Code};
+use engine::event::{ReadLimits, Reply, StreamStatus, Target, WholeFrames};
+use engine::format::batch::BatchPayload;
+use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
+use model::StreamName;
+
+use super::inspect::Inspector;
+use crate::shard_client::unexpected_reply;
+
+/// The maximum number of requests to the shard for one query. The response states where the search ended.
+const STEPS_MAX: usize = 64;
+/// The stored bytes that one request reads.
+const READ_BYTES: u64 = 1 << 20;
+/// The search ends after the read in which it has found this many ranges.
+const RANGES_MAX: usize = 1_000;
+
+/// Lists the aborted records of a stream in the range of `query`. The caller must have authorized a read.
+///
+/// # Errors
+/// 404 if the stream does not exist, and the errors of a read.
+pub(crate) async fn list_aborted(
+    inspector: Inspector<'_>,
+    stream: StreamName,
+    query: AbortedQuery,
+) -> Result<AbortedRecords, ApiError> {
+    let Inspector { services, access, basin } = inspector;
+    let (shard, target) = services.router.target(basin, stream);
+    let client = services.shard_client.authorized(access);
+    let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
+    let status = status_in(client.request(shard, LookupStep::Query.op(target.clone(), query.seq_num, limits)).await?)?;
+    let (last_stable_offset, target) = (status.stable_seq_num, Target { incarnation: Some(status.stream), ..target });
+    let end = query.end_seq_num.min(last_stable_offset).min(status.aborted_end_seq_num);
+    let mut next = query.seq_num.max(status.trim_point);
+    let (mut lookup, mut pages) = (AbortedLookup::new((target.group, status.stream)), PageCache::default());
+    let mut ranges = Vec::new();
+    for _ in 0..STEPS_MAX {
+        if next >= end || ranges.len() >= RANGES_MAX {
+            break;
+        }
+        let step = match lookup.next_step(next, &pages) {
+            LookupStep::Read { end_seq_num } => LookupStep::Read { end_seq_num: end_seq_num.min(end) },
+            step @ (LookupStep::Query | LookupStep::ReadPage { .. }) => step,
+        };
+        let reply = client.request(shard, step.op(target.clone(), next, limits)).await?;
+        let Reply::Read(read) = &reply else {
+            lookup.on_status(next, status_in(reply)?).map_err(lookup_error)?;
+            continue;
+        };
+        if let LookupStep::Read { end_seq_num } = step {
+            add_aborted(&mut ranges, &lookup, &read.frames, end_seq_num);
+            next = read.next_seq_num;
+        } else {
+            lookup.on_page(&read.frames, &mut pages).map_err(lookup_error)?;
+        }
+    }
+    Ok(AbortedRecords { ranges, last_stable_offset, next_seq_num: (next < end).then_some(next) })
+}
+
+/// Adds the aborted batches that start before `end_seq_num`, and merges adjacent ones.
+fn add_aborted(ranges: &mut Vec<SeqNumRange>, lookup: &AbortedLookup, frames: &WholeFrames, end_seq_num: u64) {
+    for (header, payload) in frames.list.iter().filter(|(it, _)| it.is_kafka() && it.first_seq_num < end_seq_num) {
+        let role = BatchPayload::parse(header, payload).map(|it| lookup.classify(&payload[it.records_offset..]));
+        if !matches!(role, Ok(BatchRole::Aborted { .. })) {
+            continue;
+        }
+        match ranges.last_mut() {
+            Some(last) if last.end_seq_num == header.first_seq_num => last.end_seq_num = header.end_seq_num(),
+            _ => ranges.push(SeqNumRange { seq_num: header.first_seq_num, end_seq_num: header.end_seq_num() }),
+        }
+    }
+}
+
+fn status_in(reply: Reply) -> Result<StreamStatus, ApiError> {
+    let Reply::Watched(mut statuses) = reply else { unexpected_reply("a watch", &reply) };
+    Ok(statuses.pop().expect("the watch had one stream")?)
+}
+
+fn lookup_error(error: LookupError) -> ApiError {
+    ApiError::new(Code::HotServer, format!("cannot look up the aborted transactions: {error}; retry"))
+}
