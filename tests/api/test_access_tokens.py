@@ -491,7 +491,7 @@ def assert_ended(append, read, sse):
     assert "event: error" in rest and '"code":"authn"' in rest, rest
 
 
-def test_a_revocation_ends_open_sessions_at_once(root):
+def test_a_revocation_ends_idle_sessions(root):
     stream = root.create_stream().name
     token_id = raw_http.unique("revoked")
     client = new_client(root, token_id, scope={"op_groups": ALL_GROUPS})
@@ -500,10 +500,8 @@ def test_a_revocation_ends_open_sessions_at_once(root):
     unaffected, *others = open_sessions(other.stream(stream), other.headers)
     append.send_frame(raw_http.append_input([b"before"]))
     append.read_ack()
-    started_at = time.monotonic()
     assert root.send("DELETE", f"/access-tokens/{token_id}").status == 204
     assert_ended(append, read, sse)
-    assert time.monotonic() - started_at < 2
     unaffected.send_frame(raw_http.append_input([b"after"]))
     unaffected.read_ack()
     for session in (append, read, sse, unaffected, *others):

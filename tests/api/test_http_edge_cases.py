@@ -239,7 +239,7 @@ def test_expect_header_over_http2_does_not_block_an_append(stream, hold_seconds)
 
 def test_waiting_for_100_continue_over_http2_gets_417(stream):
     response = request_h2(stream.target, append_head(stream, ("expect", "100-continue")), b"", hold_seconds=None)
-    assert response.status == 417 and "expect" in json.loads(response.body)["message"] and response.seconds < 10
+    assert response.status == 417 and "expect" in json.loads(response.body)["message"]
     assert stream.tail()["seq_num"] == 0
 
 

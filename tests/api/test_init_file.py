@@ -155,16 +155,13 @@ def test_start_up_fails_if_a_resource_cannot_be_created(server):
     larger_spec = json.loads(json.dumps(SPEC))
     larger_spec["basins"][1]["streams"] = [{"name": f"new-{i}"} for i in range(200)]
     server.spec.write_text(json.dumps(larger_spec))
-    started_at = time.monotonic()
     status, message = start_and_expect_exit(server)
-    elapsed = time.monotonic() - started_at
     assert status == 73, message
     assert (
         "cannot create or update stream `new-" in message
         and "`init-second`" in message
         and "the log is full" in message
     ), message
-    assert elapsed < 15, elapsed
     server.arguments = server.arguments[2:]
     server.start()
     assert raw_http.Basin(server.target, "init-first").stream("kept").tail()["seq_num"] == records

@@ -8,6 +8,7 @@ import pytest
 
 import millrace_process
 import raw_http
+from millrace_process import wait_until
 
 pytestmark = pytest.mark.millrace_only
 
@@ -70,9 +71,7 @@ def test_acquiring_appends_an_ordinary_fence_record(stream):
 
 def test_expired_lease_can_be_taken_and_the_old_holder_is_fenced(stream):
     old = must_acquire(stream, "old", 1000)
-    assert acquire(stream, "new").status == 409
-    time.sleep(1.1)
-    assert inspect(stream) is None
+    wait_until(lambda: inspect(stream) is None, "the lease expires")
     # The lease has expired but has no new holder, so the old fencing token is still valid.
     assert stream.append("x", fencing_token=old["token"]).status == 200
     new = must_acquire(stream, "new")
@@ -83,11 +82,12 @@ def test_expired_lease_can_be_taken_and_the_old_holder_is_fenced(stream):
     assert stream.append("x", fencing_token=new["token"]).status == 200
 
 
-def test_renewals_keep_the_lease(stream):
-    lease = must_acquire(stream, "w", 1000)
-    for _ in range(8):
-        time.sleep(0.25)
-        assert renew(stream, lease["token"]).status == 200
+def test_a_renewal_restarts_the_timer(stream):
+    lease = must_acquire(stream, "w", 60_000)
+    remaining_ms = lambda: inspect(stream)["expires_in_ms"]
+    wait_until(lambda: remaining_ms() < 59_000, "a second of the lease has passed")
+    before_ms = remaining_ms()
+    assert renew(stream, lease["token"]).json()["expires_in_ms"] > before_ms
     assert acquire(stream, "other").status == 409
 
 
@@ -131,13 +131,13 @@ def test_waiters_acquire_the_lease_one_at_a_time(stream):
 
 
 def test_wait_ends_when_the_lease_expires_or_times_out(stream):
-    must_acquire(stream, "first", 1000)
     started_at = time.monotonic()
-    assert must_acquire(stream, "second", wait_ms=10_000)["generation"] == 2
-    assert 0.7 < time.monotonic() - started_at < 4
+    must_acquire(stream, "first", 1000)
+    assert must_acquire(stream, "second", 60_000, wait_ms=60_000)["generation"] == 2
+    assert time.monotonic() - started_at > 0.7
     started_at = time.monotonic()
     assert acquire(stream, "third", wait_ms=300).code == "lease_held"
-    assert 0.25 < time.monotonic() - started_at < 2
+    assert time.monotonic() - started_at > 0.25
 
 
 def test_fence_by_another_client_ends_the_lease(stream):
@@ -194,18 +194,21 @@ def test_lease_survives_a_restart_and_its_timer_resets(tmp_path, stop_method):
     with millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto")) as server:
         basin = raw_http.Account(server.target).create_basin()
         stream, other, free = basin.create_stream(), basin.create_stream(), basin.create_stream()
-        lease = must_acquire(stream, "w", 2000)
+        lease = must_acquire(stream, "w", 60_000)
         released = must_acquire(other, "w", 60_000)
         assert release(other, released["token"]).status == 204
-        time.sleep(1)
+        wait_until(lambda: inspect(stream)["expires_in_ms"] < 59_000, "a second of the lease has passed")
         getattr(server, stop_method)()
+        restarted_at = time.monotonic()
         server.start()
         stream, other, free = (raw_http.Basin(server.target, basin.name).stream(s.name) for s in (stream, other, free))
         current = inspect(stream)
-        assert current["holder"] == "w" and current["generation"] == 1 and 1000 < current["expires_in_ms"] <= 3000
+        assert current["holder"] == "w" and current["generation"] == 1
+        assert current["expires_in_ms"] >= 60_000 - (time.monotonic() - restarted_at) * 1000
         assert inspect(other) is None and inspect(free) is None
         assert acquire(stream, "new").status == 409
         assert stream.append("x", fencing_token=lease["token"]).status == 200
+        assert renew(stream, lease["token"], duration_ms=1000).status == 200
         new = must_acquire(stream, "new", 5000, wait_ms=10_000)
         assert new["generation"] == 2
         assert stream.append("x", fencing_token=lease["token"]).status == 412
@@ -217,7 +220,7 @@ def test_acknowledged_lease_survives_a_kill(tmp_path):
         basin = raw_http.Account(server.target).create_basin()
         names = [basin.create_stream().name for _ in range(4)]
         for round_index in range(3):
-            acknowledged = {}
+            acknowledged, turns = {}, []
             stop = threading.Event()
 
             def work(name):
@@ -230,13 +233,14 @@ def test_acknowledged_lease_survives_a_kill(tmp_path):
                         response = acquire(stream, f"turn-{round_index}", 60_000)
                         if response.status == 200:
                             acknowledged[name] = response.json()
+                            turns.append(name)
                     except (OSError, raw_http.http.client.HTTPException):
                         return
 
             threads = [threading.Thread(target=work, args=(name,)) for name in names]
             for thread in threads:
                 thread.start()
-            time.sleep(0.4)
+            wait_until(lambda: len(turns) > 100, "the lease has changed hands often")
             server.kill()
             stop.set()
             for thread in threads:

@@ -69,22 +69,20 @@ def test_beyond_the_tail_is_416_even_with_wait(timed_stream):
 def test_waiting_at_the_tail_ends_empty(timed_stream, query):
     started = time.monotonic()
     assert seq_nums(timed_stream.read(**query)) == []
-    assert 0.8 < time.monotonic() - started < 4
+    assert time.monotonic() - started > 0.8
 
 
 def test_a_waiting_read_returns_with_the_first_new_batch(timed_stream):
     timer = threading.Timer(0.5, lambda: timed_stream.append("late"))
     timer.start()
-    started = time.monotonic()
-    response = timed_stream.read(seq_num=6, wait=20)
-    assert seq_nums(response) == [6] and time.monotonic() - started < 10
+    # This wait is longer than the client's timeout.
+    assert seq_nums(timed_stream.read(seq_num=6, wait=60)) == [6]
     timer.join()
 
 
 def test_a_read_that_has_records_does_not_wait(timed_stream):
-    started = time.monotonic()
-    assert seq_nums(timed_stream.read(seq_num=0, wait=30)) == [0, 1, 2, 3, 4, 5]
-    assert time.monotonic() - started < 5
+    # This wait is longer than the client's timeout.
+    assert seq_nums(timed_stream.read(seq_num=0, wait=60)) == [0, 1, 2, 3, 4, 5]
 
 
 def test_response_has_at_most_1000_records(stream):

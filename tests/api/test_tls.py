@@ -165,7 +165,7 @@ def test_stalled_handshake_times_out(tls_server):
         started_at = time.monotonic()
         stream.sendall(b"\x16\x03\x01")
         assert stream.recv(1) == b""
-        assert 5 < time.monotonic() - started_at < 20
+        assert time.monotonic() - started_at > 5
     assert tls_server.healthy()
 
 

@@ -188,7 +188,7 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
 
 def test_lease_is_not_granted_to_a_waiter_whose_token_was_revoked(server):
     token = issue(server, ROOT, "victim")
-    held = send(server, ROOT, "POST", "/streams/leased/lease", {"holder": "first", "duration_ms": 1500}, "the-basin")
+    held = send(server, ROOT, "POST", "/streams/leased/lease", {"holder": "first", "duration_ms": 60000}, "the-basin")
     assert held.status == 200, held
     body = json.dumps({"holder": "second", "duration_ms": 60000, "wait_ms": 20000})
     with raw_http.Conversation(server.target) as waiting:
@@ -206,7 +206,10 @@ def test_lease_is_not_granted_to_a_waiter_whose_token_was_revoked(server):
         time.sleep(0.2)
         assert send(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
         assert (waiting.read_head(), json.loads(waiting.received_body())["code"]) == (401, "authn")
-    time.sleep(1.5)
+    released = send(server, ROOT, "DELETE", f"/streams/leased/lease?token={held.json()['token']}", basin="the-basin")
+    assert released.status == 204, released
+    # A request that was still waiting would get the lease now.
+    time.sleep(0.5)
     assert send(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
 
 

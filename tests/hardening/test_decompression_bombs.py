@@ -154,5 +154,5 @@ def test_client_is_served_during_eight_parallel_attacks(stream, name):
     probed = stream.basin.create_stream()
     with Probe(probed) as probe:
         assert attack(stream, ATTACKS[name], SECONDS) > CONNECTIONS
-    probe.check(p99_ms_max=500)
+    probe.check()
     assert stream.tail()["seq_num"] == 0

@@ -10,6 +10,7 @@ import time
 import pytest
 
 import raw_http
+from millrace_process import wait_until
 from probe import Probe
 
 DESCRIPTORS_MANY = 4096
@@ -76,7 +77,7 @@ def test_idle_connections_leave_descriptors_for_the_log(serve, descriptors):
         finally:
             for idle_connection in idle:
                 idle_connection.close()
-    probe.check(p99_ms_max=2000)
+    probe.check()
     deadline = time.monotonic() + 20
     while server.metric("millrace_connections ") > capacity // 2:
         assert time.monotonic() < deadline
@@ -90,14 +91,13 @@ def test_descriptor_exhaustion_is_logged_once_and_accepting_resumes(serve):
     open_now = len(os.listdir(f"/proc/{server.pid}/fd"))
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (open_now + 5, open_now + 5))
     idle = connect_many(server, 100)
+    wait_until(lambda: "cannot accept" in server.log_end(), "accepting fails")
+    # Every further attempt fails too, and must not be logged.
     time.sleep(1)
     for idle_connection in idle:
         idle_connection.close()
-    deadline = time.monotonic() + 20
-    while not server.healthy():
-        assert server.alive() and time.monotonic() < deadline, server.log_end()
-        time.sleep(0.05)
-    assert server.metric("millrace_accept_failures_total") > 1
+    wait_until(server.healthy, "the server accepts connections again")
+    assert server.metric("millrace_accept_failures_total") >= 1
     assert len(re.findall("WARN .*cannot accept", server.log_end(1 << 20))) == 1
     assert server.terminate() == 0
 

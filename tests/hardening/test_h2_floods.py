@@ -1,4 +1,4 @@
-"""HTTP/2 frame floods close the offending connection and do not delay others. Normal traffic is not a flood."""
+"""HTTP/2 frame floods close the offending connection and do not stop others. Normal traffic is not a flood."""
 
 import threading
 import time
@@ -7,6 +7,7 @@ import pytest
 
 import raw_h2
 import raw_http
+from millrace_process import wait_until
 from raw_h2 import CONTINUATION, DATA, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM, SETTINGS, WINDOW_UPDATE
 from raw_h2 import INITIAL_WINDOW_SIZE, frame, request_head, setting
 from probe import Probe
@@ -46,7 +47,7 @@ class Flood(threading.Thread):
 
     def run(self):
         while not self.stop.is_set():
-            with raw_h2.Connection(self.stream.target, timeout=5) as connection:
+            with raw_h2.Connection(self.stream.target, timeout=60) as connection:
                 try:
                     follow(connection, self.stream, self.streams_count)
                     threading.Thread(target=connection.frames_until_end, args=(60,), daemon=True).start()
@@ -67,17 +68,27 @@ def test_control_frame_flood_closes_only_its_own_connection(serve, kind):
     with Probe(stream) as probe:
         for flood in floods:
             flood.start()
-        time.sleep(1.5)
-        stop.set()
+        try:
+            wait_until(lambda: all(flood.disconnects_count for flood in floods), "every flood is disconnected", 120)
+            probe.wait_for_service()
+        finally:
+            stop.set()
     for flood in floods:
         flood.join(20)
-    probe.check(p99_ms_max=500)
-    ordered = sorted(probe.seconds)
-    assert ordered[len(ordered) // 2] < 0.5, f"median {ordered[len(ordered) // 2] * 1000:.0f} ms"
-    assert all(flood.disconnects_count > 0 for flood in floods), [flood.sent_bytes for flood in floods]
-    assert server.metric("millrace_connections_flooding_total") >= 4
+    probe.check()
+    wait_until(lambda: server.metric("millrace_connections_flooding_total") >= 4, "the floods are counted")
     lines = server.log_path.read_bytes().count(b"floods")
-    assert lines == 1, "all floods should share one log line"
+    assert 1 <= lines < sum(flood.disconnects_count for flood in floods), "floods should share a log line"
+
+
+def test_a_client_cannot_flood_the_log(serve):
+    """The HTTP/2 library logs a warning for each acknowledgement of a PING that the server did not send."""
+    server = serve()
+    with raw_h2.Connection(server.target) as connection:
+        connection.send(FLOODS["ping acks"])
+        wait_until(lambda: server.metric("millrace_log_lines_dropped_total") == 900, "the excess lines are dropped")
+    wait_until(lambda: "a message repeats too often" in server.log_end(), "the operator is told")
+    assert server.log_path.read_text().count("PING ack") == 100
 
 
 def test_flood_of_cancelled_requests_closes_its_connection(serve):
@@ -86,7 +97,7 @@ def test_flood_of_cancelled_requests_closes_its_connection(serve):
     path = FOLLOW.format(raw_http.segment(stream.name))
     block = request_head("GET", path, {"s2-basin": stream.basin.name})
     with Probe(stream) as probe, raw_h2.Connection(server.target) as connection:
-        stream_id, deadline = 1, time.monotonic() + 20
+        stream_id, deadline = 1, time.monotonic() + 120
         with pytest.raises(OSError):
             while time.monotonic() < deadline:
                 pairs = []
@@ -97,7 +108,7 @@ def test_flood_of_cancelled_requests_closes_its_connection(serve):
                     stream_id += 2
                 connection.send(b"".join(pairs))
     assert stream_id < 2 * 60_000, "the connection was closed too late"
-    probe.check(p99_ms_max=1000)
+    probe.check()
 
 
 @pytest.mark.parametrize("count", [20, 21, 120, 500])

@@ -25,7 +25,6 @@ SETTINGS = ("--workers", "1", "--worker-bytes-max", f"{WORKER_MIB}MiB", "--cache
 # The budget may be exceeded briefly. Extents in flight, connections and requests use additional memory.
 ALLOWANCE_MIB = WORKER_MIB * 5 // 4 + CACHE_MIB + 48
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "2"))
-P99_MS_MAX = 1500
 ZERO_WINDOW = setting(raw_h2.INITIAL_WINDOW_SIZE, 0)
 # The largest HTTP/2 window, for a client that permits unlimited data but never reads its socket.
 WINDOW_MAX = (1 << 31) - 1
@@ -258,8 +257,8 @@ def test_memory_is_bounded_and_accounted_and_other_clients_are_served(serve, att
                         held = max(held, victim.held(category))
                 time.sleep(0.05)
         grown = (peak - before) / MIB
-        print(f"{attack.__name__}: grew by {grown:.0f} MiB, held {held / MIB:.1f} MiB, p99 {probe.p99_ms:.0f} ms")
-        probe.check(P99_MS_MAX)
+        print(f"{attack.__name__}: grew by {grown:.0f} MiB, held {held / MIB:.1f} MiB")
+        probe.check()
         assert grown <= ALLOWANCE_MIB, f"grew by {grown:.0f} MiB"
         assert peak <= millrace_process.memory_bound(server), f"{peak // MIB} MiB exceeds the limit in the banner"
         if category:

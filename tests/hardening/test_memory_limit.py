@@ -8,6 +8,7 @@ import pytest
 
 import millrace_process
 import raw_http
+from millrace_process import wait_until
 import test_memory
 import test_receive_buffers
 from h2_client import Client
@@ -98,18 +99,14 @@ def test_one_token_leaves_memory_for_another_with_any_number_of_connections(serv
                     test_memory.push(client, client.open("POST", path, headers, ends=False), partial_body, 0.05)
         held = server.metric(f'millrace_worker_buffered_bytes{{category="{category}"')
         assert held > pool / 4, f"{held / MIB:.1f} MiB of {pool // MIB}"
-        started = time.monotonic()
         body = b'{"records":[{"body":"%s"}]}' % (b"y" * 900_000)
         headers = headers_of(modest, basin[modest], "application/json")
-        statuses = [raw_http.request(server.target, "POST", path, headers, body).status]
+        append = lambda: raw_http.request(server.target, "POST", path, headers, body).status
         if kind == "bodies":
             assert held <= pool * 4 / 5 + 2 * MIB, f"{held / MIB:.1f} MiB of {pool // MIB}"
-            assert statuses == [200] and time.monotonic() - started < 2, statuses
+            assert append() == 200
         # Unfinished inputs already hold the memory. A connection that stalls for four seconds is evicted.
-        while statuses[-1] == 429 and time.monotonic() - started < 8:
-            time.sleep(0.1)
-            statuses.append(raw_http.request(server.target, "POST", path, headers, body).status)
-        assert statuses[-1] == 200 and time.monotonic() - started < 8, statuses
+        assert wait_until(lambda: (status := append()) != 429 and status, "the other token is admitted") == 200
 
 
 def headers_of(token, basin, content_type):

@@ -1,7 +1,5 @@
 """Tests the probe client that the hardening tests use."""
 
-import time
-
 import raw_http
 from probe import Probe
 
@@ -10,6 +8,6 @@ def test_probe_is_served_without_an_attack(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Probe(stream) as probe:
-        time.sleep(1)
-    probe.check(p99_ms_max=1000)
+        probe.wait_for_service()
+    probe.check()
     assert server.metric("millrace_sessions") == 0

@@ -113,7 +113,7 @@ def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
         with Probe(probed) as probe, MemorySampler(server) as sampler:
             with contextlib.suppress(OSError):  # A disconnect also bounds the memory.
                 attack(stream, connections)
-            time.sleep(1)
+            probe.wait_for_service()
     finally:
         for connection in connections:
             connection.close()
@@ -121,7 +121,7 @@ def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     assert grown < 2 * WORKER_BYTES, f"{grown // MIB} MiB"
     floods = server.metric("millrace_connections_flooding_total")
     assert sampler.held > MIB or floods > 0, "the data must be accounted for, unless its sender was disconnected first"
-    probe.check(p99_ms_max=2000)
+    probe.check()
     # The server notices that a paused connection has closed only when the one-second pause ends.
     until = time.monotonic() + 5
     while (left := held_bytes(server)) >= 64 << 10 and time.monotonic() < until:

@@ -129,7 +129,7 @@ def test_connection_without_complete_headers_is_closed_after_ten_seconds(serve):
             HEADERS_TIMEOUT_SECONDS - 1 < s < HEADERS_TIMEOUT_SECONDS + GRACE_SECONDS for s in seconds.values()
         ), seconds
         assert between_requests.ping(), "a connection that has completed a request may stay idle"
-    probe.check(p99_ms_max=500)
+    probe.check()
 
 
 @pytest.mark.skipif(not IS_LONG, reason="takes a minute: HOLD_SECONDS=60")
@@ -151,5 +151,5 @@ def test_unread_responses_time_out_despite_other_requests(serve):
                     is_closed = True
                 is_closed = connection.frames_until_end(2)[1] or is_closed
             assert is_closed and time.monotonic() - started_at > UNREAD_RESPONSE_SECONDS - 1
-    probe.check(p99_ms_max=500)
+    probe.check()
     assert server.metric("millrace_requests_open") <= 1

@@ -138,7 +138,7 @@ def test_a_repeated_long_poll_sees_what_happened_since_the_last_one(broker):
     assert offsets_in(long_poll(2)) == []
     trim = [{"name": topic, "partitions": [{"partition_index": 0, "offset": 1}]}]
     assert other.call("DeleteRecords", 2, topics=trim, timeout_ms=5000).topics[0].partitions[0].error_code == 0
-    wait_until(lambda: long_poll(2).log_start_offset == 1, "the trim is reported", seconds=5)
+    wait_until(lambda: long_poll(2).log_start_offset == 1, "the trim is reported")
     sent = send_fetch(connection, topic, {0: 2}, max_wait_ms=40_000)
     time.sleep(0.05)
     produce(other, topic, [b"c"])

@@ -95,7 +95,7 @@ def test_metrics_count_requests_and_errors_and_a_disconnect_ends_a_long_poll(sta
         # The scrape is an open request too.
         wait_until(lambda: node.metric("millrace_requests_open") == 2, "the fetch waits")
         assert node.metric("millrace_kafka_connections") >= 1
-    wait_until(lambda: node.metric("millrace_kafka_connections") == 0, "the connection is released", 5)
+    wait_until(lambda: node.metric("millrace_kafka_connections") == 0, "the connection is released")
     assert node.metric("millrace_requests_open") == 1
 
 

@@ -6,11 +6,13 @@ The tests write more than the logs can hold, lose disks and make buckets unavail
 import base64
 import concurrent.futures
 import http.client
+import json
 import os
 import random
 import re
 import shutil
 import subprocess
+import tempfile
 import threading
 import time
 
@@ -84,6 +86,20 @@ def is_uploaded(server, bucket, groups_count=1 + 8):
     return len(catalogs) == groups_count and server.metric("millrace_shard_tier_pending_upload_bytes") <= waiting_max
 
 
+def wait_until_restorable(bucket, count, environment=None):
+    """Waits until a rehearsed restore from `bucket` has `count` records."""
+
+    def is_restorable():
+        with tempfile.TemporaryDirectory() as folder:
+            if restore(bucket, f"{folder}/data", "--force", "--no-verify", environment=environment).returncode != 0:
+                return False
+            command = [millrace_process.binary(), "inspect", "--streams", "--json", f"{folder}/data"]
+            shards = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["shards"]
+        return sum(stream["tail"] for shard in shards for stream in shard["streams"]) == count
+
+    wait_for("the tier has every record", 120, is_restorable)
+
+
 def new_stream(server, name="s"):
     return raw_http.Account(server.target).create_basin().create_stream(name=name)
 
@@ -149,8 +165,7 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
         check(stream, 0, count)
         wait_for("everything is uploaded", 30, lambda: is_uploaded(server, tmp_path / "bucket"))
         wait_for("the upload lag is zero", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
-        # Records in the active segment are uploaded within a second.
-        time.sleep(2.5)
+        wait_until_restorable(bucket, count)
         server.kill()
 
     without_tier = Millrace(tmp_path / "data", DRIVER, SMALL)
@@ -446,10 +461,7 @@ def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
             stream = reopen(stream, server)
             check(stream, 0, count)
             assert server.metric("millrace_shard_tier_reads_total") > 0
-            wait_for(
-                "everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0
-            )
-            time.sleep(2.5)
+            wait_until_restorable(arguments[-3], count, location.environment)
             server.kill()
         shutil.rmtree(tmp_path / "data")
         restored = restore(arguments[-3], tmp_path / "data", "--force", environment=location.environment)
@@ -526,9 +538,7 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         stream = new_stream(cluster.nodes[0])
         append(stream, range(count))
-        groups_count = cluster.status()["groups_count"]
-        wait_for("everything is uploaded", 60, lambda: is_uploaded(cluster.nodes[0], tmp_path / "bucket", groups_count))
-        time.sleep(3)
+        wait_until_restorable(f"file:{tmp_path}/bucket", count)
     old, cluster = cluster.nodes[0], Cluster(tmp_path / "again", DRIVER, arguments)
     restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
     assert restored.returncode == 0 and "skips 1000 sequence numbers" in restored.stdout, restored
@@ -620,13 +630,7 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
         stream = new_stream(server)
         append(stream, range(40))
-        wait_for(
-            "everything is uploaded",
-            30,
-            lambda: is_uploaded(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1,
-        )
-        # The catalog of all chunks follows within seconds.
-        time.sleep(3)
+        wait_until_restorable(bucket, 40)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         cost = tool("cost", bucket, input=metrics)
         assert cost.returncode == 0 and "per month" in cost.stdout, cost
@@ -684,9 +688,13 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
         response = stream.read(seq_num=30, count=1)
         assert response.status == 502 and "in the tier, which is unreachable" in response.json()["message"], response
         append(stream, range(count, count + 20))
-        time.sleep(3)
-        health = raw_http.request(server.target, "GET", "/health").body.decode()
-        assert "tier uploads are failing" in health and "tier reads are failing" in health, health
+
+        def reports_both_failures():
+            stream.read(seq_num=30, count=1)
+            health = raw_http.request(server.target, "GET", "/health").body.decode()
+            return "tier uploads are failing" in health and "tier reads are failing" in health
+
+        wait_for("the health check reports the outage", 60, reports_both_failures)
         assert not objects(bucket) and not (bucket / "owner").exists()
         shutil.rmtree(bucket)
         (tmp_path / "not-mounted").rename(bucket)

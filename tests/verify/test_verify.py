@@ -118,7 +118,7 @@ def restart(server):
 @pytest.mark.full
 def test_an_interrupted_run_is_still_checked(server, seed):
     run = VerifyRun(server.target, 600, seed)
-    time.sleep(2)
+    millrace_process.wait_until(lambda: server.metric("millrace_shard_appends_total") > 100, "the run has started")
     run.process.send_signal(signal.SIGINT)
     output = run.expect_exit(0)
     assert find_line(output, "verdict: consistent")
