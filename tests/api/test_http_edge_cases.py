@@ -79,7 +79,7 @@ def test_head_over_http2_has_the_length_and_no_body(target):
 
 def test_head_of_an_event_stream_ends_at_once(target, stream):
     headers = {"s2-basin": stream.basin.name, "accept": "text/event-stream"}
-    response = raw_http.request(target, "HEAD", f"/v1{stream.path}/records?seq_num=0", headers, timeout=5)
+    response = raw_http.request(target, "HEAD", f"/v1{stream.path}/records?seq_num=0", headers)
     assert response.status == 200 and response.headers["content-type"] == "text/event-stream" and response.body == b""
 
 

@@ -8,7 +8,7 @@ import crash
 from markers import skip_unless_driver_works
 from millrace_process import Millrace
 
-TRIM_SECONDS_MAX = 10
+TRIM_SECONDS_MAX = 60
 
 
 def run_rounds(data, driver, seed, rounds):

@@ -56,7 +56,7 @@ class Probe(threading.Thread):
         self.statuses[status] = self.statuses.get(status, 0) + 1
 
     def wait_for_service(self):
-        """Waits until ten more rounds of requests have been answered, which shows that an attack does not stop them."""
+        """Waits until ten more rounds of requests have completed, which shows that an attack does not stop them."""
         wanted = sum(self.statuses.copy().values()) + 30
         wait_until(lambda: sum(self.statuses.copy().values()) >= wanted, "the probe is served", 120)
 

@@ -87,7 +87,7 @@ def test_a_client_cannot_flood_the_log(serve):
     with raw_h2.Connection(server.target) as connection:
         connection.send(FLOODS["ping acks"])
         wait_until(lambda: server.metric("millrace_log_lines_dropped_total") == 900, "the excess lines are dropped")
-    wait_until(lambda: "a message repeats too often" in server.log_end(), "the operator is told")
+    wait_until(lambda: "a message repeats too often" in server.log_end(), "the server logs the limit")
     assert server.log_path.read_text().count("PING ack") == 100
 
 

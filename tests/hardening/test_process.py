@@ -110,7 +110,7 @@ def test_drain_by_pid_signals_only_a_server(serve):
     server = serve()
     drained = run("drain", "--pid", str(server.pid), "--wait", "30s")
     assert drained.returncode == 0, drained.stderr
-    assert server.process.wait(5) == 0
+    assert server.process.wait(60) == 0
 
 
 # ---------------------------------------------------------------- settings

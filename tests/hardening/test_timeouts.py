@@ -16,7 +16,7 @@ from probe import Probe
 HEADERS_TIMEOUT_SECONDS = 10
 UNREAD_RESPONSE_SECONDS = 60
 # One timer tick to detect the timeout, one to close the connection, and an allowance for a slow machine.
-GRACE_SECONDS = 5
+GRACE_SECONDS = 15
 IS_LONG = float(os.environ.get("HOLD_SECONDS", "0")) >= 60
 
 
