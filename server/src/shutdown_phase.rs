@@ -9,11 +9,12 @@ use tokio::sync::Notify;
 pub(crate) enum ShutdownPhase {
     /// Normal operation.
     Serving,
-    /// New requests are rejected. Sessions continue and advise their clients to reconnect.
+    /// New S2 requests are rejected. Sessions continue and advise their clients to reconnect. Kafka is unaffected.
     Draining,
     /// Remaining sessions are ended, and so are requests whose body has not arrived.
     Ending,
-    /// All accepted requests have their responses. The listener closes, and then every connection.
+    /// All accepted writes have their responses, and leadership has moved. The listeners close, and then every
+    /// connection.
     Closing,
 }
 

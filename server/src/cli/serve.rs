@@ -707,11 +707,13 @@ fn print_banner(
     log::print(out);
 }
 
-/// Gives sessions time to close, ends the remaining ones, and waits for all accepted writes to become durable.
+/// Gives sessions time to close, and ends the remaining ones. Then transfers the leadership, and waits for all accepted
+/// writes to become durable. Kafka clients are served until that transfer.
 ///
 /// Returns false if that times out.
 fn drain(node: &Node, control: &ShutdownControl) -> bool {
     let is_any = |gauge: fn(&WorkerMetrics) -> u64| control.metrics.iter().any(|m| gauge(m) > 0);
+    let http_connections: fn(&WorkerMetrics) -> u64 = |m| m.connections.get().saturating_sub(m.kafka.connections.get());
     let steps = [
         (ShutdownPhase::Draining, CONNECTION_GRACE_PERIOD, SESSION_GRACE_PERIOD),
         (ShutdownPhase::Ending, Duration::ZERO, SESSION_END_TIMEOUT),
@@ -721,12 +723,12 @@ fn drain(node: &Node, control: &ShutdownControl) -> bool {
         let started_at = Instant::now();
         // Give the workers a moment to see the new phase before counting their open requests.
         std::thread::sleep(POLL_INTERVAL);
-        let open: u64 = control.metrics.iter().map(|metrics| metrics.requests_open.get()).sum();
+        let open: u64 = control.metrics.iter().map(|metrics| metrics.http_requests_open.get()).sum();
         if open > 0 {
             tracing::info!(open, timeout_secs = timeout.as_secs(), "waiting for open requests and sessions to end");
         }
-        while (is_any(|m| m.requests_open.get()) && started_at.elapsed() < timeout)
-            || (is_any(|m| m.connections.get()) && started_at.elapsed() < connection_grace)
+        while (is_any(|m| m.http_requests_open.get()) && started_at.elapsed() < timeout)
+            || (is_any(http_connections) && started_at.elapsed() < connection_grace)
         {
             std::thread::sleep(POLL_INTERVAL);
         }

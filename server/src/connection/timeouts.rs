@@ -333,6 +333,11 @@ impl ClientConnection {
         self.deadline.set(Some(second));
     }
 
+    /// Returns false for a Kafka connection, which has a deadline from before its first request.
+    const fn is_http(&self) -> bool {
+        self.deadline.get().is_none()
+    }
+
     /// Returns the connection's ID, which is unique within the worker.
     pub(crate) const fn id(&self) -> u64 {
         self.id
@@ -506,6 +511,7 @@ impl OpenRequest {
         connection.open_requests.set(connection.open_requests.get() + 1);
         connection.has_seen_request.set(true);
         monitor.metrics.requests_open.add(1);
+        monitor.metrics.http_requests_open.add(connection.is_http().into());
         connection.head_since.set(None);
         connection.recv_buffer.on_head_complete();
         let charge = Charge::new(&connection.budget_client, MemoryCategory::Requests);
@@ -541,6 +547,7 @@ impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.connection.open_requests.set(self.connection.open_requests.get() - 1);
         self.monitor.metrics.requests_open.sub(1);
+        self.monitor.metrics.http_requests_open.sub(self.connection.is_http().into());
         self.connection.last_read.set(self.monitor.seconds.get());
     }
 }

@@ -6,6 +6,9 @@
 //!
 //! One task polls both the request loop and the [`ResponseQueue`]. When the loop ends, the responses of all started
 //! requests are still written.
+//!
+//! Kafka has no response that announces a shutdown, and clients can use only the leader of a partition. A stopping
+//! node therefore serves them until it has transferred its leadership, and closes their connections last.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -113,12 +116,12 @@ struct RequestLoop<'a, S> {
 impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     async fn run(&mut self) -> Result<Infallible, CloseReason> {
         let shutdown = &self.kafka.worker.services.shutdown;
-        while shutdown.phase() == ShutdownPhase::Serving {
+        while shutdown.phase() < ShutdownPhase::Closing {
             let limits = match self.sasl.identity() {
                 Some(_) => RequestLimits::for_memory_budget(self.kafka.settings.worker_bytes_max.as_usize()),
                 None => RequestLimits::UNAUTHENTICATED,
             };
-            let frame = shutdown.run_until(ShutdownPhase::Draining, self.reader.read(limits.bytes_max, &self.budget));
+            let frame = shutdown.run_until(ShutdownPhase::Closing, self.reader.read(limits.bytes_max, &self.budget));
             let frame = frame.await.ok_or(CloseReason::Draining)??;
             self.start(frame, limits).await?;
             if self.sasl.identity().is_some() {
@@ -231,11 +234,11 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         })
     }
 
-    /// Runs a handler, and cancels it if the client disconnects or the server starts to drain.
+    /// Runs a handler, and cancels it if the client disconnects or the server closes its connections.
     async fn run_while_wanted(&mut self, handled: LocalFuture<Outcome>) -> Outcome {
         tokio::select! {
             biased;
-            outcome = self.kafka.worker.services.shutdown.run_until(ShutdownPhase::Draining, handled) => {
+            outcome = self.kafka.worker.services.shutdown.run_until(ShutdownPhase::Closing, handled) => {
                 outcome.unwrap_or(Err(CloseReason::Draining))
             }
             reason = self.reader.wait_for_disconnect() => Err(reason),

@@ -102,6 +102,8 @@ pub(crate) struct WorkerMetrics {
     pub(crate) sessions: Counter,
     /// Requests whose response is not complete.
     pub(crate) requests_open: Counter,
+    /// The open requests without those of Kafka clients. A shutdown waits for them.
+    pub(crate) http_requests_open: Counter,
     /// Panics caught while serving a connection. Each one closed that connection.
     pub(crate) panics_total: Counter,
     /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
@@ -128,6 +130,7 @@ impl Default for WorkerMetrics {
             connections_flooding_total: Counter::default(),
             sessions: Counter::default(),
             requests_open: Counter::default(),
+            http_requests_open: Counter::default(),
             panics_total: Counter::default(),
             connections_evicted_total: Counter::default(),
             kafka: KafkaMetrics::default(),

@@ -127,12 +127,8 @@ impl ClientListener {
 
     /// Accepts connections until the shutdown ends them. Then accepts the backlog and closes the socket.
     pub(crate) async fn accept(&self, listener: TcpListener) {
-        let last_phase = match self.api {
-            PortApi::Http(_) => ShutdownPhase::Closing,
-            // Kafka has no response that announces a shutdown. A refused client tries another broker.
-            PortApi::Kafka(_) => ShutdownPhase::Draining,
-        };
-        while let Some(accepted) = self.worker.services.shutdown.run_until(last_phase, listener.accept()).await {
+        let shutdown = &self.worker.services.shutdown;
+        while let Some(accepted) = shutdown.run_until(ShutdownPhase::Closing, listener.accept()).await {
             match accepted {
                 Ok((stream, peer)) => self.start_connection(stream, peer),
                 Err(error) => {

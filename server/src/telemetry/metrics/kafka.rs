@@ -19,7 +19,8 @@ pub(crate) struct KafkaMetrics {
     request_times: Box<[Histogram]>,
     /// Errors by API key and error code. Few combinations occur, and a request without errors takes no lock.
     errors: Mutex<BTreeMap<(i16, i16), u64>>,
-    connections: Counter,
+    /// Open connections, which the worker also counts among its own.
+    pub(crate) connections: Counter,
     /// Connections closed because of a request that was malformed, too large or not supported.
     pub(crate) invalid_requests_total: Counter,
     /// Connections closed because the client failed to authenticate, or did not try.
