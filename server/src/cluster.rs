@@ -19,11 +19,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{Leaders, NodeConfig, init_directory, set_groups_count};
+use engine::driver::{Leaders, NodeConfig, check_has_no_log, init_directory, set_groups_count};
 use replication::{ReplicaConfig, ReplicaId};
 
 pub(crate) use self::admin::tier_check::compare_tiers_periodically as watch_tiers;
-use self::bootstrap::Bootstrap;
+use self::bootstrap::{Admission, Bootstrap};
 pub(crate) use self::lost_state::restart_on_lost_state;
 pub(crate) use self::peer_server::PeerServer;
 pub(crate) use self::promote_learners::promote_learners;
@@ -31,6 +31,7 @@ use crate::peers::Peers;
 use crate::peers::clock_sync::PeerClocks;
 use crate::peers::compression::PeerCompression;
 use crate::peers::connectivity::Connectivity;
+use crate::peers::feature_level::FEATURE_LEVEL;
 use crate::peers::identity::{Identity, JoinSecret};
 use crate::peers::incarnation::Incarnations;
 use crate::peers::membership::{MarkerFile, Membership, NodeId};
@@ -46,6 +47,8 @@ use crate::tier::TierClaim;
 pub(crate) struct ClusterMode {
     /// `None` for a standalone node.
     pub(crate) cluster: Option<Cluster>,
+    /// The feature level at which a new data directory or a new cluster starts. It is 0 at any later start.
+    pub(crate) initial_feature_level: u32,
 }
 
 /// This node's identity and its view of the cluster.
@@ -81,11 +84,13 @@ impl ClusterMode {
     ///
     /// A message for the operator, if the data directory cannot be used with these settings.
     pub(crate) fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> anyhow::Result<Self> {
-        let standalone = Ok(Self { cluster: None });
         let recorded = Membership::load(&settings.data)?;
         let Some(address) = settings.peer_listen.get() else {
             return match recorded {
-                None => standalone,
+                None => {
+                    let is_new = check_has_no_log(&settings.data).is_ok();
+                    Ok(Self { cluster: None, initial_feature_level: if is_new { FEATURE_LEVEL } else { 0 } })
+                }
                 Some(_) => Err(anyhow!(
                     "data directory {} belongs to a cluster member and cannot be used standalone. Set \
                      --peer-listen to the node's address in the cluster",
@@ -98,7 +103,7 @@ impl ClusterMode {
         config.groups_count = Some(directory.placement.groups_count);
         let me = directory.replica_id();
         let identity = Identity::load_or_create(&settings.data)?;
-        let membership = match recorded {
+        let Admission { membership, feature_level: initial_feature_level } = match recorded {
             Some(membership) => {
                 if let Some(member) = membership.member(me) {
                     node_address::ensure_not_running(member, &settings.data)?;
@@ -111,7 +116,7 @@ impl ClusterMode {
                         );
                     }
                 }
-                membership
+                Admission { membership, feature_level: 0 }
             }
             None if is_unused => {
                 let bootstrap = Bootstrap::new(address, (&directory, &identity), (settings, tier), false)?;
@@ -130,7 +135,7 @@ impl ClusterMode {
                 };
                 let thread = std::thread::Builder::new().name("bootstrap".to_owned());
                 thread.spawn(wait).context("cannot start the cluster bootstrap thread")?;
-                return standalone;
+                return Ok(Self { cluster: None, initial_feature_level: 0 });
             }
         };
         let groups_count = membership.origin.map_or(directory.placement.groups_count, |origin| origin.groups_count);
@@ -176,7 +181,7 @@ impl ClusterMode {
             JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
         let cluster =
             Cluster { me, join_proof, identity, membership, change, incarnations, address, zone, compression };
-        Ok(Self { cluster: Some(cluster) })
+        Ok(Self { cluster: Some(cluster), initial_feature_level })
     }
 
     /// Returns the claim with which this node or its cluster takes ownership of a tier.

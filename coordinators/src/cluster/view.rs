@@ -89,6 +89,12 @@ impl ClusterView {
         self.brokers.get(&node)
     }
 
+    /// Returns true if any node has ever registered as a broker.
+    #[must_use]
+    pub fn has_brokers(&self) -> bool {
+        !self.brokers.is_empty()
+    }
+
     /// Returns the network policy with this slug, if it has `nonce` or none is given.
     #[must_use]
     pub fn policy(&self, slug: &PolicySlug, nonce: Option<u64>) -> Option<&Arc<NetworkPolicy>> {

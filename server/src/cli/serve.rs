@@ -201,6 +201,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
         tls: tls.as_ref(),
         certificates: &certificates,
         cluster: mode.cluster.as_ref(),
+        initial_feature_level: mode.initial_feature_level,
         tier_health,
     };
     let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
@@ -543,6 +544,7 @@ struct SharedComponents<'a> {
     tls: Option<&'a Tls>,
     certificates: &'a CertificateWatcher,
     cluster: Option<&'a Cluster>,
+    initial_feature_level: u32,
     tier_health: Arc<TierHealth>,
 }
 
@@ -590,6 +592,7 @@ fn start_workers(
             router: Router::new(node.basins(), node.cluster_directory(), node.group_leaders(), node.routes()),
             authenticator: shared.authenticator.clone(),
             cluster: contexts.next(),
+            initial_feature_level: shared.initial_feature_level,
             ready,
             limits: limits.clone(),
             metrics: Arc::clone(metrics),

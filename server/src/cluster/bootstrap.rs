@@ -32,6 +32,14 @@ pub(super) struct Bootstrap {
     listener: std::net::TcpListener,
 }
 
+/// The result of a successful join request.
+pub(super) struct Admission {
+    /// The recorded membership.
+    pub(super) membership: Membership,
+    /// The feature level at which a new cluster starts, or 0 if the cluster exists.
+    pub(super) feature_level: u32,
+}
+
 struct BootstrapState {
     status: NodeStatus,
     shards_count: u16,
@@ -113,23 +121,23 @@ impl Bootstrap {
         Ok(Self { state, address, listener })
     }
 
-    /// Blocks until the node has joined a cluster, and returns the recorded membership.
+    /// Blocks until the node has joined a cluster.
     ///
     /// # Errors
     ///
     /// A message for the operator, if the runtime or the listener cannot be set up.
-    pub(super) fn wait_for_membership(self) -> anyhow::Result<Membership> {
+    pub(super) fn wait_for_membership(self) -> anyhow::Result<Admission> {
         let Self { state, address, listener } = self;
         let failed = || format!("cannot listen for cluster bootstrap on {address}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().with_context(failed)?;
-        let (joined, mut membership) = mpsc::channel(1);
+        let (joined, mut admission) = mpsc::channel(1);
         let state = Arc::new(state);
         runtime.block_on(async {
             let listener = TcpListener::from_std(listener).with_context(failed)?;
             let unauthenticated = UnauthenticatedConnections::default();
             loop {
                 tokio::select! {
-                    Some(membership) = membership.recv() => return Ok(membership),
+                    Some(admission) = admission.recv() => return Ok(admission),
                     accepted = listener.accept() => match accepted {
                         Ok((stream, _)) => {
                             let task = tokio::spawn(handle_connection(Arc::clone(&state), stream, joined.clone()));
@@ -179,14 +187,14 @@ impl BootstrapState {
     }
 }
 
-async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined: mpsc::Sender<Membership>) {
+async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined: mpsc::Sender<Admission>) {
     let handshake = async {
         let (mut stream, _) = channel::accept(stream, &state.identity).await?;
         match receive_handshake(&mut stream).await? {
             HandshakeRequest::Status => {
                 send_handshake(&mut stream, &HandshakeResponse::Node(Box::new(state.status.clone()))).await
             }
-            HandshakeRequest::Join { membership, code } => {
+            HandshakeRequest::Join { membership, code, feature_level } => {
                 // If two join requests arrive concurrently, the first one wins.
                 let permit = joined.try_reserve();
                 let busy_reason = permit.is_err().then(|| "the node is already joining a cluster".to_owned());
@@ -205,7 +213,7 @@ async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined
                 membership.record(&state.data)?;
                 // If this response is lost, a retry finds the node serving as a member.
                 let responded = send_handshake(&mut stream, &HandshakeResponse::Joined).await;
-                permit.into_iter().for_each(|permit| permit.send(membership.clone()));
+                permit.into_iter().for_each(|permit| permit.send(Admission { membership: membership.clone(), feature_level }));
                 responded
             }
             HandshakeRequest::Connect { .. }

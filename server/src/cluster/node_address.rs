@@ -190,16 +190,17 @@ pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddre
 }
 
 /// Admits a waiting node to a cluster. The join code is sent only to the node whose key it matches.
+/// `feature_level` is the level at which a new cluster starts, or 0 if the cluster exists.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the node rejects the request or is unreachable.
-pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership) -> anyhow::Result<()> {
+pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership, feature_level: u32) -> anyhow::Result<()> {
     let NodeAddress { code, address } = target;
     let request = async {
         let mut stream = channel::open_to(address, status.key, None).await?;
         let code = code.map(|code| code.to_string());
-        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code }).await?;
+        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code, feature_level }).await?;
         receive_handshake(&mut stream).await
     };
     match request.await {

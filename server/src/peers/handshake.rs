@@ -30,7 +30,13 @@ pub(crate) enum HandshakeRequest {
     #[serde(rename = "who")]
     Status,
     /// Admits a waiting node to this cluster. `code` is the join code that the node printed, if it printed one.
-    Join { membership: Membership, code: Option<String> },
+    Join {
+        membership: Membership,
+        code: Option<String>,
+        /// The feature level at which a new cluster starts, or 0 if the cluster exists. Sent since version 0.5.0.
+        #[serde(default)]
+        feature_level: u32,
+    },
     /// Records the membership for the node's next start. Members only.
     #[serde(rename = "change")]
     RecordMembership { membership: Membership },

@@ -1,8 +1,10 @@
 //! The cluster's feature level, which keeps new formats out of the log until every node can read them.
 //!
-//! An older follower cannot decode the formats of a later version, and would stop replicating.
-//! The level is therefore raised only on first use, and only once every member has shown support in a handshake. It is
-//! stored in the metadata group and never falls. From then on, the nodes reject a peer that does not support it.
+//! An older follower cannot decode the formats of a later version, and would stop replicating. After an upgrade, the
+//! level is therefore raised only on first use, and only once every member has shown support in a handshake. A new
+//! cluster starts at the highest level that all of its nodes support.
+//!
+//! The level is stored in the metadata group and never falls. The nodes reject a peer that does not support it.
 
 use std::time::{Duration, Instant};
 
@@ -37,6 +39,18 @@ impl Services {
         }
         self.cluster_request(ClusterRequest::RaiseFeatureLevel { level: level as u32 }).await?;
         self.refresh_metadata(None).await
+    }
+
+    /// Stores the level of a new data directory or cluster, as soon as the metadata group has a leader.
+    ///
+    /// This needs no handshakes, because `millrace cluster init` has checked the version of every node.
+    pub(crate) async fn start_at_feature_level(&self, level: u32) {
+        while self.router.cluster_view().feature_level() < level {
+            if self.cluster_request(ClusterRequest::RaiseFeatureLevel { level }).await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(RAISE_RETRY_INTERVAL).await;
+        }
     }
 
     /// Like [`Self::require_feature_level`], for a request that needs level 1 only with certain settings.
@@ -85,3 +99,4 @@ impl Services {
 /// Longer than the backoff between two connection attempts.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RAISE_RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -72,9 +72,10 @@ pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Re
         statuses.iter().zip(addresses).filter(|(status, _)| status.cluster.is_none()).rev().collect();
     // A node with data stays standalone until all other nodes have joined.
     to_join.sort_by_key(|(status, _)| status.has_data);
+    let feature_level = statuses.iter().map(|status| status.feature_level_max).min().unwrap_or(0);
     for (status, target) in to_join {
         progress.set_message(format!("admitting node {} at {}", status.id, target.address));
-        join(target, status, &membership).await?;
+        join(target, status, &membership, feature_level).await?;
     }
     let mut text =
         format!("cluster {} has {} nodes; clients can connect to any of them", membership.cluster, addresses.len());

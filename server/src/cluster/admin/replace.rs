@@ -59,7 +59,7 @@ pub(crate) async fn replace(
     }
     record_membership(others.iter().copied(), &me, &next).await?;
     if successor.cluster.is_none() {
-        join(target, &successor, &next).await?;
+        join(target, &successor, &next, 0).await?;
     }
     for node in &others {
         restart_and_await_leaders(node, &me, &next).await?;

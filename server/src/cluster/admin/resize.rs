@@ -68,7 +68,7 @@ pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<
         |node: &&Member| !statuses.iter().any(|(_, status)| status.id == node.id && status.cluster.is_none());
     record_membership(cluster.nodes.iter().filter(has_joined), &me, &cluster).await?;
     for (target, status) in statuses.iter().filter(|(_, status)| status.cluster.is_none()) {
-        join(target, status, &cluster).await?;
+        join(target, status, &cluster, 0).await?;
     }
     rolling_restart(&cluster, &cluster.nodes, &me).await?;
     while let Some(next) = cluster.with_next_promotion() {

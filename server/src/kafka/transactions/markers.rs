@@ -39,7 +39,9 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Delivers markers from the moment at which the cluster may have transactions. Never returns.
 pub(crate) async fn run_marker_delivery(worker: Rc<Worker>) {
     let services = &worker.services;
-    services.router.await_cluster_view(|| services.has_feature_level(FeatureLevel::Transactions)).await;
+    let has_brokers = || services.router.cluster_view().has_brokers();
+    let may_have_transactions = || services.has_feature_level(FeatureLevel::Transactions) && has_brokers();
+    services.router.await_cluster_view(may_have_transactions).await;
     let sender = Rc::new(MarkerSender {
         worker: Rc::clone(&worker),
         polled_groups: RefCell::default(),
