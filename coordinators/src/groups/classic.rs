@@ -50,6 +50,8 @@ pub(super) struct ClassicGroup<W> {
     leader: String,
     /// The Unix time in milliseconds at which the group was created or last became empty.
     emptied_at_ms: u64,
+    /// The Raft term that the group row is written with.
+    term: Option<u64>,
     /// The members by ID. Invariant: at least one protocol is supported by all of them.
     members: BTreeMap<String, Member<W>>,
     /// The member ID of each static member, by instance ID.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::kafka::ErrorCode;
+use model::lineage::restores_between;
 
 use super::classic::ClassicGroup;
 use super::consumer::ConsumerGroup;
@@ -10,7 +11,7 @@ use super::context::Context;
 use super::key::GroupKey;
 use super::request::{CommitRequest, CommittedOffset, Membership};
 use super::response::{GroupListing, GroupResponse, GroupState};
-use super::rows::{self, GroupRow};
+use super::rows::{self, GroupRow, StoredState};
 use crate::store::RowStore;
 
 /// A group of either protocol. `Classic` also represents a group that does not exist yet, or is being deleted.
@@ -34,9 +35,10 @@ impl<W: Copy> Group<W> {
     /// Loads a group. If it has no row, returns an empty group that does not exist yet.
     pub(super) fn load(cx: &mut Context<'_, W>, key: GroupKey) -> Result<Self, ErrorCode> {
         let Some(value) = cx.store.get(&key.group_row()) else {
-            return ClassicGroup::absent(key, cx.now.wall_ms).map(Self::Classic);
+            return ClassicGroup::absent(key, cx.now).map(Self::Classic);
         };
-        let mut group = Self::without_members(key, rows::decode(value)?)?;
+        let row = forget_restored_members(cx, &key, rows::decode(value)?)?;
+        let mut group = Self::without_members(key, row)?;
         if group.is_active() {
             either!(&mut group, group => group.load_members(cx))?;
         }
@@ -197,4 +199,34 @@ impl<W: Copy> Group<W> {
             Self::Consumer(_) => Vec::new(),
         }
     }
+}
+
+/// Empties a group whose members predate a restore, and returns its row for the current term.
+///
+/// The consumers belonged to the original cluster. Until their sessions expired, they would block every rebalance
+/// and every reset of the offsets. One that is still running learns that it is unknown, and joins again.
+fn forget_restored_members<W>(cx: &mut Context<'_, W>, key: &GroupKey, stored: GroupRow) -> Result<GroupRow, ErrorCode> {
+    let has_members = matches!(stored.stored_state()?, StoredState::Rebalancing | StoredState::Stable);
+    let is_restored = stored.term.map(|term| restores_between(term, cx.now.term) > 0);
+    let mut row = GroupRow { term: Some(cx.now.term), ..stored };
+    if !has_members || is_restored == Some(false) {
+        return Ok(row);
+    }
+    // A row of an older version only gets its term, so that a later restore is noticed.
+    if is_restored == Some(true) {
+        for (member_key, _) in key.member_rows(cx.store) {
+            cx.store.remove(member_key);
+            cx.work += 1;
+        }
+        row = GroupRow {
+            state: StoredState::Empty.into(),
+            generation: row.generation.checked_add(1).unwrap_or(1),
+            protocol_name: None,
+            leader: String::new(),
+            emptied_at_ms: cx.now.wall_ms,
+            ..row
+        };
+    }
+    cx.store.put(key.group_row(), rows::encode(&row));
+    Ok(row)
 }

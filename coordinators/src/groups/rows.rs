@@ -39,6 +39,9 @@ pub(super) struct GroupRow {
     /// False for a classic group.
     #[prost(bool, tag = "7")]
     pub(super) uses_consumer_protocol: bool,
+    /// The Raft term in which the row was written. Versions before 0.5.0 omit it.
+    #[prost(uint64, optional, tag = "8")]
+    pub(super) term: Option<u64>,
 }
 
 /// A member of a classic group that has received an assignment, or any member of a group of the `consumer` protocol.

@@ -73,11 +73,13 @@ impl Scan {
         limit: usize,
     ) -> Option<Progress> {
         let key = GroupKey::of_group_row(row_key)?;
+        let work_before = cx.work;
         let mut entry = active.take(cx, &key).ok()?;
         // The unfinished group may have been deleted since the last step, or another one created before it.
         let after = self.after_offset.as_deref().filter(|it| it.starts_with(&key.prefix(RowKind::CommittedOffset)));
         let mut progress = expiry::expire_offsets(cx, &mut entry.group, after, limit);
-        progress.rows_count += entry.group.size();
+        // Loading removes the members that predate a restore, which the size then does not show.
+        progress.rows_count += entry.group.size().max(cx.work - work_before);
         active.put_back(entry, false);
         Some(progress)
     }

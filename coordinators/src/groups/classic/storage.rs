@@ -11,6 +11,7 @@ use prost::Message;
 
 use super::member::Member;
 use super::{ClassicGroup, Phase};
+use crate::Time;
 use crate::groups::context::Context;
 use crate::groups::key::GroupKey;
 use crate::groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
@@ -18,8 +19,8 @@ use crate::store::RowStore;
 
 impl<W: Copy> ClassicGroup<W> {
     /// Returns an empty group that has no row yet.
-    pub(in crate::groups) fn absent(key: GroupKey, now_wall_ms: u64) -> Result<Self, ErrorCode> {
-        let row = GroupRow { emptied_at_ms: now_wall_ms, ..GroupRow::default() };
+    pub(in crate::groups) fn absent(key: GroupKey, now: Time) -> Result<Self, ErrorCode> {
+        let row = GroupRow { emptied_at_ms: now.wall_ms, term: Some(now.term), ..GroupRow::default() };
         Ok(Self { is_stored: false, ..Self::without_members(key, row)? })
     }
 
@@ -40,6 +41,7 @@ impl<W: Copy> ClassicGroup<W> {
             protocol_name: row.protocol_name,
             leader: row.leader,
             emptied_at_ms: row.emptied_at_ms,
+            term: row.term,
             members: BTreeMap::new(),
             instances: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -109,6 +111,7 @@ impl<W: Copy> ClassicGroup<W> {
             leader: self.leader.clone(),
             emptied_at_ms: self.emptied_at_ms,
             uses_consumer_protocol: false,
+            term: self.term,
         };
         store.put(self.key.group_row(), rows::encode(&row));
         self.is_stored = true;

@@ -96,6 +96,7 @@ impl ConsumerGroup {
             protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
             emptied_at_ms: if self.members.is_empty() { cx.now.wall_ms } else { self.row.emptied_at_ms },
             uses_consumer_protocol: true,
+            term: Some(cx.now.term),
             ..GroupRow::default()
         };
         if row != self.row {

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use model::BasinId;
 use model::kafka::ErrorCode;
+use model::lineage::RESTORE_TERM_STEP;
 
+use super::consumers::{Cluster, Consumer};
 use super::harness::*;
 use crate::groups::GroupState::{Empty, PreparingRebalance, Stable};
 use crate::groups::*;
@@ -73,6 +75,49 @@ fn rows_that_were_restored_from_different_times_lead_to_a_working_group() {
     }
 }
 
+fn restore(host: &mut Host) {
+    host.now.term += RESTORE_TERM_STEP;
+    host.fail_over();
+}
+
+#[test]
+fn restore_removes_the_members_of_a_classic_group_once() {
+    let mut host = Host::new();
+    let members = host.form([consumer(), static_consumer("a")]);
+    restore(&mut host);
+    assert_eq!(host.commit(&Membership::NONE, vec![offset("t", 0, 1)]), ErrorCode::None);
+    assert_eq!((host.state(), host.rows_count(RowKind::GroupMember)), ((Empty, 0), 0));
+    assert_eq!(host.heartbeat(&members[0]), ErrorCode::UnknownMemberId);
+    host.form([consumer()]);
+    host.now.term += 1;
+    host.fail_over();
+    assert_eq!(host.state(), (Stable, 1));
+}
+
+#[test]
+fn restore_removes_the_members_of_a_consumer_group_once() {
+    let mut cluster = Cluster::new(4);
+    let mut before = cluster.join(Consumer::new("a"));
+    restore(&mut cluster.host);
+    let mut after = cluster.join(Consumer::new("b"));
+    assert_eq!((cluster.beat(&mut before), cluster.settle([&mut after])), (ErrorCode::UnknownMemberId, [4]));
+    cluster.host.now.term += 1;
+    cluster.host.fail_over();
+    assert_eq!(cluster.beat(&mut after), ErrorCode::None);
+}
+
+#[test]
+fn group_row_without_a_term_keeps_its_members_until_the_next_restore() {
+    let mut host = Host::new();
+    host.form([consumer()]);
+    let row = host.store.rows.get_mut(&host.key.group_row()).unwrap();
+    *row = Bytes::copy_from_slice(row.strip_suffix(b"\x40\x01").unwrap());
+    restore(&mut host);
+    assert_eq!(host.state(), (Stable, 1));
+    restore(&mut host);
+    assert_eq!(host.state(), (Empty, 0));
+}
+
 #[test]
 fn unreadable_rows_fail_requests_and_are_kept() {
     let mut host = Host::new();
@@ -108,7 +153,7 @@ fn stored_format_is_stable() {
     let expected: [(Parts<'_>, Parts<'_>); 3] = [
         (
             &[&prefix(5)],
-            &[b"\x08\x02\x10\x01\x1a\x08consumer\x22\x05range\x2a\x26", id, b"\x30\x80\xd0\x95\xff\xbc\x31"],
+            &[b"\x08\x02\x10\x01\x1a\x08consumer\x22\x05range\x2a\x26", id, b"\x30\x80\xd0\x95\xff\xbc\x31\x40\x01"],
         ),
         (
             &[&prefix(6), id],
