@@ -242,7 +242,7 @@ choices!(Op {
     77 Backup(request);
 });
 choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
-choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); });
+choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); 3 LackKafkaListener(is_lacking); });
 fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
 
 /// Implements [`Wire`] for types that are never forwarded. A node refuses to decode them.

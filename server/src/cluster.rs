@@ -7,6 +7,7 @@ mod bootstrap;
 mod dev;
 pub(crate) mod history;
 mod join;
+mod kafka_listeners;
 mod lost_state;
 mod node_address;
 mod node_status;
@@ -24,6 +25,7 @@ use replication::{ReplicaConfig, ReplicaId};
 
 pub(crate) use self::admin::tier_check::compare_tiers_periodically as watch_tiers;
 use self::bootstrap::{Admission, Bootstrap};
+pub(crate) use self::kafka_listeners::watch_kafka_listeners;
 pub(crate) use self::lost_state::restart_on_lost_state;
 pub(crate) use self::peer_server::PeerServer;
 pub(crate) use self::promote_learners::promote_learners;

@@ -16,7 +16,7 @@ pub struct Broker {
     pub id: i32,
     /// The advertised host name or IP address.
     pub host: String,
-    /// The advertised port.
+    /// The advertised port, or 0 if the node no longer has a Kafka listener.
     pub port: u16,
     /// The node's zone, if it has one.
     pub rack: Option<String>,
@@ -37,6 +37,12 @@ struct BrokerRow {
 }
 
 impl Broker {
+    /// Returns false if the node was restarted without its Kafka listener. It keeps its ID for its return.
+    #[must_use]
+    pub const fn has_listener(&self) -> bool {
+        self.port != 0
+    }
+
     pub(super) fn encode(self) -> Bytes {
         let Self { node, id, host, port, rack } = self;
         BrokerRow { node, id, host, port: port.into(), rack }.encode_to_vec().into()

@@ -288,7 +288,7 @@ pub enum ClassRequest {
     Storage(UsageScope),
 }
 
-/// An operator's command about the placement of leaders.
+/// A command about the placement of leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeadershipCommand {
     /// With `true`, drains this node: it leads no group that another node can lead, until it restarts or receives
@@ -297,6 +297,8 @@ pub enum LeadershipCommand {
     /// Transfers the leadership of a group from this node to the given one. It stays there for
     /// [`LeadershipCommand::PIN_MINUTES`], regardless of where the clients are.
     Transfer(GroupId, ReplicaId),
+    /// Sets or clears [`Condition::NoKafkaListener`](crate::event::Condition::NoKafkaListener).
+    LackKafkaListener(bool),
 }
 
 impl LeadershipCommand {

@@ -32,6 +32,8 @@ pub enum Condition {
     ExpressUnavailable = 7,
     /// The disk is much slower than the disks of the followers.
     DiskSlow = 8,
+    /// Other nodes have a Kafka listener and this one has none, so Kafka clients cannot use the groups that it leads.
+    NoKafkaListener = 9,
 }
 
 impl Condition {
@@ -39,7 +41,7 @@ impl Condition {
     ///
     /// An unavailable bucket outranks a full log: a full leader can still upload and so free every replica's log,
     /// while a leader without its bucket fills them all.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Stopping,
         Self::Drained,
         Self::DiskStalled,
@@ -48,6 +50,7 @@ impl Condition {
         Self::LeaderUnreachable,
         Self::PeerUnreachable,
         Self::ExpressUnavailable,
+        Self::NoKafkaListener,
         Self::DiskSlow,
     ];
 
@@ -64,6 +67,7 @@ impl Condition {
             Self::PeerUnreachable => "peer_unreachable",
             Self::ExpressUnavailable => "express_unavailable",
             Self::DiskSlow => "disk_slow",
+            Self::NoKafkaListener => "no_kafka_listener",
         }
     }
 }

@@ -4,6 +4,7 @@ use api::admin::{DiskUsage, TierBacklog};
 use engine::event::Condition;
 use engine::shard::{GroupsStatus, ShardStats};
 
+use super::kafka_listeners::address_conflict;
 use crate::health::Health;
 use crate::peers::Peers;
 use crate::peers::handshake::{LedGroup, NodeStatus};
@@ -17,6 +18,7 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
     let published = peers.leaders.replication_statuses();
     let mut local = local_status(peers.identity.fingerprint(), health, router);
     local.conditions.extend(peers.reconfiguration.has_started_as_origin().then(|| PROMOTION_CONDITION.to_owned()));
+    local.conditions.extend(address_conflict(peers, router));
     NodeStatus {
         cluster: Some((*peers.membership).clone()),
         next_cluster: peers.reconfiguration.next().cloned(),

@@ -19,7 +19,7 @@ use crate::service::Services;
 pub(super) struct Brokers {
     /// The brokers that clients should use, by ID.
     pub(super) online: Vec<Arc<Broker>>,
-    /// The members that this node cannot reach.
+    /// The members that this node cannot reach, or that no longer have a Kafka listener.
     pub(super) offline: Vec<Arc<Broker>>,
     /// The offline members that became unreachable only seconds ago.
     recently_lost: Vec<Arc<Broker>>,
@@ -60,8 +60,8 @@ impl Brokers {
         for (node, is_reachable) in members(cx.services()) {
             let Some(broker) = router.cluster_view().broker(node.0).cloned() else { continue };
             let leads = brokers.leaders.values().any(|(leader, _)| *leader == Some(broker.id));
-            let is_online = is_reachable || leads;
-            if !is_online && is_recently_lost(cx.services(), node) {
+            let is_online = broker.has_listener() && (is_reachable || leads);
+            if !is_online && broker.has_listener() && is_recently_lost(cx.services(), node) {
                 brokers.recently_lost.push(Arc::clone(&broker));
             }
             if is_online { &mut brokers.online } else { &mut brokers.offline }.push(broker);

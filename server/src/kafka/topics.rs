@@ -164,7 +164,8 @@ pub(super) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionL
     // The term is read first. A leader that has just changed then gets too low an epoch, which clients correct.
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
-    Some(PartitionLeader { broker: Arc::clone(router.cluster_view().broker(node.0)?), epoch })
+    let broker = router.cluster_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;
+    Some(PartitionLeader { broker, epoch })
 }
 
 /// Converts a Raft term. It saturates after about 2,000 restores.

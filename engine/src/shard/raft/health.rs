@@ -35,6 +35,8 @@ pub(crate) struct Health {
     disk: DiskMonitor,
     bucket: BucketMonitor,
     is_drained: bool,
+    /// See [`Condition::NoKafkaListener`].
+    pub(crate) lacks_kafka_listener: bool,
     full_since_us: Option<u64>,
     leaderless_since_us: Option<u64>,
     /// The state of this shard at the last poll.
@@ -263,6 +265,7 @@ impl Health {
             Condition::PeerUnreachable => unreachable != 0,
             Condition::ExpressUnavailable => !access.express,
             Condition::DiskSlow => self.disk.is_slow(now_us),
+            Condition::NoKafkaListener => self.lacks_kafka_listener,
         };
         let conditions: Conditions = Condition::ALL.into_iter().filter(holds).collect();
         for condition in conditions.iter() {
@@ -284,7 +287,7 @@ impl Health {
         let has_lasted = |duration_us: u64| now_us >= since_us + duration_us;
         let is_relapsing = status.recent.contains(cause);
         let is_confirmed = match cause {
-            Condition::Stopping | Condition::Drained | Condition::DiskStalled => true,
+            Condition::Stopping | Condition::Drained | Condition::DiskStalled | Condition::NoKafkaListener => true,
             // Probes that both started after the difference appeared exclude the start or end of a shared outage.
             Condition::BucketUnavailable | Condition::ExpressUnavailable => {
                 let are_both_probed = self.own.probed_us.min(status.probed_us) > Some(since_us);
@@ -350,8 +353,9 @@ impl Probation {
                 | Condition::LogFull
                 | Condition::ExpressUnavailable
                 | Condition::DiskSlow => true,
-                // Rolling restarts repeat the first four. A stall also counts as a slow disk.
+                // Rolling restarts repeat the first five. A stall also counts as a slow disk.
                 Condition::Stopping
+                | Condition::NoKafkaListener
                 | Condition::Drained
                 | Condition::LeaderUnreachable
                 | Condition::PeerUnreachable

@@ -172,6 +172,7 @@ impl Replicator {
     ) {
         match command {
             LeadershipCommand::Drain(is_drained) => self.health.set_drained(is_drained),
+            LeadershipCommand::LackKafkaListener(is_lacking) => self.health.lacks_kafka_listener = is_lacking,
             // Only one transfer runs at a time, and `TimeoutNow` cannot be revoked. The operator's command retries.
             LeadershipCommand::Transfer(..) if self.leader_transfer.is_in_progress() => {
                 return effects.reply(to, not_leader_reply());
@@ -349,7 +350,8 @@ impl Replicator {
                 | Condition::LogFull
                 | Condition::LeaderUnreachable
                 | Condition::PeerUnreachable
-                | Condition::ExpressUnavailable,
+                | Condition::ExpressUnavailable
+                | Condition::NoKafkaListener,
             ) => (EVACUATION_US_MAX, LONG_BACKOFF_SECONDS),
         };
         self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, group, to, hint));

@@ -97,6 +97,15 @@ fn node_without_a_bucket_evacuates_and_receives_nothing() {
 }
 
 #[test]
+fn node_without_a_kafka_listener_evacuates_and_receives_nothing() {
+    let mut nodes = Nodes::new(3);
+    nodes.health[0].lacks_kafka_listener = true;
+    nodes.health[1].lacks_kafka_listener = true;
+    nodes.run(1);
+    assert_eq!((nodes.target(0, Some(1)), nodes.target(2, Some(0))), (Some(2), None));
+}
+
+#[test]
 fn shared_bucket_outage_moves_nothing() {
     let mut nodes = Nodes::new(3);
     nodes.access.fill(NO_TIER);
