@@ -28,7 +28,7 @@ use super::apis::{self, APIS, Handler, Start};
 use super::close_reason::CloseReason;
 use super::context::{ConnectionState, KafkaWorker, RequestContext};
 use super::frame_reader::{Frame, FrameReader};
-use super::limits::{Deadline, ELEMENT_BYTES, RESPONSE_BYTES_MIN, RequestLimits, STALL_SECS_MAX};
+use super::limits::{ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, RESPONSE_BYTES_MIN, RequestLimits, STALL_SECS_MAX};
 use super::outcome::{IntoOutcome as _, LocalFuture, Outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
@@ -145,6 +145,9 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         let Some(handler) = apis::handler_for(header) else { return self.reject_version(header, &frame).await };
         if !matches!(handler, Handler::Negotiation) && self.sasl.identity().is_none() {
             return Err(CloseReason::Unauthenticated(header.api));
+        }
+        if header.api == ApiKey::AddOffsetsToTxn {
+            self.reader.idle_secs_max = ADD_OFFSETS_IDLE_SECS_MAX;
         }
         let request = CheckedRequest::new(&frame.bytes, limits.elements_max)?;
         if let Handler::Pipelined(start) = handler {

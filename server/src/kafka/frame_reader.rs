@@ -31,16 +31,18 @@ pub(super) struct FrameReader<'a, S> {
     deadline: &'a Deadline<'a>,
     /// Invariant: holds at most [`READ_BUFFER_BYTES`].
     buffer: BytesMut,
+    /// Time for which the client may wait before its next request, in seconds. Each read resets it.
+    pub(super) idle_secs_max: u32,
 }
 
 impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
     pub(super) fn new(stream: &'a RefCell<S>, deadline: &'a Deadline<'a>) -> Self {
-        Self { stream, deadline, buffer: BytesMut::new() }
+        Self { stream, deadline, buffer: BytesMut::new(), idle_secs_max: IDLE_SECS_MAX }
     }
 
     /// Reads the next request. The reader must not be used again after an error or a cancellation.
     pub(super) async fn read(&mut self, bytes_max: usize, budget: &Rc<BudgetClient>) -> Result<Frame, CloseReason> {
-        self.deadline.set(IDLE_SECS_MAX);
+        self.deadline.set(std::mem::replace(&mut self.idle_secs_max, IDLE_SECS_MAX));
         self.fill(1).await?;
         self.deadline.set(STALL_SECS_MAX);
         self.fill(LENGTH_BYTES).await?;

@@ -17,6 +17,12 @@ pub(super) const RESPONSE_BYTES_MIN: usize = 256;
 pub(super) const PROGRESS_BYTES: usize = 16 << 10;
 /// Time between two requests, in seconds. It equals the default of Kafka's `connections.max.idle.ms`.
 pub(super) const IDLE_SECS_MAX: u32 = 600;
+/// Time between AddOffsetsToTxn and the next request on its connection, in seconds.
+///
+/// Clients continue at once, except for librdkafka after an outage. It then waits for a broker that it has discarded,
+/// until any of its connections closes (its issues 5456 and 5511). That helps only once its cache of coordinators has
+/// expired, which takes 15 s.
+pub(super) const ADD_OFFSETS_IDLE_SECS_MAX: u32 = 18;
 /// Time for which a request may make no progress while it arrives or waits for memory, in seconds.
 pub(super) const STALL_SECS_MAX: u32 = 30;
 /// Time for a whole request to arrive, even if it makes steady progress, in seconds.
