@@ -360,7 +360,9 @@ fn start_sampling(worker: &Worker) -> mpsc::Sender<()> {
 /// Starts the check of the Kafka listeners, the readiness probes and the event log of a cluster node.
 fn start_monitoring(worker: &Rc<Worker>, peers: Peers) {
     let (watching, members) = (Rc::clone(worker), peers.clone());
-    spawn_essential("Kafka listener check", async move { cluster::watch_kafka_listeners(&watching.services, &members).await });
+    spawn_essential("Kafka listener check", async move {
+        cluster::watch_kafka_listeners(&watching.services, &members).await
+    });
     let observed_peers = peers.clone();
     let (health, shard_client, router) =
         (worker.health.clone(), worker.services.shard_client.clone(), worker.services.router.clone());

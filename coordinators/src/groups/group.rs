@@ -205,7 +205,11 @@ impl<W: Copy> Group<W> {
 ///
 /// The consumers belonged to the original cluster. Until their sessions expired, they would block every rebalance
 /// and every reset of the offsets. One that is still running learns that it is unknown, and joins again.
-fn forget_restored_members<W>(cx: &mut Context<'_, W>, key: &GroupKey, stored: GroupRow) -> Result<GroupRow, ErrorCode> {
+fn forget_restored_members<W>(
+    cx: &mut Context<'_, W>,
+    key: &GroupKey,
+    stored: GroupRow,
+) -> Result<GroupRow, ErrorCode> {
     let has_members = matches!(stored.stored_state()?, StoredState::Rebalancing | StoredState::Stable);
     let is_restored = stored.term.map(|term| restores_between(term, cx.now.term) > 0);
     let mut row = GroupRow { term: Some(cx.now.term), ..stored };

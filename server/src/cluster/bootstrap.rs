@@ -213,7 +213,9 @@ async fn handle_connection(state: Arc<BootstrapState>, stream: TcpStream, joined
                 membership.record(&state.data)?;
                 // If this response is lost, a retry finds the node serving as a member.
                 let responded = send_handshake(&mut stream, &HandshakeResponse::Joined).await;
-                permit.into_iter().for_each(|permit| permit.send(Admission { membership: membership.clone(), feature_level }));
+                permit
+                    .into_iter()
+                    .for_each(|permit| permit.send(Admission { membership: membership.clone(), feature_level }));
                 responded
             }
             HandshakeRequest::Connect { .. }

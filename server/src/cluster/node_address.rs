@@ -195,12 +195,18 @@ pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddre
 /// # Errors
 ///
 /// A message for the operator, if the node rejects the request or is unreachable.
-pub(super) async fn join(target: &NodeAddress, status: &NodeStatus, membership: &Membership, feature_level: u32) -> anyhow::Result<()> {
+pub(super) async fn join(
+    target: &NodeAddress,
+    status: &NodeStatus,
+    membership: &Membership,
+    feature_level: u32,
+) -> anyhow::Result<()> {
     let NodeAddress { code, address } = target;
     let request = async {
         let mut stream = channel::open_to(address, status.key, None).await?;
         let code = code.map(|code| code.to_string());
-        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code, feature_level }).await?;
+        send_handshake(&mut stream, &HandshakeRequest::Join { membership: membership.clone(), code, feature_level })
+            .await?;
         receive_handshake(&mut stream).await
     };
     match request.await {

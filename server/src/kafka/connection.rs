@@ -28,7 +28,9 @@ use super::apis::{self, APIS, Handler, Start};
 use super::close_reason::CloseReason;
 use super::context::{ConnectionState, KafkaWorker, RequestContext};
 use super::frame_reader::{Frame, FrameReader};
-use super::limits::{ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, RESPONSE_BYTES_MIN, RequestLimits, STALL_SECS_MAX};
+use super::limits::{
+    ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, RESPONSE_BYTES_MIN, RequestLimits, STALL_SECS_MAX,
+};
 use super::outcome::{IntoOutcome as _, LocalFuture, Outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
