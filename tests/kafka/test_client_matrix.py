@@ -14,7 +14,7 @@ import pytest
 
 from apache_kafka import run_tool
 from kafka_clients import poll
-from millrace_process import ROOT
+from millrace_process import ROOT, wait_until
 from raw_http import unique
 from raw_kafka import CODECS, batches
 from suite_builds import build_go
@@ -125,13 +125,19 @@ class Java:
         return parse(run_tool("consumer.ConsoleConsumer", "--bootstrap-server", broker.bootstrap, *options).encode())
 
 
+def go_program(name, package):
+    return Program(functools.cache(lambda: [build_go(name, "build", package)]), CODECS)
+
+
 CLIENTS = [
     pytest.param(Kcat(), id="kcat"),
     pytest.param(ConfluentKafka(), id="confluent-kafka"),
     pytest.param(KafkaPython(), id="kafka-python"),
     pytest.param(Aiokafka(), id="aiokafka"),
     pytest.param(Program(lambda: ["node", HERE / "node/client.mjs"], ["none", "gzip"]), id="kafkajs"),
-    pytest.param(Program(functools.cache(lambda: [build_go("client", "build", ".")]), CODECS), id="franz-go"),
+    pytest.param(go_program("client", "."), id="franz-go"),
+    pytest.param(go_program("sarama", "./sarama"), id="sarama"),
+    pytest.param(go_program("kafka-go", "./kafka-go"), id="kafka-go"),
     pytest.param(Java(), id="java", marks=pytest.mark.full),
 ]
 
@@ -183,6 +189,23 @@ def test_a_client_reads_s2_appends_and_skips_command_records(broker, client):
     assert stream.fence("").status == 200
     append(*records[3])
     assert client.consume(broker, topic, unique("group"), len(records)) == records
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_client_reads_a_compacted_topic(node, client):
+    config = {"cleanup.policy": "compact", "segment.ms": 100, "min.cleanable.dirty.ratio": 0.001}
+    topic, survivors = node.create_topic(config=config), [(b"first", b"value"), *sample("compacted")[-20:]]
+    client.produce(node, topic, survivors[:1] + sample("compacted"), client.codecs[-1])
+
+    def is_compacted():
+        # Only a later record ends the active segment, which is never compacted.
+        survivors.append((unique("key").encode(), b"value"))
+        node.produce(topic, [{"key": survivors[-1][0], "value": b"value"}])
+        return pairs(node.consume(topic)) == survivors
+
+    wait_until(is_compacted, "only the last record of each key remains", 60, 0.3)
+    assert client.consume(node, topic, unique("group"), len(survivors)) == survivors
 
 
 @pytest.mark.parametrize("codec", CODECS)
