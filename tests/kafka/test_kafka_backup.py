@@ -5,6 +5,7 @@ import pytest
 from backups import back_up, restore, succeeded
 from markers import full_except_first
 from millrace_process import wait_until
+from raw_groups import GroupClient
 from raw_kafka import record_batch
 
 EAGER = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0.001"}
@@ -32,6 +33,15 @@ def test_a_backup_keeps_topics_producers_and_offsets(request, start_node, tmp_pa
     assert restored.committed_offset("readers", topic) == 450
     assert restored.produce_batch(topic, batch) == 1000
     assert restored.new_producer_id() > later_producer_id
+
+
+def test_a_restored_group_has_no_members(start_node, tmp_path):
+    original = start_node()
+    GroupClient(original, "readers").form(session_timeout_ms=600_000)
+    back_up(original, tmp_path / "backups")
+    succeeded(restore(tmp_path / "backups", tmp_path / "restored"))
+    group = start_node(name="restored").call("DescribeGroups", 5, groups=["readers"]).groups[0]
+    assert (group.group_state, group.members) == ("Empty", [])
 
 
 @pytest.mark.full
