@@ -35,6 +35,7 @@ pub use self::settings::{EXPOSED_STREAM, STORAGE_CLASS, Setting, SettingKind, TO
 pub use self::stream_change::{SettingRevisions, StreamChange};
 pub use self::sync::{PartitionAction, SyncPlan};
 pub use self::topic::{PARTITIONS_MAX, Topic};
+pub use self::topic_changes::shortens_retention;
 pub use self::view::ClusterView;
 use crate::Time;
 use crate::store::RowStore;

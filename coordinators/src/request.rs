@@ -69,6 +69,15 @@ impl CoordinatorRequest {
         }
     }
 
+    /// Returns true for the requests that a consumer needs to get its partitions.
+    #[must_use]
+    pub const fn changes_membership(&self) -> bool {
+        matches!(
+            self,
+            Self::Groups(GroupRequest::Group(_, GroupOp::Join(_) | GroupOp::Sync(_) | GroupOp::ConsumerHeartbeat(_)))
+        )
+    }
+
     /// Returns true if a follower serves the request too.
     #[must_use]
     pub const fn is_replica_read(&self) -> bool {

@@ -170,6 +170,15 @@ impl ResolvedStreamConfig {
         }
     }
 
+    /// Returns true if a retention limit is lower than in `old`, or if only this configuration enables compaction.
+    #[must_use]
+    pub fn retains_less_than(&self, old: &Self) -> bool {
+        let is_lower = |new: Option<u64>, old: Option<u64>| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
+        is_lower(self.retention_age_secs, old.retention_age_secs)
+            || is_lower(self.retention_bytes, old.retention_bytes)
+            || (self.compaction.is_some() && old.compaction.is_none())
+    }
+
     /// Converts to a [`StreamConfig`] with every field set explicitly. The partition binding is not included.
     #[must_use]
     pub fn to_config(&self) -> StreamConfig {

@@ -9,6 +9,8 @@ mod cli;
 mod cluster;
 mod coverage;
 mod disk;
+#[cfg(test)]
+mod full_log;
 pub mod history;
 mod kafka;
 #[cfg(feature = "mutations")]

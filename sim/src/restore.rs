@@ -11,7 +11,7 @@
 
 mod compaction;
 mod kafka;
-mod node;
+pub(crate) mod node;
 mod transactions;
 
 use std::collections::BTreeMap;

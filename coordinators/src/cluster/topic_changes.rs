@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use model::kafka::{ErrorCode, TopicId, TopicName};
-use model::{BasinId, StreamName};
+use model::{BasinId, ResolvedStreamConfig, StreamConfig, StreamName};
 use prost::Message as _;
 
 use super::config::{ConfigEdit, TopicConfig};
@@ -12,6 +12,18 @@ use super::rows::{key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
 use super::topic::{PARTITIONS_MAX, Topic};
 use crate::store::{RowKind, RowStore};
+
+/// Returns true if the request changes a topic so that it keeps fewer records. That must work in a full log.
+#[must_use]
+pub fn shortens_retention(store: &dyn RowStore, request: &TopicRequest) -> bool {
+    let TopicChange::Alter { edits, resets_others } = &request.change else { return false };
+    let Ok(Some(topic)) = load(store, request.basin, &request.name) else { return false };
+    let of_partitions = |config: &TopicConfig| {
+        config.stream_change(u32::MAX).apply_to_resolved(&ResolvedStreamConfig::default(), &StreamConfig::default())
+    };
+    let altered = topic.config.altered(edits, *resets_others);
+    altered.is_ok_and(|altered| of_partitions(&altered).retains_less_than(&of_partitions(&topic.config)))
+}
 
 pub(super) fn handle(
     store: &mut dyn RowStore,

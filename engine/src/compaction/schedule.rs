@@ -19,6 +19,17 @@ pub(crate) struct DirtyRecords {
     pub(crate) newest_s: u32,
 }
 
+/// How much the log needs the space that a pass frees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// The stream's settings decide.
+    Normal,
+    /// Appends will soon be rejected.
+    SpaceShort,
+    /// Appends are rejected.
+    LogFull,
+}
+
 /// Returns true if the base needs a pass even without new records.
 pub(crate) fn is_base_due(config: &CompactionConfig, base: &BaseLink, now_ms: u64) -> bool {
     // Waiting for the newest tombstone costs one extra pass for all of them. Other passes remove the older ones.
@@ -31,18 +42,26 @@ pub(crate) fn is_base_due(config: &CompactionConfig, base: &BaseLink, now_ms: u6
 /// Returns true if the dirty records justify a pass.
 pub(crate) fn are_records_due(config: &CompactionConfig, dirty: DirtyRecords, now_ms: u64) -> bool {
     let age_ms = now_ms.saturating_sub(u64::from(dirty.oldest_s) * 1000);
-    let is_eligible =
-        |arrived_s, at_ms| min_lag_cutoff_s(config, at_ms).is_none_or(|min_lag_cutoff_s| arrived_s < min_lag_cutoff_s);
-    if config.max_lag_ms.is_some_and(|max_lag_ms| age_ms >= max_lag_ms) && is_eligible(dirty.oldest_s, now_ms) {
+    if config.max_lag_ms.is_some_and(|max_lag_ms| age_ms >= max_lag_ms) && is_eligible(config, dirty.oldest_s, now_ms) {
         return true;
     }
     let all_bytes = u128::from(dirty.bytes) + u128::from(dirty.base_bytes);
     let has_ratio = u128::from(dirty.bytes) * 1_000_000 >= all_bytes * u128::from(config.min_dirty_ratio);
     let is_worthwhile = dirty.bytes >= config.min_dirty_bytes || age_ms >= config.min_dirty_age_ms;
-    // The size includes records within the minimum lag. At a steady rate, they are at most half after twice the lag.
-    let is_mostly_eligible =
-        is_eligible(dirty.newest_s, now_ms) || is_eligible(dirty.oldest_s, now_ms.saturating_sub(config.min_lag_ms));
-    has_ratio && is_worthwhile && is_mostly_eligible
+    has_ratio && is_worthwhile && is_mostly_eligible(config, dirty, now_ms)
+}
+
+/// Returns true if the lack of space justifies a pass over all dirty records. Only the minimum lag still applies.
+pub(crate) fn is_space_needed(config: &CompactionConfig, dirty: DirtyRecords, urgency: Urgency, now_ms: u64) -> bool {
+    match urgency {
+        Urgency::Normal => false,
+        Urgency::SpaceShort => {
+            dirty.bytes >= EARLY_BYTES_MIN.max(dirty.base_bytes / EARLY_BASE_DIVISOR)
+                && is_mostly_eligible(config, dirty, now_ms)
+        }
+        // Even a few tombstones can remove most of a base.
+        Urgency::LogFull => is_eligible(config, dirty.oldest_s, now_ms),
+    }
 }
 
 /// Returns the first second whose records may be within the minimum lag at `now_ms`, or `None` if there is no minimum.
@@ -50,6 +69,20 @@ pub(crate) fn min_lag_cutoff_s(config: &CompactionConfig, now_ms: u64) -> Option
     let seconds = now_ms.saturating_sub(config.min_lag_ms) / 1000;
     (config.min_lag_ms > 0).then(|| u32::try_from(seconds).unwrap_or(u32::MAX))
 }
+
+fn is_eligible(config: &CompactionConfig, arrived_s: u32, at_ms: u64) -> bool {
+    min_lag_cutoff_s(config, at_ms).is_none_or(|cutoff_s| arrived_s < cutoff_s)
+}
+
+/// The size includes records within the minimum lag. At a steady rate, they are at most half after twice the lag.
+fn is_mostly_eligible(config: &CompactionConfig, dirty: DirtyRecords, now_ms: u64) -> bool {
+    is_eligible(config, dirty.newest_s, now_ms)
+        || is_eligible(config, dirty.oldest_s, now_ms.saturating_sub(config.min_lag_ms))
+}
+
+/// While space is short, a pass needs this many dirty bytes, and one for every `EARLY_BASE_DIVISOR` bytes of the base.
+const EARLY_BYTES_MIN: u64 = 1 << 20;
+const EARLY_BASE_DIVISOR: u64 = 4;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! The indexer: in-memory index entries, index tables, retention and the log cleaner.
 
 pub(crate) mod cleaner;
+pub(crate) mod compaction_reserve;
 mod entries;
 pub(crate) mod locate;
 mod retention;
@@ -40,6 +41,8 @@ pub(crate) struct Indexer {
     index_reads: BTreeMap<LogReadId, IndexRead>,
     /// True if entries were flushed to a table since [`Self::take_flushed`] was last called.
     has_flushed: bool,
+    /// True if a stream had compaction enabled when the compaction reserve was last updated.
+    has_compacted: bool,
 }
 
 /// The purpose of a read that the indexer has in flight.
@@ -67,6 +70,7 @@ impl Indexer {
             unsaved: UnsavedSegments::default(),
             index_reads: BTreeMap::new(),
             has_flushed: false,
+            has_compacted: false,
         }
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Log {
     geometry: Geometry,
     writer: LogWriter,
     space: SegmentManager,
+    /// The free space that appends must leave for key compaction, in bytes.
+    compaction_reserve_bytes: u64,
     stage: StagingArea,
     /// Sealed extents that are being written.
     sealed: VecDeque<InFlightExtent>,
@@ -48,6 +50,7 @@ impl Log {
             geometry: Geometry { segment_bytes: config.segment_bytes },
             writer,
             space,
+            compaction_reserve_bytes: 0,
             stage: StagingArea::new(),
             sealed: VecDeque::new(),
             applied_end: end,

@@ -129,6 +129,10 @@ pub struct ShardStats {
     pub leaders_changed_total: u64,
     /// Compaction passes whose result replaced a stream's older records.
     pub compaction_passes_total: u64,
+    /// Stored bytes of compacted streams that no pass has rewritten, as of the last liveness scan.
+    pub compaction_backlog_bytes: u64,
+    /// Log space that appends must leave for compaction, in bytes.
+    pub compaction_reserve_bytes: u64,
     /// Compaction passes that failed.
     pub compaction_failures_total: u64,
     /// Records that compaction removed.

@@ -200,6 +200,12 @@ impl Catalog {
         }
     }
 
+    /// Returns whether any stream has compaction enabled.
+    #[must_use]
+    pub fn has_compacted(&self) -> bool {
+        !self.compacted.is_empty()
+    }
+
     /// Returns the first stream from `slot` on that has compaction enabled.
     #[must_use]
     pub fn next_compacted(&self, slot: u32) -> Option<&Stream> {

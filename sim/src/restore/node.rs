@@ -16,8 +16,8 @@ use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
 /// A shard with its disk, its bucket and its clock.
-pub(super) struct RestoreNode {
-    pub(super) now_us: u64,
+pub(crate) struct RestoreNode {
+    pub(crate) now_us: u64,
     pub(super) bucket: Bucket,
     config: ShardConfig,
     shard: Shard,
@@ -54,7 +54,7 @@ struct Upload {
 
 impl RestoreNode {
     /// Recovers a shard from `disk` and starts it. All existing chunks are protected from deletion.
-    pub(super) fn start(
+    pub(crate) fn start(
         config: ShardConfig,
         mut disk: Disk,
         bucket: Bucket,
@@ -88,7 +88,7 @@ impl RestoreNode {
     }
 
     /// Kills the process. Each upload in flight may still reach the bucket.
-    pub(super) fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         for step in std::mem::take(&mut self.queue).into_values() {
             if let RestoreStep::FinishUpload(upload) = step
                 && self.rng.percent(40)
@@ -100,7 +100,7 @@ impl RestoreNode {
     }
 
     /// Starts the process again from its disk after a crash.
-    pub(super) fn restart(&mut self) -> Result<(), ScenarioViolation> {
+    pub(crate) fn restart(&mut self) -> Result<(), ScenarioViolation> {
         let (disk, bucket) = (std::mem::take(&mut self.disk), std::mem::take(&mut self.bucket));
         let node = Self::start(self.config.clone(), disk, bucket, self.now_us, self.rng.below(u64::MAX))?;
         *self = Self { protected: std::mem::take(&mut self.protected), ..node };
@@ -149,6 +149,11 @@ impl RestoreNode {
         Err(violation!("no catalog of group {} lists the skipped sequence numbers after a minute", group.0))
     }
 
+    #[cfg(test)]
+    pub(crate) const fn shard(&self) -> &Shard {
+        &self.shard
+    }
+
     /// Sends a request, and returns the token of its reply.
     pub(super) fn send(&mut self, op: Op) -> Result<u64, ScenarioViolation> {
         self.last_id += 1;
@@ -163,7 +168,7 @@ impl RestoreNode {
     }
 
     /// Sends a request and runs until its response arrives.
-    pub(super) fn request(&mut self, op: Op) -> Result<Reply, ScenarioViolation> {
+    pub(crate) fn request(&mut self, op: Op) -> Result<Reply, ScenarioViolation> {
         let token = self.send(op)?;
         for _ in 0..60_000 {
             if let Some(reply) = self.replies.remove(&token) {
@@ -175,7 +180,7 @@ impl RestoreNode {
     }
 
     /// Advances the clock and performs the steps that become due.
-    pub(super) fn run_for(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
+    pub(crate) fn run_for(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
         let end_us = self.now_us + duration_us;
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= end_us) {
             let ((at_us, _), step) = first.remove_entry();

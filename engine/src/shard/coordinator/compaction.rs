@@ -4,6 +4,7 @@ use bytes::Bytes;
 use model::claim::CreateToken;
 use model::{BasinName, Failure, Unavailable};
 
+use crate::compaction::schedule::Urgency;
 use crate::event::{
     CompactionRequest, Effects, Now, PassId, PassOutcome, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target, Watch,
     WatchMode,
@@ -27,7 +28,8 @@ impl Shard {
         let result = match request {
             _ if self.cx.is_draining => Err(Unavailable::Draining.into()),
             CompactionRequest::Begin(cursor) => {
-                let result = self.groups.begin_pass(&mut self.cx, now, cursor);
+                let urgency = self.compaction_urgency();
+                let result = self.groups.begin_pass(&mut self.cx, now, cursor, urgency);
                 return effects.reply(to, Reply::Compaction(Box::new(result)));
             }
             CompactionRequest::Read { pass, from_seq_num, end_seq_num } => {
@@ -55,6 +57,22 @@ impl Shard {
         self.groups[at].applied.catalog.set_deadline(id, if needs_check { now_s(now) + 1 } else { 0 });
     }
 
+    fn compaction_urgency(&self) -> Urgency {
+        let (config, log) = (&self.cx.config, &self.log);
+        if config.has_tier {
+            // The log is only a cache of the tier, and is normally almost full.
+            Urgency::Normal
+        } else if !log.has_log_space(log.free_bytes(), WritePurpose::Data)
+            || !self.replicator.disk_pressure().allows(WritePurpose::Data)
+        {
+            Urgency::LogFull
+        } else if log.is_space_low() || log.appendable_bytes() < log.data_capacity_bytes(config) / SHORT_SPACE_DIVISOR {
+            Urgency::SpaceShort
+        } else {
+            Urgency::Normal
+        }
+    }
+
     fn pass_target(&mut self, now: Now, pass: PassId) -> Result<Target, Failure> {
         let (stream_ref, _) = self.groups.resolve_pass(now, pass)?;
         let stream = self.groups.stream(stream_ref).applied;
@@ -77,7 +95,7 @@ impl Shard {
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<(), Failure> {
         let ((at, _), base) = self.groups.resolve_pass(now, pass)?;
-        self.check_space(WritePurpose::Data).map_err(|(failure, _)| failure)?;
+        self.check_space(WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
         let base = match base {
             Some(base) => base,
             None => self.groups.stage_base(&mut self.cx, &mut self.log, now, (at, pass))?,
@@ -120,5 +138,7 @@ fn pass_read(target: Target, from_seq_num: u64, end_seq_num: u64) -> Read {
     Read { target, create: None, start, clamp: false, may_follow: false, is_continuation: false, limits }
 }
 
+/// Passes start early once appends have less than one part in this many of the log left.
+const SHORT_SPACE_DIVISOR: u64 = 8;
 /// The size of one read, in batches of up to 1 MiB.
 const READ_BATCHES: usize = 4;

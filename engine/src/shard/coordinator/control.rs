@@ -69,11 +69,12 @@ impl Shard {
                 if let Some(binding) = stream.config().partition {
                     Arc::make_mut(&mut spec.config).partition = Some(binding);
                 }
+                let purpose = WritePurpose::of_reconfiguration(stream.config(), &spec.config);
                 if *stream.config() == spec.config {
                     self.groups.reply_after(apply_point, to, Reply::Stream(info, Provision::Noop), effects);
                 } else if let Err(failure) = self.groups.check_new_config(&self.cx.config, stream_ref, &spec.config) {
                     self.groups.fail(to, failure, effects);
-                } else if self.may_use_space(WritePurpose::Control, to, effects) {
+                } else if self.may_use_space(purpose, to, effects) {
                     self.groups.stage_configure(
                         &mut self.cx,
                         &mut self.log,
@@ -97,10 +98,12 @@ impl Shard {
         match self.groups.require_stream(&self.cx, target) {
             Err(failure) => self.groups.fail(to, failure, effects),
             Ok(stream_ref) => {
-                let config = Arc::new(change.apply_to_resolved(self.groups.stream(stream_ref).config(), defaults));
+                let stream = self.groups.stream(stream_ref);
+                let config = Arc::new(change.apply_to_resolved(stream.config(), defaults));
+                let purpose = WritePurpose::of_reconfiguration(stream.config(), &config);
                 if let Err(failure) = self.groups.check_new_config(&self.cx.config, stream_ref, &config) {
                     self.groups.fail(to, failure, effects);
-                } else if self.may_use_space(WritePurpose::Control, to, effects) {
+                } else if self.may_use_space(purpose, to, effects) {
                     self.groups.stage_configure(
                         &mut self.cx,
                         &mut self.log,

@@ -1,7 +1,7 @@
 //! Hosts the state machines of the `coordinators` crate: admits their requests, runs their timers, stages their writes
 //! and sends their responses.
 
-use coordinators::cluster::ClusterRequest;
+use coordinators::cluster::{ClusterRequest, shortens_retention};
 use coordinators::groups::{self, GroupRequest};
 use coordinators::store::RowStore;
 use coordinators::transactions::{self, TransactionRequest};
@@ -127,7 +127,22 @@ impl Shard {
             self.cx.stats.rejected_full_total += 1;
             return Err(invalid(ROWS_FULL));
         }
-        self.check_space(WritePurpose::Control).map(|()| at)
+        let purpose = self.write_purpose(at, request);
+        self.check_space(purpose).map(|()| at)
+    }
+
+    /// Returns the part of a full log that a request may use.
+    fn write_purpose(&self, at: usize, request: &CoordinatorRequest) -> WritePurpose {
+        let no_pending_rows = PendingRows::default();
+        if request.changes_membership() {
+            WritePurpose::Membership
+        } else if let CoordinatorRequest::Cluster(ClusterRequest::Topic(request)) = request
+            && shortens_retention(&no_pending_rows.begin(&self.groups[at].applied.keyed_rows, false), request)
+        {
+            WritePurpose::Retention
+        } else {
+            WritePurpose::Control
+        }
     }
 
     /// Runs the timers of the coordinators that are due, within the step's budget.

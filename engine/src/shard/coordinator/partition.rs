@@ -93,7 +93,8 @@ impl Shard {
             None if !may_adopt && stream.config().partition.is_none() => ADOPTION_REFUSED,
             None => {
                 let config = change.apply(stream.config(), binding);
-                return self.configure_partition(stream_ref, config, WritePurpose::Control);
+                let purpose = WritePurpose::of_reconfiguration(stream.config(), &config);
+                return self.configure_partition(stream_ref, config, purpose);
             }
         };
         Err((Failure::from(Rejected::Invalid(reason.to_owned())), self.groups.apply_point(stream_ref)))

@@ -32,6 +32,8 @@ impl Shard {
         let cleaner_reserve_bytes = cleaner_reserve_bytes(self.log.geometry().segment_bytes);
         let log_bytes_max =
             (usage.segments_max * self.log.geometry().segment_bytes).saturating_sub(cleaner_reserve_bytes);
+        let compaction_reserve_bytes = self.log.compaction_reserve_bytes();
+        let free_bytes = usage.free_bytes.saturating_sub(cleaner_reserve_bytes + compaction_reserve_bytes);
         let led = self.groups.iter().filter(|group| group.leader_state.is_some()).map(|group| &group.applied.catalog);
         ShardStats {
             open_transactions_count: led.clone().map(|catalog| catalog.open_transactions_count() as u64).sum(),
@@ -57,7 +59,9 @@ impl Shard {
             segments_free_count: usage.segments_free_count,
             segments_max: usage.segments_max,
             log_bytes_max,
-            log_bytes_used: log_bytes_max.saturating_sub(usage.free_bytes.saturating_sub(cleaner_reserve_bytes)),
+            log_bytes_used: log_bytes_max.saturating_sub(free_bytes),
+            compaction_reserve_bytes,
+            compaction_backlog_bytes: self.indexer.tables().compacted_bytes.dirty,
             log_full: u64::from(self.indexer.is_full(&self.cx.config, &self.log)),
             tier_pending_upload_bytes: self.tier.tier_pending_upload_bytes(&self.cx.config, &self.log, &self.indexer),
             tier_only_bytes: self.log.segments().evicted().len() as u64 * self.log.geometry().segment_bytes,

@@ -11,7 +11,7 @@ use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
 use model::{Failure, Position, Rejected, StreamId, Unavailable};
 
-use crate::compaction::schedule::{DirtyRecords, are_records_due, is_base_due, min_lag_cutoff_s};
+use crate::compaction::schedule::{DirtyRecords, Urgency, are_records_due, is_base_due, is_space_needed, min_lag_cutoff_s};
 use crate::event::{AppendTimes, Now, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor, ScanResult};
 use crate::format::frame::{FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::shard::config::ShardConfig;
@@ -56,7 +56,7 @@ impl Groups {
 
     /// Examines compacted streams from `cursor` on, within the step's budget, and begins a pass over the first that is
     /// due.
-    pub(crate) fn begin_pass(&mut self, cx: &mut Context, now: Now, mut cursor: ScanCursor) -> ScanResult {
+    pub(crate) fn begin_pass(&mut self, cx: &mut Context, now: Now, mut cursor: ScanCursor, urgency: Urgency) -> ScanResult {
         let work_max = cx.work.units() + SCAN_WORK_MAX;
         while let Some(group) = self.groups.get_mut(cursor.group_index) {
             let next = group.leader_state.as_ref().and_then(|_| group.applied.catalog.next_compacted(cursor.slot));
@@ -67,7 +67,7 @@ impl Groups {
             let id = stream.id;
             cx.work.add(SCAN_COST + stream.index.entries().len() as u64 / ENTRIES_PER_UNIT);
             cursor.slot = slot_of(id) + 1;
-            let plan = group.begin_pass_if_due(now, id);
+            let plan = group.begin_pass_if_due(now, id, urgency);
             if plan.is_some() || cx.work.units() >= work_max {
                 return ScanResult { plan, next: Some(cursor) };
             }
@@ -191,7 +191,7 @@ impl Group {
         self.leader_state().passes.writing(id, now.mono_us).expect("the pass was just resolved")
     }
 
-    fn begin_pass_if_due(&mut self, now: Now, id: StreamId) -> Option<PassPlan> {
+    fn begin_pass_if_due(&mut self, now: Now, id: StreamId, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
         let (catalog, passes) = (&self.applied.catalog, &mut self.leader_state.as_mut()?.passes);
         let (stream, progress) = (catalog.get(id)?, passes.progress(id, self.applied_index));
@@ -211,7 +211,8 @@ impl Group {
             oldest_s,
             newest_s: stream.written_s,
         });
-        if !stream.base.as_ref().is_some_and(|link| is_base_due(&config, link, now.wall_ms))
+        let needs_space = dirty.is_some_and(|dirty| is_space_needed(&config, dirty, urgency, now.wall_ms));
+        if !needs_space && !stream.base.as_ref().is_some_and(|link| is_base_due(&config, link, now.wall_ms))
             && !dirty.is_some_and(|dirty| are_records_due(&config, dirty, now.wall_ms))
         {
             return None;

@@ -198,13 +198,14 @@ impl Cleaner {
     }
 
     /// Chooses victim segments from the liveness of each indexed segment and the level of free space. Keeps the number
-    /// of relocated rows within `rows_max` where possible.
+    /// of relocated rows within `rows_max` where possible. `reserve_bytes` is the compaction reserve.
     pub(crate) fn choose_victims(
         &mut self,
         live: &BTreeMap<SegmentNo, SegmentLiveness>,
         segment_bytes: u64,
         free_space: FreeSpaceLevel,
         rows_max: usize,
+        reserve_bytes: u64,
     ) {
         self.next_batch = RelocationBatch { batch_rows: rows_max.min(BATCH_ROWS_MAX), ..RelocationBatch::default() };
         if !self.queue.is_empty() || self.moved_count >= rows_max {
@@ -213,6 +214,8 @@ impl Cleaner {
         let occupied: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
         let (live_bytes, all_bytes) =
             (occupied.iter().map(|(_, l)| l.bytes).sum::<u64>(), occupied.len() as u64 * segment_bytes);
+        // The reserve makes the log full earlier, so the rest has to be packed more tightly.
+        let all_bytes = all_bytes + reserve_bytes;
         // If the log is mostly live or has plenty of space, clean only nearly empty segments. Relocated data is mixed
         // with new appends and has to be relocated again once those are dead.
         let live_fraction_max = match free_space {
@@ -440,7 +443,7 @@ impl Indexer {
             false => FreeSpaceLevel::Moderate,
         };
         let rows_max = (config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
-        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max);
+        self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, log.compaction_reserve_bytes());
     }
 
     /// Returns the time at which to close the destination segment early.

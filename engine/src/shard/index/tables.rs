@@ -28,6 +28,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::index::Indexer;
+use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
@@ -55,6 +56,12 @@ pub(crate) struct Tables {
     scan: Option<Box<LivenessScan>>,
     /// The start and end time of the last liveness scan.
     last_scan_us: (u64, u64),
+    /// True if the next scan starts as soon as the pause after the last one has ended.
+    is_scan_urgent: bool,
+    /// The number of segments that have been flushed, and that no completed scan has covered.
+    pub(super) unscanned_segments_count: u64,
+    /// The size of the compacted streams in the last completed scan.
+    pub(crate) compacted_bytes: CompactedBytes,
     /// The approximate metered bytes that have died since the last scan.
     dead_bytes: u64,
     /// The metered bytes that have died in the segment whose table is being built, and that the table may still have
@@ -135,6 +142,9 @@ impl Tables {
             needs_maintenance: true,
             scan: None,
             last_scan_us: (0, 0),
+            is_scan_urgent: false,
+            unscanned_segments_count: 0,
+            compacted_bytes: CompactedBytes::default(),
             // The dead bytes since the last scan are unknown after a restart.
             dead_bytes: u64::from(has_tables),
             dead_during_build_bytes: 0,
@@ -183,6 +193,19 @@ impl Tables {
     /// Requests a liveness scan, because some segment's live data has not been counted.
     fn request_scan(&mut self) {
         self.dead_bytes = self.dead_bytes.max(1);
+    }
+
+    /// Requests a liveness scan that does not wait for more data to die, unless one is running or there is no table.
+    pub(super) fn request_urgent_scan(&mut self) {
+        if self.scan.is_none() && self.tables_count() > 0 {
+            self.request_scan();
+            self.is_scan_urgent = true;
+        }
+    }
+
+    /// Returns the number of segments whose index entries are not in tables yet.
+    pub(super) fn unflushed_segments_count(&self) -> u64 {
+        self.unflushed.len() as u64
     }
 
     /// Records the removal of an in-memory index entry, which may also have a row in its segment's table. `is_pinned`
@@ -314,6 +337,7 @@ impl Indexer {
             }
         }
         self.write_table_list_if_ready(log, effects);
+        self.update_compaction_reserve(&cx.config, log, groups);
         if self.tables.scan.is_none() && self.is_liveness_scan_due(log, now) {
             self.start_liveness_scan(now, effects);
         }
@@ -552,6 +576,7 @@ impl Indexer {
                     log.set_segment_rows(SegmentNo(file.0), rows_count);
                 }
                 log.unpin_segment();
+                self.tables.unscanned_segments_count += 1;
                 // Many of its rows may have died before the table was built.
                 self.tables.request_scan();
                 let dead_bytes = std::mem::take(&mut self.tables.dead_during_build_bytes);

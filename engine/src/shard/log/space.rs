@@ -1,5 +1,7 @@
 //! Free space in the log, and how much of it each kind of write must leave.
 
+use model::ResolvedStreamConfig;
+
 use crate::shard::config::ShardConfig;
 use crate::shard::log::Log;
 
@@ -8,8 +10,14 @@ use crate::shard::log::Log;
 pub(crate) enum WritePurpose {
     /// Records, streams, basins and access tokens, which occupy space indefinitely.
     Data,
-    /// Configuration changes, fences and leases. They are small, but clients can send any number of them.
+    /// The new base of a compaction pass, which may use the compaction reserve.
+    Compaction,
+    /// Offset commits, configuration changes, fences and leases. They are small, but clients can send any number.
     Control,
+    /// Changes to the members of consumer groups, without which consumers cannot read.
+    Membership,
+    /// Configuration changes that shorten a retention. They free space, but their number is not bounded.
+    Retention,
     /// Frames replicated from a leader, which had space for them. The space that they leave is for votes.
     Replicated,
     /// Replicated frames that cannot reach a quorum without this replica. They may use half of a spare segment.
@@ -21,10 +29,25 @@ pub(crate) enum WritePurpose {
 }
 
 impl WritePurpose {
+    /// Returns the purpose of a write that replaces the configuration `old` of a stream.
+    pub(crate) fn of_reconfiguration(old: &ResolvedStreamConfig, new: &ResolvedStreamConfig) -> Self {
+        if new.retains_less_than(old) { Self::Retention } else { Self::Control }
+    }
+
+    const fn leaves_cleaner_reserve(self) -> bool {
+        match self {
+            Self::Data | Self::Compaction | Self::Control | Self::Membership | Self::Retention => true,
+            Self::Replicated | Self::QuorumCritical | Self::Cleaner | Self::Reclaim => false,
+        }
+    }
+
     const fn reserved_bytes(self, segment_bytes: u64) -> u64 {
         match self {
             Self::Data => RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
-            Self::Control => RECLAIM_RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
+            Self::Compaction => CONTROL_RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
+            Self::Control => MEMBERSHIP_RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
+            Self::Membership => RETENTION_RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
+            Self::Retention => RECLAIM_RESERVE_BYTES + cleaner_reserve_bytes(segment_bytes),
             Self::Replicated | Self::Cleaner => RECLAIM_RESERVE_BYTES,
             Self::QuorumCritical => cleaner_reserve_bytes(segment_bytes) - segment_bytes / 2,
             Self::Reclaim => 0,
@@ -38,10 +61,29 @@ impl Log {
         config.segments_max * self.geometry.segment_bytes / 2
     }
 
+    /// Returns the bytes that appends can use in an empty log without a compaction reserve.
+    pub(crate) const fn data_capacity_bytes(&self, config: &ShardConfig) -> u64 {
+        let segment_bytes = self.geometry.segment_bytes;
+        (config.segments_max * segment_bytes).saturating_sub(full_threshold_bytes(segment_bytes))
+    }
+
+    /// Returns the bytes that can be written before appends are rejected.
+    pub(crate) fn appendable_bytes(&self) -> u64 {
+        let reserved_bytes = full_threshold_bytes(self.geometry.segment_bytes) + self.compaction_reserve_bytes;
+        self.free_bytes().saturating_sub(reserved_bytes)
+    }
+
+    pub(crate) const fn compaction_reserve_bytes(&self) -> u64 {
+        self.compaction_reserve_bytes
+    }
+
+    pub(crate) const fn set_compaction_reserve(&mut self, bytes: u64) {
+        self.compaction_reserve_bytes = bytes;
+    }
+
     /// Returns true if the log is low on space.
     pub(crate) fn is_space_low(&self) -> bool {
-        let segment_bytes = self.geometry.segment_bytes;
-        self.free_bytes() < full_threshold_bytes(segment_bytes) + LOW_SPACE_SEGMENTS * segment_bytes
+        self.appendable_bytes() < LOW_SPACE_SEGMENTS * self.geometry.segment_bytes
     }
 
     /// Returns true if there is enough log space for `purpose`, given `free_bytes` of writable log.
@@ -52,11 +94,15 @@ impl Log {
             // deletions.
             reserved_bytes = RESERVE_BYTES;
         }
-        if matches!(purpose, WritePurpose::Data | WritePurpose::Control) && self.space.cannot_create() {
+        if purpose.leaves_cleaner_reserve() && self.space.cannot_create() {
             // Segments that cannot be created cannot be reserved, and that space returns without the cleaner's help.
             reserved_bytes -= cleaner_reserve_bytes(self.geometry.segment_bytes);
         }
-        if matches!(purpose, WritePurpose::Data | WritePurpose::Control | WritePurpose::Replicated) {
+        if purpose == WritePurpose::Data && !self.space.cannot_create() {
+            // On a full file system, the few prepared segments could never cover this reserve.
+            reserved_bytes += self.compaction_reserve_bytes;
+        }
+        if purpose.leaves_cleaner_reserve() || purpose == WritePurpose::Replicated {
             reserved_bytes += self.space.spare_bytes();
         }
         let needed = self.writer.pending_bytes() + MARGIN_BYTES + reserved_bytes;
@@ -66,8 +112,7 @@ impl Log {
 
     /// Returns true if space is so low that the log needs all the space that trims free.
     pub(crate) fn needs_trimmed_space(&self) -> bool {
-        let segment_bytes = self.geometry.segment_bytes;
-        self.free_bytes() < full_threshold_bytes(segment_bytes) + 2 * segment_bytes
+        self.appendable_bytes() < 2 * self.geometry.segment_bytes
     }
 }
 
@@ -78,7 +123,7 @@ pub(crate) const fn cleaner_reserve_bytes(segment_bytes: u64) -> u64 {
     2 * segment_bytes
 }
 
-/// Returns the amount of free space below which appends are rejected.
+/// Returns the amount of free space below which appends are rejected, without the compaction reserve.
 pub(crate) const fn full_threshold_bytes(segment_bytes: u64) -> u64 {
     MARGIN_BYTES + WritePurpose::Data.reserved_bytes(segment_bytes)
 }
@@ -88,6 +133,12 @@ pub(crate) const fn full_threshold_bytes(segment_bytes: u64) -> u64 {
 const LOW_SPACE_SEGMENTS: u64 = 3;
 /// Log space reserved for writes other than data.
 const RESERVE_BYTES: u64 = 4 << 20;
+/// The part of the reserve that compaction must leave.
+const CONTROL_RESERVE_BYTES: u64 = MEMBERSHIP_RESERVE_BYTES + (1 << 20);
+/// The part of the reserve that offset commits and other control writes must leave.
+const MEMBERSHIP_RESERVE_BYTES: u64 = RETENTION_RESERVE_BYTES + (1 << 20);
+/// The part of the reserve that consumer groups must leave.
+const RETENTION_RESERVE_BYTES: u64 = RECLAIM_RESERVE_BYTES + (512 << 10);
 /// The part of the reserve that only space-reclaiming writes may use. Otherwise, repeated configuration changes could
 /// block a full log permanently.
 const RECLAIM_RESERVE_BYTES: u64 = 256 << 10;

@@ -56,7 +56,8 @@ impl DiskPressureTracker {
     pub(crate) fn allows(&self, purpose: WritePurpose) -> bool {
         match purpose {
             WritePurpose::Data => self.quorum_pressure < DiskPressure::Data,
-            WritePurpose::Control => self.quorum_pressure < DiskPressure::Changes,
+            WritePurpose::Compaction | WritePurpose::Control => self.quorum_pressure < DiskPressure::Changes,
+            WritePurpose::Membership | WritePurpose::Retention => self.quorum_pressure < DiskPressure::Frames,
             WritePurpose::Replicated | WritePurpose::QuorumCritical | WritePurpose::Cleaner | WritePurpose::Reclaim => {
                 true
             }

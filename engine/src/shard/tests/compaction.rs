@@ -1,6 +1,7 @@
 //! Tests of key compaction, with the real compactor against a shard.
 
 mod backup;
+mod full_log;
 mod interruptions;
 mod retention;
 mod transactions;

@@ -7,13 +7,13 @@ use coordinators::groups::{
     SyncRequest, TopicPartition,
 };
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
-use model::config::BasinConfig;
+use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{BasinId, Failure, GroupId, Rejected, Unavailable};
 
 use crate::event::{CheckpointPart, Effect, Effects, Event, Op, Reply};
 use crate::format::checkpoint::{PieceKind, next_piece, open};
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
 use crate::shard::tests::replication::Pair;
 use crate::shard::{ShardConfig, inspect};
 use crate::stream::op::ControlOp;
@@ -258,11 +258,37 @@ fn commits_and_deletions_work_in_a_full_log() {
     assert!(matches!(refused, Some(Reply::Failed(Failure::Unavailable(_)))));
     let assignments = vec![("member".to_owned(), Bytes::new())];
     let sync = SyncRequest { member: Membership::NONE, protocol_type: None, protocol_name: None, assignments };
-    assert!(matches!(rig.request(group_op("g", GroupOp::Sync(sync))), Reply::Failed(Failure::Unavailable(_))));
+    assert!(matches!(rig.request(group_op("g", GroupOp::Sync(sync))), Reply::Coordinator(_)));
     assert_eq!(offsets(&mut rig, "g").len(), 1024);
     assert_eq!(group_response(rig.request(group_op("g", GroupOp::Delete))), GroupResponse::Done);
     let deleted = response(rig.request(topic_op("t", TopicChange::Delete)));
     assert!(matches!(deleted, CoordinatorResponse::Cluster(ClusterResponse::Revision(_))));
+}
+
+#[test]
+fn in_a_full_log_commits_leave_space_for_joins_and_joins_for_a_shorter_retention() {
+    let mut rig = Rig::new();
+    rig.request(create_topic_op("t"));
+    while matches!(rig.append("bulk", &[&vec![7; 1_000_000]]), Reply::Appended(_)) {}
+    let is_refused = |rig: &mut Rig, op| {
+        let token = rig.send(op);
+        rig.settle();
+        rig.advance_time(5_000);
+        matches!(rig.replies.remove(&token), Some(Reply::Failed(Failure::Unavailable(_))))
+    };
+    assert!((0..1000).any(|offset| is_refused(&mut rig, commit_op("g", 1024, offset))));
+    assert!(!is_refused(&mut rig, join_op("first", 10)));
+    assert!((0..1000).any(|n| is_refused(&mut rig, join_op(&format!("g{n}"), 50_000))));
+    let alter = |ms| {
+        let edits = vec![ConfigEdit::new("retention.ms", EditKind::Set, ms).unwrap()];
+        topic_op("t", TopicChange::Alter { edits, resets_others: false })
+    };
+    assert!(is_refused(&mut rig, alter("-1")) && !is_refused(&mut rig, alter("1000")));
+    let retention = Patch::Set(RetentionPolicy::AgeSecs(1));
+    let change = StreamReconfiguration { retention, ..StreamReconfiguration::default() }.into();
+    assert!(!is_refused(&mut rig, Op::ReconfigureStream { target: target("bulk"), change, defaults: Default::default() }));
+    rig.advance_time(5_000);
+    assert!(matches!(rig.append("bulk", &[b"x"]), Reply::Appended(_)));
 }
 
 #[test]

@@ -151,7 +151,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_log_bytes_used",
         Gauge,
-        "Log space that is in use or that the file system cannot provide, in bytes.",
+        "Log space that is in use, that is reserved for key compaction, or that the file system cannot provide, in bytes.",
         |s| s.log_bytes_used,
     ),
     metric(
@@ -230,6 +230,18 @@ const INDEX: &[ShardMetric] = &[
 ];
 
 const COMPACTION: &[ShardMetric] = &[
+    metric(
+        "millrace_shard_compaction_backlog_bytes",
+        Gauge,
+        "Stored bytes of compacted streams that no pass has rewritten yet. The newest log segments are not counted.",
+        |s| s.compaction_backlog_bytes,
+    ),
+    metric(
+        "millrace_shard_compaction_reserve_bytes",
+        Gauge,
+        "Free log space that appends must leave for key compaction, in bytes.",
+        |s| s.compaction_reserve_bytes,
+    ),
     metric("millrace_shard_compaction_passes_total", Counter, "Key compaction passes that took effect.", |s| {
         s.compaction_passes_total
     }),

@@ -15,6 +15,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
+use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, StreamKey, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
@@ -40,6 +41,9 @@ pub(super) struct LivenessScan {
     pub(super) dead_bytes: u64,
     /// See [`super::Tables::grace_bytes`].
     grace_bytes: u64,
+    /// The number of segments that this scan is the first to cover.
+    new_segments_count: u64,
+    compacted_bytes: CompactedBytes,
     pub(super) is_waiting: bool,
 }
 
@@ -56,6 +60,7 @@ struct ScannedStream {
     /// key.
     ceiling: u64,
     metered_bytes: u64,
+    frames_bytes: u64,
     /// The last segment with live rows of the stream.
     last: SegmentNo,
 }
@@ -86,7 +91,7 @@ impl Indexer {
         let (began_us, ended_us) = self.tables.last_scan_us;
         // The pause between scans is proportional to their duration.
         let earliest_us = ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us);
-        let latest_us = if wants_rows { earliest_us } else { earliest_us.max(ended_us + SCAN_INTERVAL_US) };
+        let latest_us = if wants_rows || self.tables.is_scan_urgent { earliest_us } else { earliest_us.max(ended_us + SCAN_INTERVAL_US) };
         Some((earliest_us, latest_us))
     }
 
@@ -102,6 +107,7 @@ impl Indexer {
     pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
         let dead_bytes = std::mem::take(&mut self.tables.dead_bytes);
         self.tables.last_scan_us = (now.mono_us, now.mono_us);
+        self.tables.is_scan_urgent = false;
         let skips_corrupt = std::mem::take(&mut self.tables.skips_corrupt);
         let skipped_tables = if skips_corrupt { self.tables.corrupt.clone() } else { BTreeSet::new() };
         let corrupt_files =
@@ -121,6 +127,8 @@ impl Indexer {
             ceilings: BTreeMap::new(),
             dead_bytes,
             grace_bytes: 0,
+            new_segments_count: self.tables.unscanned_segments_count,
+            compacted_bytes: CompactedBytes::default(),
             is_waiting: false,
         }));
         self.yield_step(effects);
@@ -185,6 +193,7 @@ impl Indexer {
                 trim_point,
                 ceiling,
                 metered_bytes: 0,
+                frames_bytes: 0,
                 last: SegmentNo(0),
             });
         }
@@ -207,6 +216,7 @@ impl Indexer {
         }
         if is_live && row.end_seq_num > current.trim_point {
             current.metered_bytes += u64::from(row.metered_bytes);
+            current.frames_bytes += u64::from(row.frames_bytes);
         } else if is_live && self.trim_grace.has_cold() {
             scan.grace_bytes += u64::from(row.metered_bytes);
         }
@@ -219,6 +229,8 @@ impl Indexer {
                 log.set_segment_rows(segment, scan.live.get(&segment).map_or(0, |live| live.rows_count));
             }
         }
+        self.tables.compacted_bytes = scan.compacted_bytes;
+        self.tables.unscanned_segments_count -= scan.new_segments_count;
         if scan.collected.is_empty() {
             self.choose_cleaner_victims(config, log, &scan.live);
         } else {
@@ -282,9 +294,12 @@ impl Indexer {
 
 /// Finishes the current stream after all of its rows were scanned.
 fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
-    let Some(ScannedStream { stream_key, metered_bytes, last, .. }) = scan.current.take() else { return };
+    let Some(ScannedStream { stream_key, metered_bytes, frames_bytes, last, .. }) = scan.current.take() else { return };
     let Some(group) = groups.group_index(stream_key.0) else { return };
     let catalog = &mut groups[group].applied.catalog;
+    if let Some(stream) = catalog.get(stream_key.1) {
+        scan.compacted_bytes.add(catalog, stream, frames_bytes);
+    }
     let Some(stream) = catalog.get_mut(stream_key.1) else { return };
     // A checkpoint older than a table does not know about the rows relocated to that table's segment.
     if !Mutation::RelocatedFramesNotSearched.is_on() {
