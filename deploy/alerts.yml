@@ -60,6 +60,19 @@ groups:
             The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Shorten the
             retention of streams, or plan a restart with a larger log-bytes-max.
 
+      - alert: MillraceCompactionBehind
+        expr: >-
+          millrace_shard_compaction_backlog_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.1
+          and millrace_shard_log_bytes_used{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.9
+          and millrace_shard_compaction_reserve_bytes{job="millrace"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Key compaction does not free the log of shard {{ $labels.shard }} of {{ $labels.instance }}"
+          description: >-
+            The log is almost full, and much of it is uncompacted. Look for an open transaction, a long minimum
+            compaction lag, or failed passes in the server log. See docs/guides/sizing.md.
+
       - alert: MillraceIndexFilling
         expr: millrace_shard_index_bytes{job="millrace"} / millrace_shard_index_bytes_max{job="millrace"} > 0.8
         for: 10m

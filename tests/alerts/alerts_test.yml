@@ -39,6 +39,10 @@ tests:
       - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="filling",shard="0"}', values: "100x400"}
       - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="growing",shard="0"}', values: "500+0.5x400"}
       - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="growing",shard="0"}', values: "1000x400"}
+      - {series: 'millrace_shard_log_bytes_used{job="millrace",instance="backlog",shard="0"}', values: "95x400"}
+      - {series: 'millrace_shard_log_bytes_max{job="millrace",instance="backlog",shard="0"}', values: "100x400"}
+      - {series: 'millrace_shard_compaction_backlog_bytes{job="millrace",instance="backlog",shard="0"}', values: "30x400"}
+      - {series: 'millrace_shard_compaction_reserve_bytes{job="millrace",instance="backlog",shard="0"}', values: "45x400"}
       - {series: 'millrace_shard_index_bytes{job="millrace",instance="index",shard="0"}', values: "90x400"}
       - {series: 'millrace_shard_index_bytes_max{job="millrace",instance="index",shard="0"}', values: "100x400"}
       - {series: 'millrace_shard_rejected_full_total{job="millrace",instance="rejects",shard="0"}', values: "0+1x400"}
@@ -72,6 +76,8 @@ tests:
           - {labels: '{alertname="MillraceLogFull", instance="full"}', value: 1}
           - {labels: '{alertname="MillraceLogFilling", instance="filling"}', value: 1}
           - {labels: '{alertname="MillraceLogFullTomorrow", instance="growing"}', value: 1}
+          - {labels: '{alertname="MillraceLogFilling", instance="backlog"}', value: 1}
+          - {labels: '{alertname="MillraceCompactionBehind", instance="backlog"}', value: 1}
           - {labels: '{alertname="MillraceIndexFilling", instance="index"}', value: 1}
           - {labels: '{alertname="MillraceCapacityLimitReached", instance="rejects"}', value: 1}
           - {labels: '{alertname="MillraceNoCheckpoints", instance="stuck"}', value: 1}
@@ -92,6 +98,12 @@ tests:
           - exp_labels: {severity: warning, job: millrace, instance: filling, shard: "0"}
             exp_annotations:
               summary: "The log of shard 0 of filling is 85% full"
+              description: >-
+                Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
+                restart with a larger log-bytes-max.
+          - exp_labels: {severity: warning, job: millrace, instance: backlog, shard: "0"}
+            exp_annotations:
+              summary: "The log of shard 0 of backlog is 95% full"
               description: >-
                 Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
                 restart with a larger log-bytes-max.
