@@ -1,8 +1,8 @@
 //! Conversion of stored S2 records to uncompressed Kafka batches. The `mapping` module defines the fields.
 //!
-//! A consumer must be able to advance past a sequence number that has no data record. Such a number becomes a *filler*:
-//! a control batch with one record of an unassigned type, which clients skip. An empty batch would not do, because
-//! kafkajs advances only by records.
+//! A consumer must be able to advance past a sequence number that has no data record. A later record achieves that. Only
+//! if there is none, the consumer gets a *filler*: a control batch with one record of an unassigned type, which most
+//! clients skip. An empty batch would not do, because kafkajs advances only by records.
 
 use model::Position;
 use model::kafka::BatchHeader;
@@ -35,7 +35,7 @@ impl<'k> KafkaWriter<'k> {
         self.out.reserve(bytes);
     }
 
-    /// Adds a record. Its sequence number need not follow the previous one directly. A command becomes a filler.
+    /// Adds a record. Its sequence number need not follow the previous one directly. A command is left out.
     ///
     /// # Errors
     ///
@@ -45,7 +45,6 @@ impl<'k> KafkaWriter<'k> {
             return Err(CorruptBatch::Encrypted);
         }
         if record.command().is_some() {
-            self.push_filler(record.position);
             return Ok(());
         }
         let KafkaFields { timestamp, key, value, headers } = KafkaFields::of(record, self.key_header);
@@ -66,13 +65,6 @@ impl<'k> KafkaWriter<'k> {
     pub fn push_run(&mut self, run: &[u8]) -> Result<(), CorruptBatch> {
         self.reserve(BatchHeader::BYTES + run.len());
         StoredRecords::new(run).try_for_each(|record| self.push(&record.map_err(|_| CorruptBatch::Record)?))
-    }
-
-    /// Adds a filler, after which a consumer continues at the next sequence number.
-    pub fn push_filler(&mut self, position: Position) {
-        self.start_batch(position.seq_num, saturating_timestamp(position.timestamp), BatchHeader::CONTROL);
-        Content::<&[u8]> { key: Some(FILLER_KEY), value: Some(b""), headers: &[] }.put_record(&mut self.out, 0, 0);
-        self.close_batch();
     }
 
     /// Returns the size of the output so far, in bytes.
@@ -108,7 +100,8 @@ impl<'k> KafkaWriter<'k> {
 #[must_use]
 pub fn filler_batch(position: Position, leader_epoch: i32) -> Vec<u8> {
     let mut writer = KafkaWriter::new(b"", leader_epoch);
-    writer.push_filler(position);
+    writer.start_batch(position.seq_num, saturating_timestamp(position.timestamp), BatchHeader::CONTROL);
+    Content::<&[u8]> { key: Some(FILLER_KEY), value: Some(b""), headers: &[] }.put_record(&mut writer.out, 0, 0);
     writer.finish()
 }
 

@@ -8,7 +8,7 @@ import pytest
 import grpc_client
 import raw_http
 from millrace_process import wait_until
-from raw_kafka import CODECS, record_batch
+from raw_kafka import CODECS, batches, record_batch
 
 BASE64 = {"s2-format": "base64"}
 # The topics keep their records, although the timestamps are from 1970.
@@ -137,6 +137,8 @@ def test_kafka_consumers_read_s2_records_and_skip_commands(broker):
         (4, None, b"", None),
     ]
     assert broker.kcat("-C", "-t", topic, "-e", "-q", "-f", "%o ").stdout == b"0 2 3 4 "
+    fetched = batches(broker.connect_to_leader(topic).fetch(topic, 0).records)
+    assert all(batch.base_offset == 5 for batch in fetched if batch.is_control_batch), "only the end needs a filler"
 
 
 def test_a_record_survives_a_copy_through_the_other_protocol(node):

@@ -83,7 +83,7 @@ fn a_binary_header_name_is_text_in_kafka_and_converts_back() {
 }
 
 #[test]
-fn commands_become_fillers_and_gaps_keep_their_offsets() {
+fn commands_are_left_out_and_gaps_keep_their_offsets() {
     let far = 1 << 40;
     let fence = s2_record(4, 1, &[(b"", b"fence")], b"token");
     let run = [
@@ -95,9 +95,9 @@ fn commands_become_fillers_and_gaps_keep_their_offsets() {
     ];
     let batches = to_kafka(&run.concat());
     let shapes: Vec<_> = split(&batches).iter().map(|(h, _)| (h.base_offset, h.end_offset(), h.is_control())).collect();
-    assert_eq!(shapes, [(1, 4, false), (4, 5, true), (5, 6, false), (far, far + 1, false)]);
+    assert_eq!(shapes, [(1, 6, false), (far, far + 1, false)]);
     assert!(consume(&batches).iter().map(|(offset, _)| *offset).eq([1, 3, 5, far]));
-    assert_eq!(to_s2(split(&batches)[1].1.clone(), 1), b"", "a control batch is a gap for S2 readers");
+    assert_eq!(to_s2(crate::filler_batch(Position::ZERO, 1).into(), 1), b"", "a control batch is a gap for S2 readers");
 }
 
 #[test]

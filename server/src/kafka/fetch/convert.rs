@@ -90,7 +90,7 @@ impl Converter<'_> {
     }
 
     fn push_record(&mut self, record: &StoredRecord<'_>, frame_bytes: usize) -> Result<(), CorruptBatch> {
-        if record.position.seq_num < self.frames.from_seq_num {
+        if record.position.seq_num < self.frames.from_seq_num || record.command().is_some() {
             return Ok(());
         }
         let added_bytes_max = BatchHeader::BYTES + record.stored_bytes;
