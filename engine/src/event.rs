@@ -14,7 +14,9 @@ mod request;
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
 pub use self::backup::BackupMessage;
-pub use self::compaction::{CompactionRequest, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult};
+pub use self::compaction::{
+    ActiveSegment, CompactionRequest, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
+};
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
 };

@@ -78,7 +78,8 @@ pub struct CompactionConfig {
     pub tombstone_retention_ms: u64,
     /// Uncompacted share of the stream's bytes at which compaction starts, in millionths.
     pub min_dirty_ratio: u32,
-    /// Uncompacted bytes below which the ratio starts no compaction, until `min_dirty_age_ms` has passed.
+    /// Uncompacted bytes below which the ratio starts no compaction, until `min_dirty_age_ms` has passed. A pass covers
+    /// a multiple of this size or of that age, like Kafka's closed segments.
     pub min_dirty_bytes: u64,
     /// Age of the uncompacted records at which `min_dirty_bytes` no longer applies, in milliseconds.
     pub min_dirty_age_ms: u64,
@@ -92,7 +93,7 @@ impl CompactionConfig {
 }
 
 impl Default for CompactionConfig {
-    /// Returns Apache Kafka's defaults.
+    /// Returns Apache Kafka's defaults, except for a smaller `min_dirty_bytes` and `min_dirty_age_ms`.
     fn default() -> Self {
         Self {
             key_header: "key".into(),

@@ -102,15 +102,14 @@ def test_s2_clients_read_across_gaps(broker):
     append(stream, [keyed(str(n % 3), str(n), "id") for n in range(1000)])
     append(stream, [{"body": "no key"}, tombstone("0", "id"), keyed("3", "", "id"), tombstone("4", "id")])
     configure(stream, EAGER | {"key_header": "id", "tombstone_retention_ms": 0})
-    expected = {997: "997", 998: "998", 1000: "no key", 1002: ""}
+    expected = {997: "997", 998: "998", 1000: "no key", 1002: "", 1003: ""}
     wait_for_records(stream, expected)
     assert [listed["name"] for listed in stream.basin.send("GET", "/streams").json()["streams"]] == [stream.name]
-    assert stream.read(seq_num=1003).json()["records"] == []
 
     configure(stream, None)
     assert append(stream, [keyed("1", "own", "id")]) == 1004
     expected[1004] = "own"
-    assert [record["seq_num"] for record in stream.read(seq_num=5, count=5).json()["records"]] == list(expected)
+    assert [record["seq_num"] for record in stream.read(seq_num=5, count=6).json()["records"]] == list(expected)
 
     async def read_session():
         async with S2("ignored", endpoints=Endpoints(account=broker.target, basin=broker.target)) as client:
@@ -140,16 +139,23 @@ def test_kafka_consumers_see_the_last_values_at_their_offsets(broker, codec):
     assert broker.stream(topic).read(seq_num=0).json()["records"][0]["headers"][0] == ["key", "2"]
 
 
-def test_a_consumer_group_passes_removed_tombstones_at_the_end(broker):
+def test_an_expired_tombstone_stays_until_a_later_record_exists(broker):
     topic = broker.create_topic(config=EAGER_TOPIC | {"delete.retention.ms": "0"})
-    broker.produce(topic, [{"key": b"a", "value": b"1"}, {"key": b"b", "value": b"2"}, {"key": b"b", "value": None}])
-    wait_until(lambda: broker.values(topic) == [b"1"], "the tombstone is removed", 30, 0.3)
+    broker.produce(topic, [{"key": b"a", "value": b"1"}, {"key": b"b", "value": None}, {"key": b"c", "value": None}])
+    wait_until(lambda: broker.values(topic) == [b"1", None], "only the first tombstone is removed", 30, 0.3)
 
     consumer = broker.consumer(raw_http.unique("group"))
     consumer.subscribe([topic])
-    assert poll(consumer, 1)[0].offset() == 0
-    broker.produce(topic, [{"key": b"c", "value": b"3"}])
+    assert [message.offset() for message in poll(consumer, 2)] == [0, 2]
+    broker.produce(topic, [{"key": b"d", "value": b"3"}])
     assert poll(consumer, 1)[0].offset() == 3
+    wait_until(lambda: broker.values(topic) == [b"1", b"3"], "the last tombstone is removed", 30, 0.3)
+
+
+def test_a_topic_has_the_active_segment_of_kafka_by_default(node):
+    topic = node.create_topic(config={"cleanup.policy": "compact"})
+    compaction = node.stream(topic).send("GET").json()["compaction"]
+    assert (compaction["min_dirty_bytes"], compaction["min_dirty_age_ms"]) == (1 << 30, 604_800_000)
 
 
 @pytest.mark.full

@@ -234,17 +234,14 @@ impl TopicConfig {
         let ratio = parse::<f64>(&self.explicit, "min.cleanable.dirty.ratio").unwrap_or(1.0);
         #[expect(clippy::cast_possible_truncation, reason = "the ratio is between 0 and 1")]
         let min_dirty_ratio = (ratio * f64::from(CompactionConfig::RATIO_ONE)).round() as u32;
-        let defaults = CompactionConfig::default();
         CompactionConfig {
             min_lag_ms: number("min.compaction.lag.ms"),
             max_lag_ms: Some(number("max.compaction.lag.ms")).filter(|ms| *ms < i64::MAX.cast_unsigned()),
             tombstone_retention_ms: number("delete.retention.ms"),
             min_dirty_ratio,
-            min_dirty_bytes: number("segment.bytes")
-                .min(number("internal.segment.bytes"))
-                .min(defaults.min_dirty_bytes),
-            min_dirty_age_ms: number("segment.ms").min(defaults.min_dirty_age_ms),
-            ..defaults
+            min_dirty_bytes: number("segment.bytes").min(number("internal.segment.bytes")),
+            min_dirty_age_ms: number("segment.ms"),
+            ..CompactionConfig::default()
         }
     }
 }

@@ -187,12 +187,12 @@ pub static TOPIC_SETTINGS: &[Setting] = {
             .effect("Time for which a record is kept after it arrived. -1 means no limit."),
         setting("segment.bytes", Int(14, i32::MAX), "1073741824")
             .synonym("log.segment.bytes")
-            .effect("Uncompacted bytes that a partition needs before it is compacted, at most 16 MiB."),
+            .effect("Uncompressed size up to which the newest records are not compacted, unless space is short."),
         setting("segment.index.bytes", Int(4, i32::MAX), "10485760").synonym("log.index.size.max.bytes"),
         setting("segment.jitter.ms", Long(0), "0").synonym("log.roll.jitter.ms"),
         setting("segment.ms", Long(1), "604800000")
             .synonym("log.roll.ms")
-            .effect("Time after which fewer uncompacted bytes are compacted too, at most 10 minutes."),
+            .effect("Time after which the newest records are compacted regardless of their size."),
         setting("unclean.leader.election.enable", Boolean, "false").synonym("unclean.leader.election.enable"),
     ]
 };

@@ -33,6 +33,14 @@ impl KeyMap {
         Self { hasher: SipHasher13::new_with_key(&hash_key), slots: vec![[0; 3]; slots_count], free_count }
     }
 
+    /// Removes all keys.
+    pub(super) fn clear(&mut self) {
+        for slot in self.slots.iter_mut().filter(|slot| slot[2] != 0) {
+            *slot = [0; 3];
+            self.free_count += 1;
+        }
+    }
+
     /// Records that `key` occurs at `seq_num`.
     pub(super) fn insert(&mut self, key: &[u8], seq_num: u64) -> Result<(), MapFull> {
         let (at, (low, high)) = self.find(key);

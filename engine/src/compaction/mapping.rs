@@ -1,7 +1,7 @@
 //! The first phase of a pass: reads the dirty records and notes the last sequence number of each key.
 //!
-//! The phase ends at the last stable offset, at the first frame within the minimum lag, or at the first key that does
-//! not fit in the map. That determines the end of the new base.
+//! The phase ends at the last stable offset, at the first frame within the minimum lag or the active segment, or at the
+//! first key that does not fit in the map. That determines the end of the new base.
 
 use model::planted_bugs::planted;
 use model::stored::PayloadKind;
@@ -9,7 +9,7 @@ use records::{KeyedRecord, visit_kafka_keys, visit_stored_keys};
 
 use super::key_map::KeyMap;
 use super::source::{PassError, Source, SourceFrame};
-use crate::event::{CompactionRequest, PassPlan, PassSummary, Reply};
+use crate::event::{ActiveSegment, CompactionRequest, PassPlan, PassSummary, Reply};
 use crate::read::committed::BatchRole;
 
 /// The state of the first phase.
@@ -18,20 +18,25 @@ pub(super) struct Mapping {
     source: Source,
     map: KeyMap,
     summary: PassSummary,
+    active: ActiveSegment,
+    /// The metered bytes of the stream's own frames so far.
+    own_bytes: u64,
     /// True if the phase has ended before the last stable offset.
     is_stopped: bool,
 }
 
 impl Mapping {
     pub(super) fn new(plan: &PassPlan, map: KeyMap) -> Self {
-        let (end_seq_num, clean_seq_num) = (plan.owner_first_seq_num, plan.dirty_seq_num);
-        let summary = PassSummary { end_seq_num, clean_seq_num, ..PassSummary::default() };
-        Self { source: Source::new(plan, plan.dirty_seq_num..plan.stable_seq_num), map, summary, is_stopped: false }
+        let (source, summary) = Self::start(plan);
+        Self { source, map, summary, active: plan.active, own_bytes: 0, is_stopped: false }
     }
 
     /// Returns the next request, or `None` if the phase is over.
     pub(super) fn next_read(&mut self, plan: &PassPlan) -> Option<CompactionRequest> {
-        if self.is_stopped { None } else { self.source.next_read(plan) }
+        if self.is_stopped {
+            return None;
+        }
+        self.source.next_read(plan).or_else(|| self.restart_with_exact_size(plan))
     }
 
     /// Notes the keys in a reply.
@@ -54,16 +59,38 @@ impl Mapping {
         (self.map, PassSummary { skipped_seq_num: self.source.skipped_seq_num(), ..self.summary })
     }
 
+    /// Starts over if the phase has read into the active segment. That happens because the shard's size of a stream
+    /// includes some trimmed records.
+    fn restart_with_exact_size(&mut self, plan: &PassPlan) -> Option<CompactionRequest> {
+        let active_bytes = self.own_bytes.checked_rem(plan.config.min_dirty_bytes).filter(|bytes| *bytes > 0)?;
+        if self.active == ActiveSegment::EMPTY || self.own_bytes > self.active.after_bytes {
+            return None;
+        }
+        self.active.after_bytes = self.own_bytes - active_bytes;
+        self.map.clear();
+        (self.source, self.summary) = Self::start(plan);
+        self.own_bytes = 0;
+        self.source.next_read(plan)
+    }
+
+    fn start(plan: &PassPlan) -> (Source, PassSummary) {
+        let (end_seq_num, clean_seq_num) = (plan.owner_first_seq_num, plan.dirty_seq_num);
+        let summary = PassSummary { end_seq_num, clean_seq_num, ..PassSummary::default() };
+        (Source::new(plan, plan.dirty_seq_num..plan.stable_seq_num), summary)
+    }
+
     fn add_frame(&mut self, plan: &PassPlan, frame: SourceFrame) -> Result<(), PassError> {
         let (numbers, arrived_s) = (frame.numbers.clone(), frame.header.arrived_s);
         // A frame of the base has the time of its rewrite, and its records were old enough then.
         let is_own = numbers.start >= plan.owner_first_seq_num;
-        if is_own && plan.min_lag_cutoff_s.is_some_and(|min_lag_cutoff_s| arrived_s >= min_lag_cutoff_s) {
+        let is_active = self.own_bytes >= self.active.after_bytes && arrived_s >= self.active.since_s;
+        if is_own && (is_active || plan.min_lag_cutoff_s.is_some_and(|cutoff_s| arrived_s >= cutoff_s)) {
             (self.summary.end_seq_num, self.summary.clean_seq_num) = (numbers.start, numbers.start);
             (self.summary.next_arrived_s, self.is_stopped) = (Some(arrived_s), true);
             return Ok(());
         }
         if is_own {
+            self.own_bytes += u64::from(frame.header.metered_bytes);
             self.summary.arrivals.push(numbers.end, u64::from(arrived_s) * 1000);
             self.summary.end_seq_num = numbers.end;
         }

@@ -96,7 +96,9 @@ impl Rewrite {
         let last = self.map.get(key);
         let is_superseded =
             planted!(last.is_some_and(|last| last > seq_num), CompactionDropsUnmappedKey => last != Some(seq_num));
-        if is_superseded || (record.is_tombstone && seq_num < plan.expired_seq_num) {
+        // The last record stays, because Kafka clients need a record to advance past the end of the base.
+        let is_expired = record.is_tombstone && seq_num < plan.expired_seq_num.min(self.summary.end_seq_num - 1);
+        if is_superseded || is_expired {
             self.summary.removed_count += 1;
             return false;
         }

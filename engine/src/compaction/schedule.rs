@@ -4,6 +4,7 @@
 
 use model::config::CompactionConfig;
 
+use crate::event::ActiveSegment;
 use crate::stream::base::BaseLink;
 
 /// The stream's own records, which no pass has considered yet.
@@ -19,7 +20,7 @@ pub(crate) struct DirtyRecords {
     pub(crate) newest_s: u32,
 }
 
-/// How much the log needs the space that a pass frees.
+/// The log's need for the space that a pass frees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
     /// The stream's settings decide.
@@ -33,7 +34,8 @@ pub(crate) enum Urgency {
 /// Returns true if the base needs a pass even without new records.
 pub(crate) fn is_base_due(config: &CompactionConfig, base: &BaseLink, now_ms: u64) -> bool {
     // Waiting for the newest tombstone costs one extra pass for all of them. Other passes remove the older ones.
-    let expiry_ms = base.tombstones.last_value().map(|at_ms| at_ms.saturating_add(config.tombstone_retention_ms));
+    let newest_ms = base.tombstones.last_value().filter(|at_ms| *at_ms != KEPT_TOMBSTONE_MS);
+    let expiry_ms = newest_ms.map(|at_ms| at_ms.saturating_add(config.tombstone_retention_ms));
     base.clean_seq_num < base.end_seq_num
         || base.key_header != config.key_header
         || expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
@@ -49,6 +51,21 @@ pub(crate) fn are_records_due(config: &CompactionConfig, dirty: DirtyRecords, no
     let has_ratio = u128::from(dirty.bytes) * 1_000_000 >= all_bytes * u128::from(config.min_dirty_ratio);
     let is_worthwhile = dirty.bytes >= config.min_dirty_bytes || age_ms >= config.min_dirty_age_ms;
     has_ratio && is_worthwhile && is_mostly_eligible(config, dirty, now_ms)
+}
+
+/// Returns the part of the dirty records that a pass must leave, so that consumers that are a little behind see every
+/// update. As in Kafka, the records form segments of `min_dirty_bytes` or `min_dirty_age_ms`, and the last is active.
+pub(crate) fn active_segment(config: &CompactionConfig, dirty: DirtyRecords, now_ms: u64) -> ActiveSegment {
+    let oldest_ms = u64::from(dirty.oldest_s) * 1000;
+    let age_ms = now_ms.saturating_sub(oldest_ms);
+    let segment_ms = config.min_dirty_age_ms.min(config.max_lag_ms.unwrap_or(u64::MAX));
+    let (Some(active_bytes), Some(active_ms)) =
+        (dirty.bytes.checked_rem(config.min_dirty_bytes), age_ms.checked_rem(segment_ms))
+    else {
+        return ActiveSegment::EMPTY;
+    };
+    let since_s = if age_ms < segment_ms { 0 } else { (now_ms - active_ms) / 1000 };
+    ActiveSegment { after_bytes: dirty.bytes - active_bytes, since_s: u32::try_from(since_s).unwrap_or(u32::MAX) }
 }
 
 /// Returns true if the lack of space justifies a pass over all dirty records. Only the minimum lag still applies.
@@ -80,6 +97,8 @@ fn is_mostly_eligible(config: &CompactionConfig, dirty: DirtyRecords, now_ms: u6
         || is_eligible(config, dirty.oldest_s, now_ms.saturating_sub(config.min_lag_ms))
 }
 
+/// The time in the mark of an expired tombstone that stayed as the last record of its base. It starts no pass.
+pub(crate) const KEPT_TOMBSTONE_MS: u64 = 0;
 /// While space is short, a pass needs this many dirty bytes, and one for every `EARLY_BASE_DIVISOR` bytes of the base.
 const EARLY_BYTES_MIN: u64 = 1 << 20;
 const EARLY_BASE_DIVISOR: u64 = 4;

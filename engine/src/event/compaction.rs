@@ -104,6 +104,22 @@ pub struct PassPlan {
     pub min_lag_cutoff_s: Option<u32>,
     /// Tombstones below this sequence number have been kept for long enough.
     pub expired_seq_num: u64,
+    /// The start of the newest records, which the pass leaves alone.
+    pub active: ActiveSegment,
+}
+
+/// The start of the records that Kafka would have in its active segment: the first frame that meets both limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ActiveSegment {
+    /// The metered bytes of the stream's own records before the frame, at least.
+    pub after_bytes: u64,
+    /// The arrival time of the frame in seconds since the Unix epoch, at least.
+    pub since_s: u32,
+}
+
+impl ActiveSegment {
+    /// Lets a pass compact even the newest record.
+    pub const EMPTY: Self = Self { after_bytes: u64::MAX, since_s: u32::MAX };
 }
 
 /// The way in which a pass ended.
@@ -111,7 +127,7 @@ pub struct PassPlan {
 pub enum PassOutcome {
     /// The new base is complete.
     Rewritten(PassSummary),
-    /// Nothing could be compacted, because the first record is within the minimum lag.
+    /// Nothing could be compacted, because the first record is within the minimum lag or the active segment.
     WithinMinLag {
         /// The arrival time of that record, in seconds since the Unix epoch.
         arrived_s: u32,

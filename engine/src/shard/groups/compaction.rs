@@ -11,8 +11,13 @@ use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
 use model::{Failure, Position, Rejected, StreamId, Unavailable};
 
-use crate::compaction::schedule::{DirtyRecords, Urgency, are_records_due, is_base_due, is_space_needed, min_lag_cutoff_s};
-use crate::event::{AppendTimes, Now, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor, ScanResult};
+use crate::compaction::schedule::{
+    DirtyRecords, KEPT_TOMBSTONE_MS, Urgency, active_segment, are_records_due, is_base_due, is_space_needed,
+    min_lag_cutoff_s,
+};
+use crate::event::{
+    ActiveSegment, AppendTimes, Now, PassId, PassOutcome, PassPlan, PassSummary, ReplyTo, ScanCursor, ScanResult,
+};
 use crate::format::frame::{FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
@@ -56,7 +61,13 @@ impl Groups {
 
     /// Examines compacted streams from `cursor` on, within the step's budget, and begins a pass over the first that is
     /// due.
-    pub(crate) fn begin_pass(&mut self, cx: &mut Context, now: Now, mut cursor: ScanCursor, urgency: Urgency) -> ScanResult {
+    pub(crate) fn begin_pass(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        mut cursor: ScanCursor,
+        urgency: Urgency,
+    ) -> ScanResult {
         let work_max = cx.work.units() + SCAN_WORK_MAX;
         while let Some(group) = self.groups.get_mut(cursor.group_index) {
             let next = group.leader_state.as_ref().and_then(|_| group.applied.catalog.next_compacted(cursor.slot));
@@ -168,8 +179,7 @@ impl Groups {
                 Err(failure) => Err(failure),
             },
             PassOutcome::WithinMinLag { arrived_s } => {
-                let progress = group.progress(id.stream);
-                (progress.pass, progress.dirty_since_s) = (None, Some(arrived_s));
+                group.progress(id.stream).postpone(now.mono_us, arrived_s);
                 return Ok(());
             }
             PassOutcome::Failed => Ok(()),
@@ -212,13 +222,17 @@ impl Group {
             newest_s: stream.written_s,
         });
         let needs_space = dirty.is_some_and(|dirty| is_space_needed(&config, dirty, urgency, now.wall_ms));
-        if !needs_space && !stream.base.as_ref().is_some_and(|link| is_base_due(&config, link, now.wall_ms))
+        if !needs_space
+            && !stream.base.as_ref().is_some_and(|link| is_base_due(&config, link, now.wall_ms))
             && !dirty.is_some_and(|dirty| are_records_due(&config, dirty, now.wall_ms))
         {
             return None;
         }
         let pass_id = PassId { group: self.id, stream: id, term: self.replica.term(), number: passes.next_number() };
-        let plan = plan_pass(catalog, stream, (pass_id, config), now.wall_ms);
+        let active = dirty
+            .filter(|_| !needs_space)
+            .map_or(ActiveSegment::EMPTY, |dirty| active_segment(&config, dirty, now.wall_ms));
+        let plan = plan_pass(catalog, stream, pass_id, config, active, now.wall_ms);
         let (began, stage) = ((now.mono_us, now_s(now)), PassStage::Writing(now.mono_us));
         self.progress(id).pass = Some(Box::new(Pass {
             plan: plan.clone(),
@@ -255,6 +269,9 @@ impl Group {
         let mut tombstones =
             previous.filter(has_same_keys).map_or_else(RecordMarks::default, |link| link.tombstones.clone());
         tombstones.forget_below(plan.expired_seq_num);
+        if plan.expired_seq_num >= end_seq_num {
+            tombstones.push(end_seq_num, KEPT_TOMBSTONE_MS);
+        }
         let (first_seq_num, key_header) = (plan.first_seq_num, Arc::clone(&plan.config.key_header));
         Ok(CompleteBase {
             link: BaseLink {
@@ -285,7 +302,9 @@ fn stable_bytes(stream: &Stream) -> Option<u64> {
 fn plan_pass(
     catalog: &Catalog,
     stream: &Stream,
-    (id, config): (PassId, Arc<CompactionConfig>),
+    id: PassId,
+    config: Arc<CompactionConfig>,
+    active: ActiveSegment,
     now_ms: u64,
 ) -> PassPlan {
     let link = stream.base.as_deref();
@@ -307,6 +326,7 @@ fn plan_pass(
         aborted_end_seq_num: stream.producers().aborted_end_offset(),
         min_lag_cutoff_s: min_lag_cutoff_s(&config, now_ms),
         expired_seq_num: clean.zip(cutoff_ms).map_or(0, |(link, cutoff_ms)| link.tombstones.end_at(cutoff_ms)),
+        active,
         config,
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct StreamProgress {
     /// The arrival time of the oldest dirty record in Unix seconds, if it is known. The index gives only an estimate,
     /// which moves forward while the oldest index entry grows.
     pub(crate) dirty_since_s: Option<u32>,
-    /// No pass begins before this time on the monotonic clock, because the last one failed.
+    /// No pass begins before this time on the monotonic clock, because the last one failed or had no work.
     pub(crate) retry_at_us: u64,
     pub(crate) pass: Option<Box<Pass>>,
 }
@@ -92,6 +92,13 @@ impl Passes {
 }
 
 impl StreamProgress {
+    /// Drops a pass that found nothing to compact yet. The next one may find the same, so it has to wait too.
+    pub(crate) fn postpone(&mut self, now_us: u64, dirty_since_s: u32) {
+        let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.began.0);
+        self.retry_at_us = now_us + (RETRY_FACTOR * spent_us).min(RETRY_US_MAX);
+        self.dirty_since_s = Some(dirty_since_s);
+    }
+
     /// Drops the pass. The pause before the next one grows with the work that was wasted.
     pub(crate) fn fail(&mut self, now_us: u64) {
         let spent_us = self.pass.take().map_or(0, |pass| now_us - pass.began.0);

@@ -39,7 +39,7 @@ impl CompactedBytes {
 }
 
 impl Indexer {
-    /// Recomputes the reserve, and asks for a liveness scan if the last one is too old for that.
+    /// Recomputes the reserve, and requests a liveness scan if the last one is too old for that.
     pub(super) fn update_compaction_reserve(&mut self, config: &ShardConfig, log: &mut Log, groups: &Groups) {
         let has_compacted = groups.iter().any(|group| group.applied.catalog.has_compacted());
         let had_compacted = std::mem::replace(&mut self.has_compacted, has_compacted);
@@ -56,7 +56,8 @@ impl Indexer {
         // Any segment that the scan has not seen may be full of compacted records.
         let unscanned_bytes = (unscanned_count + self.tables.unflushed_segments_count()) * segment_bytes;
         // Appends must be able to close a segment, because only closed segments are reclaimed.
-        let bytes_max = (capacity_bytes / 100 * RESERVE_PERCENT_MAX).min(capacity_bytes.saturating_sub(2 * segment_bytes));
+        let bytes_max =
+            (capacity_bytes / 100 * RESERVE_PERCENT_MAX).min(capacity_bytes.saturating_sub(2 * segment_bytes));
         // A running pass uses the reserve, so it must not take the same space from appends again.
         log.set_compaction_reserve((dirty + linked + unscanned_bytes).min(bytes_max).saturating_sub(unlinked));
     }

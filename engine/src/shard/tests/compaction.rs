@@ -207,6 +207,39 @@ fn a_tombstone_is_kept_for_its_retention_from_the_pass_that_cleaned_it() {
 }
 
 #[test]
+fn an_expired_tombstone_stays_while_it_is_the_last_record_and_starts_no_further_pass() {
+    let mut rig = compacted(Rig::new(), CompactionConfig { tombstone_retention_ms: 1_000, ..eager() });
+    produce_as(&mut rig, None, &[("a", Some("0")), ("b", None), ("c", None)]);
+    let passes_counts = [(); 4].map(|()| {
+        rig.advance_time(2_000);
+        compact(&mut rig)
+    });
+    assert_eq!((passes_counts, numbers(&mut rig)), ([1, 1, 0, 0], vec![0, 2]));
+
+    append(&mut rig, &[("d", Some("3"))]);
+    compact(&mut rig);
+    assert_eq!(numbers(&mut rig), [0, 3]);
+}
+
+#[test]
+fn the_active_segment_is_compacted_only_after_it_is_full_or_old() {
+    let config = CompactionConfig { min_dirty_bytes: 4_000, min_dirty_age_ms: 60_000, ..eager() };
+    let (mut rig, value) = (compacted(Rig::new(), config), "x".repeat(1_000));
+    let mut update = |count| {
+        (0..count).for_each(|_| append(&mut rig, &[("a", Some(&value))]));
+        compact(&mut rig);
+        numbers(&mut rig)
+    };
+    assert_eq!(update(3), [0, 1, 2]);
+    assert_eq!(update(7), [7, 8, 9]);
+
+    rig.advance_time(61_000);
+    (0..2).for_each(|_| append(&mut rig, &[("a", Some("new"))]));
+    compact(&mut rig);
+    assert_eq!(numbers(&mut rig), [9, 10, 11]);
+}
+
+#[test]
 fn records_within_the_minimum_lag_neither_go_nor_remove_others() {
     let mut rig = compacted(Rig::new(), CompactionConfig { min_lag_ms: 10_000, max_lag_ms: Some(10_000), ..eager() });
     append(&mut rig, &[("a", Some("0")), ("a", Some("1"))]);
@@ -328,8 +361,9 @@ proptest! {
             }
         }
         prop_assert!((0..200).any(|_| compact_with(&mut rig, 24 * map_slots) == 0));
-        let mut expected: Vec<u64> = last.into_values().flatten().collect();
+        let mut expected: Vec<u64> = last.into_values().flatten().chain([tail - 1]).collect();
         expected.sort_unstable();
+        expected.dedup();
         prop_assert_eq!(numbers(&mut rig), expected);
     }
 }

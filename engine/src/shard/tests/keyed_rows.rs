@@ -286,7 +286,10 @@ fn in_a_full_log_commits_leave_space_for_joins_and_joins_for_a_shorter_retention
     assert!(is_refused(&mut rig, alter("-1")) && !is_refused(&mut rig, alter("1000")));
     let retention = Patch::Set(RetentionPolicy::AgeSecs(1));
     let change = StreamReconfiguration { retention, ..StreamReconfiguration::default() }.into();
-    assert!(!is_refused(&mut rig, Op::ReconfigureStream { target: target("bulk"), change, defaults: Default::default() }));
+    assert!(!is_refused(
+        &mut rig,
+        Op::ReconfigureStream { target: target("bulk"), change, defaults: Default::default() }
+    ));
     rig.advance_time(5_000);
     assert!(matches!(rig.append("bulk", &[b"x"]), Reply::Appended(_)));
 }

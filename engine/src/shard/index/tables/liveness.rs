@@ -91,7 +91,11 @@ impl Indexer {
         let (began_us, ended_us) = self.tables.last_scan_us;
         // The pause between scans is proportional to their duration.
         let earliest_us = ended_us + SCAN_PAUSE_FACTOR * (ended_us - began_us);
-        let latest_us = if wants_rows || self.tables.is_scan_urgent { earliest_us } else { earliest_us.max(ended_us + SCAN_INTERVAL_US) };
+        let latest_us = if wants_rows || self.tables.is_scan_urgent {
+            earliest_us
+        } else {
+            earliest_us.max(ended_us + SCAN_INTERVAL_US)
+        };
         Some((earliest_us, latest_us))
     }
 
