@@ -87,6 +87,7 @@ def test_each_topic_of_a_request_gets_its_own_result(broker):
         (new_topic("a/b"), INVALID_TOPIC),
         (new_topic(unique("topic"), 0), INVALID_PARTITIONS),
         (new_topic(unique("topic"), replication_factor=0), INVALID_FACTOR),
+        (new_topic(unique("topic"), replication_factor=4), INVALID_FACTOR),
         (new_topic(unique("topic"), -1, assignments=unknown_broker), INVALID_ASSIGNMENT),
         (new_topic(unique("topic"), config={"no.such.setting": "1"}), INVALID_CONFIG),
         (new_topic(unique("topic"), config={"retention.ms": "soon"}), INVALID_CONFIG),
@@ -314,6 +315,27 @@ def test_every_node_reflects_an_acknowledged_change(cluster):
         assert delete(node, name) == 0
         assert [other.metadata(name).topics[0].error_code for other in cluster.nodes] == [UNKNOWN_TOPIC] * 3
     assert sorted(broker.rack for broker in cluster.metadata().brokers) == ["zone-1", "zone-2", "zone-3"]
+
+
+@pytest.mark.full
+def test_a_topic_reports_as_many_replicas_as_it_was_created_with(start_cluster):
+    cluster = start_cluster()
+    wait_until(lambda: all(len(node.metadata().brokers) == 3 for node in cluster.nodes), "all brokers are registered")
+    assigned = [{"partition_index": 0, "broker_ids": [1, 2]}]
+    topics = [new_topic(f"factor{factor}", 8, replication_factor=factor) for factor in (1, 2, 3, -1)]
+    topics.append(new_topic("assigned", -1, assignments=assigned))
+    factors = dict(zip([topic["name"] for topic in topics], [1, 2, 3, 3, 2], strict=True))
+    assert {result.name: result.replication_factor for result in create(cluster, *topics)} == factors
+    uneven = new_topic("uneven", -1, assignments=[*assigned, {"partition_index": 1, "broker_ids": [1]}])
+    assert create(cluster, uneven)[0].error_code == INVALID_ASSIGNMENT
+    lost, survivor, _ = cluster.nodes
+    lost.kill()
+    wait_until(lambda: len(survivor.metadata().brokers) == 2, "the lost broker leads no partition")
+    for topic in survivor.metadata(*factors).topics:
+        for partition in topic.partitions:
+            assert len(set(partition.replica_nodes)) == factors[topic.name]
+            assert partition.leader_id in (partition.replica_nodes[0], -1)
+            assert partition.isr_nodes + partition.offline_replicas == partition.replica_nodes
 
 
 @pytest.mark.full

@@ -6,7 +6,7 @@
 use model::BasinId;
 use model::kafka::{TopicId, TopicName};
 use model::network_policy::{Cidrs, PolicyId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::config::ConfigEdit;
 use super::refusal::Refusal;
@@ -81,6 +81,10 @@ pub enum TopicChange {
         settings: Vec<ConfigEdit>,
         /// True if the client may turn existing streams into partitions.
         may_adopt: bool,
+        /// The number of replicas that the client requested, or `None` for all. Version 0.4.0 does not send this
+        /// field and ignores it, which works because it is the last one of the request.
+        #[serde(deserialize_with = "none_if_absent")]
+        replication_factor: Option<u32>,
     },
     /// Changes the topic's settings.
     Alter {
@@ -205,6 +209,10 @@ impl ClusterResponse {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
+}
+
+fn none_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    Ok(Option::deserialize(from).unwrap_or(None))
 }
 
 mod text {

@@ -34,7 +34,7 @@ impl Cluster {
 
     fn create(&mut self, name: &str, id: u128, partitions_count: u32, settings: &[(&str, &str)]) -> ErrorCode {
         let settings = settings.iter().map(|(name, value)| edit(name, EditKind::Set, value)).collect();
-        self.change(name, id, TopicChange::Create { partitions_count, settings, may_adopt: true })
+        self.change(name, id, TopicChange::Create { partitions_count, settings, may_adopt: true, replication_factor: None })
     }
 
     fn alter(&mut self, name: &str, kind: EditKind, value: &str) -> ErrorCode {
@@ -103,6 +103,18 @@ fn clients_see_partitions_only_after_the_reconciler_reports_them() {
     cluster.sync("t");
     cluster.request(first);
     assert_eq!((cluster.topic("t").ready_count, cluster.view().unsynced_topics().count()), (5, 0));
+}
+
+#[test]
+fn a_creation_from_version_0_4_0_has_no_replication_factor() {
+    let creation = |replication_factor| {
+        let change = TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor };
+        let name = "t".try_into().unwrap();
+        ClusterRequest::Topic(TopicRequest { basin: BASIN, name, id: TopicId(1), validate_only: false, change })
+    };
+    let encoded = creation(Some(2)).encode();
+    assert_eq!(ClusterRequest::decode(&encoded), Some(creation(Some(2))));
+    assert_eq!(ClusterRequest::decode(encoded.strip_suffix(&[1, 2]).unwrap()), Some(creation(None)));
 }
 
 #[test]

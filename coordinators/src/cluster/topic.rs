@@ -31,6 +31,8 @@ pub struct Topic {
     pub partitions_count: u32,
     /// The number of partitions whose streams are bound to the topic. Clients see only these.
     pub ready_count: u32,
+    /// The number of replicas that clients see, or `None` for all. It does not affect the real replication.
+    pub replication_factor: Option<u32>,
     /// Increases with each change that the partitions must follow.
     pub revision: u64,
     /// The latest revision that all partitions have reached.
@@ -82,6 +84,8 @@ struct TopicRow {
     setting_revisions: SettingRevisions,
     #[prost(uint32, tag = "14")]
     adoptable_count: u32,
+    #[prost(uint32, optional, tag = "15")]
+    replication_factor: Option<u32>,
 }
 
 impl Topic {
@@ -149,6 +153,7 @@ impl Topic {
             settings: self.config.explicit,
             partitions_count: self.partitions_count,
             ready_count: self.ready_count,
+            replication_factor: self.replication_factor,
             revision: self.revision,
             synced_revision: self.synced_revision,
             synced_term: self.synced_term,
@@ -172,6 +177,7 @@ impl Topic {
             config: TopicConfig::from_explicit(row.settings),
             partitions_count: row.partitions_count,
             ready_count: row.ready_count,
+            replication_factor: row.replication_factor,
             revision: row.revision,
             synced_revision: row.synced_revision,
             synced_term: row.synced_term,

@@ -36,10 +36,13 @@ pub(super) fn handle(
     let live = existing.clone().and_then(|topic| if topic.is_deleting { Err(unknown_topic(&name)) } else { Ok(topic) });
     let is_resync = change == TopicChange::Resync;
     let mut after = match change {
-        TopicChange::Create { partitions_count, settings, may_adopt } => match (&before, live) {
+        TopicChange::Create { partitions_count, settings, may_adopt, replication_factor } => match (&before, live) {
             (_, Ok(topic)) => topic,
             (Some(other), Err(_)) => return Err(already_exists(other)),
-            (None, Err(_)) => allow_adoption(create(store, (basin, name, id), partitions_count, &settings)?, may_adopt),
+            (None, Err(_)) => {
+                let topic = create(store, (basin, name, id), partitions_count, &settings)?;
+                allow_adoption(Topic { replication_factor, ..topic }, may_adopt)
+            }
         },
         TopicChange::Alter { edits, resets_others } => alter(store, live?, &edits, resets_others)?,
         TopicChange::Grow { partitions_count, may_adopt } => allow_adoption(grow(live?, partitions_count)?, may_adopt),
@@ -80,6 +83,7 @@ fn create(
         config,
         partitions_count,
         ready_count: 0,
+        replication_factor: None,
         revision: 0,
         synced_revision: 0,
         synced_term: 0,

@@ -31,7 +31,7 @@ pub(super) struct Brokers {
 pub(super) struct Replicas {
     pub(super) leader: Option<BrokerId>,
     pub(super) leader_epoch: i32,
-    /// All replicas, with the leader first.
+    /// As many replicas as the topic was created with, the leader first.
     pub(super) all: Vec<BrokerId>,
     pub(super) in_sync: Vec<BrokerId>,
     pub(super) offline: Vec<BrokerId>,
@@ -92,9 +92,14 @@ impl Brokers {
         self.online.iter().chain(&self.offline).find(|broker| broker.id == id)
     }
 
-    /// Returns the number of replicas that every partition has.
-    pub(super) fn replication_factor(&self) -> i16 {
-        i16::try_from(self.online.len() + self.offline.len()).unwrap_or(i16::MAX).max(1)
+    /// Returns the number of replicas that every partition really has.
+    pub(super) fn replicas_count(&self) -> u32 {
+        u32::try_from(self.online.len() + self.offline.len()).unwrap_or(u32::MAX).max(1)
+    }
+
+    /// Returns the number of replicas that clients see for a topic that was created with the factor `requested`.
+    pub(super) fn replication_factor(&self, requested: Option<u32>) -> u32 {
+        self.replicas_count().min(requested.unwrap_or(u32::MAX))
     }
 
     /// Returns the leader and the replicas of a partition.
@@ -102,9 +107,12 @@ impl Brokers {
         let group = partition_group(cx, topic, partition);
         let (leader, leader_epoch) = self.leaders.get(&group).copied().unwrap_or((None, -1));
         let ids = |brokers: &[Arc<Broker>]| brokers.iter().map(|broker| BrokerId(broker.id)).collect::<Vec<_>>();
-        let (mut in_sync, offline) = (ids(&self.online), ids(&self.offline));
+        let (mut in_sync, mut offline) = (ids(&self.online), ids(&self.offline));
         let position = in_sync.iter().position(|id| Some(id.0) == leader);
         in_sync.rotate_left(position.unwrap_or(0));
+        let count = self.replication_factor(topic.replication_factor) as usize;
+        in_sync.truncate(count);
+        offline.truncate(count - in_sync.len());
         let all = [&in_sync[..], &offline].concat();
         Replicas { leader: position.map(|_| all[0]), leader_epoch, all, in_sync, offline }
     }

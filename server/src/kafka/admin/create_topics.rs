@@ -1,7 +1,8 @@
 //! CreateTopics and CreatePartitions.
 //!
-//! Every node has a replica of every partition, and the name of a partition determines its Raft group. Replication
-//! factors and replica assignments are therefore validated, but have no effect.
+//! Every node has a replica of every partition, and the name of a partition determines its Raft group. A replication
+//! factor or a replica assignment therefore determines only how many replicas clients see. Tools such as Terraform
+//! recreate a topic whose number of replicas differs from the requested one.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ use crate::peers::identity::random;
 
 pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
+    refresh_view(cx).await;
     let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name));
     let mut changes = Vec::new();
     for (topic, is_repeated) in &topics {
@@ -45,7 +47,7 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
     let results = topics.iter().zip(changes).zip(results).map(|(((topic, _), change), result)| {
         let (code, message) = error_fields(&result);
         let response = match result.and(change) {
-            Ok(change) => describe_created(&change).with_replication_factor(brokers.replication_factor()),
+            Ok(change) => describe_created(&change, &brokers),
             Err(_) => CreatableTopicResult::default(),
         };
         response.with_name(topic.name.clone()).with_error_code(code).with_error_message(message)
@@ -77,6 +79,7 @@ pub(super) fn new_topic(
     cx: &RequestContext,
     name: TopicName,
     partitions_count: u32,
+    replication_factor: Option<u32>,
     mut settings: Vec<ConfigEdit>,
 ) -> Result<TopicRequest, Refusal> {
     let mut streams: Vec<_> = (0..partitions_count.clamp(1, 2)).map(|index| name.partition_stream(index)).collect();
@@ -94,8 +97,8 @@ pub(super) fn new_topic(
         settings.extend(inherited_class(cx, &config));
     }
     let id = random().map_err(|error| Refusal::new(ErrorCode::UnknownServerError, error.to_string()))?;
-    let (id, change) =
-        (TopicId(u128::from_be_bytes(id)), TopicChange::Create { partitions_count, settings, may_adopt });
+    let id = TopicId(u128::from_be_bytes(id));
+    let change = TopicChange::Create { partitions_count, settings, may_adopt, replication_factor };
     Ok(TopicRequest { basin: cx.basin.id, name, id: tool_safe(id), validate_only: false, change })
 }
 
@@ -112,7 +115,8 @@ async fn prepare_creation(
     let settings = ConfigEdit::collect(settings)?;
     let exposed_stream = TopicConfig::new(&settings)?.exposed_stream;
     let default_count = if exposed_stream.is_some() { 1 } else { cx.kafka.settings.kafka_default_partitions };
-    let change = new_topic(cx, name, partitions_count(topic, brokers)?.unwrap_or(default_count), settings)?;
+    let count = partitions_count(topic)?.unwrap_or(default_count);
+    let change = new_topic(cx, name, count, replication_factor(topic, brokers)?, settings)?;
     if let Some(stream) = exposed_stream {
         check_exposable(cx, stream).await?;
     }
@@ -123,12 +127,8 @@ async fn prepare_creation(
 }
 
 /// Returns the requested number of partitions, or `None` for the default.
-fn partitions_count(topic: &CreatableTopic, brokers: &Brokers) -> Result<Option<u32>, Refusal> {
+fn partitions_count(topic: &CreatableTopic) -> Result<Option<u32>, Refusal> {
     if topic.assignments.is_empty() {
-        if topic.replication_factor == 0 || topic.replication_factor < -1 {
-            let message = "the replication factor must be positive, or -1 for the default";
-            return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, message));
-        }
         // The coordinator refuses a count of 0.
         return Ok((topic.num_partitions != -1).then(|| u32::try_from(topic.num_partitions).unwrap_or(0)));
     }
@@ -143,8 +143,24 @@ fn partitions_count(topic: &CreatableTopic, brokers: &Brokers) -> Result<Option<
             "partitions must be numbered from 0 without gaps",
         ));
     }
-    topic.assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, brokers))?;
     Ok(u32::try_from(topic.assignments.len()).ok())
+}
+
+/// Returns the requested number of replicas, or `None` for the default.
+fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Option<u32>, Refusal> {
+    if let Some(first) = topic.assignments.first() {
+        let factor = u32::try_from(first.broker_ids.len()).unwrap_or(u32::MAX);
+        topic.assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, factor, brokers))?;
+        return Ok(Some(factor));
+    }
+    let (factor, factor_max) = (u32::try_from(topic.replication_factor).ok(), brokers.replicas_count());
+    if topic.replication_factor != -1 && !factor.is_some_and(|factor| (1..=factor_max).contains(&factor)) {
+        let message = format!(
+            "the replication factor must be from 1 to {factor_max}, which is the number of brokers, or -1 for all brokers"
+        );
+        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, message));
+    }
+    Ok(factor)
 }
 
 fn prepare_growth(
@@ -167,15 +183,20 @@ fn prepare_growth(
             let message = format!("{added_count} partitions are added, but {} are assigned", assignments.len());
             return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
         }
-        assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, brokers))?;
+        let factor = brokers.replication_factor(topic.replication_factor);
+        assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, factor, brokers))?;
     }
     Ok(request_for(&topic, TopicChange::Grow { partitions_count, may_adopt }, validate_only))
 }
 
-fn check_replicas(ids: &[BrokerId], brokers: &Brokers) -> Result<(), Refusal> {
+fn check_replicas(ids: &[BrokerId], factor: u32, brokers: &Brokers) -> Result<(), Refusal> {
     let known: BTreeSet<_> = ids.iter().filter(|id| brokers.get(id.0).is_some()).collect();
     if ids.is_empty() || known.len() != ids.len() {
         let message = "each partition must be assigned to one or more distinct, existing brokers";
+        return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
+    }
+    if ids.len() != factor as usize {
+        let message = format!("each partition of this topic must be assigned to {factor} brokers");
         return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, message));
     }
     Ok(())
@@ -226,8 +247,8 @@ const fn tool_safe(id: TopicId) -> TopicId {
     TopicId(id.0 >> 1)
 }
 
-fn describe_created(change: &TopicRequest) -> CreatableTopicResult {
-    let TopicChange::Create { partitions_count, settings, .. } = &change.change else { unreachable!("not a creation") };
+fn describe_created(change: &TopicRequest, brokers: &Brokers) -> CreatableTopicResult {
+    let TopicChange::Create { partitions_count, settings, replication_factor, .. } = &change.change else { unreachable!("not a creation") };
     let config = TopicConfig::new(settings).unwrap_or_default();
     let configs = topic_entries(&config).map(|entry| {
         let config = CreatableTopicConfigs::default().with_name(entry.name).with_value(entry.value);
@@ -236,5 +257,6 @@ fn describe_created(change: &TopicRequest) -> CreatableTopicResult {
     CreatableTopicResult::default()
         .with_topic_id(if change.validate_only { Uuid::nil() } else { Uuid::from_u128(change.id.0) })
         .with_num_partitions(partitions_count.cast_signed())
+        .with_replication_factor(i16::try_from(brokers.replication_factor(*replication_factor)).unwrap_or(i16::MAX))
         .with_configs(Some(configs.collect()))
 }

@@ -134,7 +134,7 @@ async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline
 
 /// Returns the defaults of topic settings under their broker names, and the broker settings that tools look for.
 fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Vec<Entry> {
-    let (settings, replicas) = (&cx.kafka.settings, brokers.replication_factor().to_string());
+    let (settings, replicas) = (&cx.kafka.settings, brokers.replicas_count().to_string());
     let fixed = [
         ("advertised.listeners", LIST, Some(format!("CLIENT://{}:{}", broker.host, broker.port))),
         ("auto.create.topics.enable", BOOLEAN, Some(settings.kafka_auto_create_topics.to_string())),

@@ -126,7 +126,7 @@ fn creation(cx: &RequestContext, name: &str) -> Option<Result<TopicRequest, Refu
     if KAFKA_INTERNAL_TOPICS.contains(&name) || find_topic(cx, TopicKey::Name(name)).is_some() {
         return None;
     }
-    Some(new_topic(cx, TopicName::try_from(name).ok()?, cx.kafka.settings.kafka_default_partitions, Vec::new()))
+    Some(new_topic(cx, TopicName::try_from(name).ok()?, cx.kafka.settings.kafka_default_partitions, None, Vec::new()))
 }
 
 fn key_of<'a>(cx: &RequestContext, topic: &'a MetadataRequestTopic) -> TopicKey<'a> {
