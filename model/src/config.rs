@@ -152,7 +152,7 @@ pub struct ResolvedStreamConfig {
     pub timestamping_uncapped: bool,
     /// Idle time in seconds after which an empty stream is deleted. 0 disables deletion.
     pub delete_on_empty_min_age_secs: u64,
-    /// Trim the oldest records while the others have at least this many metered bytes.
+    /// Trim the oldest records while the others have at least this many metered bytes, or stored bytes in a partition.
     pub retention_bytes: Option<u64>,
     /// Key compaction.
     pub compaction: Option<Arc<CompactionConfig>>,

@@ -181,7 +181,7 @@ pub static TOPIC_SETTINGS: &[Setting] = {
         setting("remote.storage.enable", Boolean, "false"),
         setting("retention.bytes", Long(i64::MIN), "-1")
             .synonym("log.retention.bytes")
-            .effect("Size to which each partition is trimmed, in uncompressed bytes. -1 means no limit."),
+            .effect("Size to which each partition is trimmed, in bytes after compression. -1 means no limit."),
         setting("retention.ms", Long(-1), "604800000")
             .synonym("log.retention.ms")
             .effect("Time for which a record is kept after it arrived. -1 means no limit."),

@@ -37,7 +37,7 @@ pub struct BaseLink {
     pub arrivals: RecordMarks,
     /// The times at which the remaining tombstones became the only record of their key, in Unix milliseconds.
     pub tombstones: RecordMarks,
-    /// The metered bytes from the start of the base up to each record, for retention by size.
+    /// The bytes from the start of the base up to each record, as retention by size counts them.
     pub sizes: RecordMarks,
 }
 

@@ -34,6 +34,7 @@ use crate::stream::catalog::{Catalog, slot_of};
 use crate::stream::marks::RecordMarks;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
+use crate::stream::size_limit::SizeMeasure;
 use crate::stream::state::Stream;
 
 /// Rejects compaction for an encrypted stream, whose keys the server cannot read.
@@ -141,10 +142,12 @@ impl Groups {
             group.next_index(),
             AppendTimes { arrived_us: now.mono_us, admitted_us: now.mono_us, ..AppendTimes::default() },
         );
+        let owner = group.view(pass.stream);
+        let measure = owner.map_or(SizeMeasure::Stored, |owner| SizeMeasure::of(owner.config()));
         let Pass { last_index, sizes, .. } = group.writing_pass(now, pass);
         *last_index = index;
         for (header, _) in frames {
-            sizes.push(header.end_seq_num(), sizes.last_value().unwrap_or(0) + u64::from(header.metered_bytes));
+            sizes.push(header.end_seq_num(), sizes.last_value().unwrap_or(0) + measure.frame_bytes(header));
         }
         for (position, (header, payload)) in frames.iter().enumerate() {
             // The tier finds a frame by its arrival time, so that must be the time of this write.

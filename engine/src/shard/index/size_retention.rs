@@ -6,7 +6,7 @@
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
 use crate::event::{Effects, Now};
-use crate::log::SegmentNo;
+use crate::log::{Geometry, SegmentNo};
 use crate::shard::context::Context;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::tasks::BackgroundTask;
@@ -15,6 +15,8 @@ use crate::shard::index::retention::EXPIRIES_MAX;
 use crate::shard::index::tables::{StreamKey, TABLE_BLOCK_BYTES};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
+use crate::stream::index::IndexEntry;
+use crate::stream::size_limit::SizeMeasure;
 
 /// A pass over one stream's rows, in the order of their sequence numbers.
 #[derive(Debug, Clone)]
@@ -25,28 +27,29 @@ pub(crate) struct SizeSearch {
     relocation_epoch: u64,
     /// The stream's size limit when the search started.
     limit_bytes: u64,
-    /// The first sequence number that was indexed in memory, and the metered bytes from there on.
+    measure: SizeMeasure,
+    /// The stream's tail when the search started.
+    tail_seq_num: u64,
+    /// The first sequence number that was indexed in memory, and the measured bytes from there on.
     end_seq_num: u64,
     hot_bytes: u64,
-    /// An upper bound on the bytes that can be trimmed.
-    excess_bytes_max: u64,
-    /// The metered bytes of the rows so far, and the end of the last one.
+    /// The measured and the metered bytes of the rows so far, and the end of the last one.
     seen_bytes: u64,
+    seen_metered_bytes: u64,
     seen_up_to: u64,
-    /// Sequence numbers, each with the bytes below it. They are spread evenly over `excess_bytes_max`.
+    /// Sequence numbers, each with the measured bytes below it.
     trim_points: Vec<(u64, u64)>,
 }
 
 impl SizeSearch {
-    fn add_row(&mut self, row: &Row) {
+    fn add_row(&mut self, row: &Row, geometry: Geometry) {
         // Rows can overlap after a snapshot install, and no record may count twice.
         if row.key.first_seq_num >= self.seen_up_to {
-            self.seen_bytes += u64::from(row.metered_bytes);
+            self.seen_bytes += self.measure.entry_bytes(&IndexEntry::from_row(row, geometry));
+            self.seen_metered_bytes += u64::from(row.metered_bytes);
         }
         self.seen_up_to = row.end_seq_num;
-        if self.seen_bytes <= self.excess_bytes_max {
-            let stride_bytes = self.excess_bytes_max / TRIM_POINTS_MAX + 1;
-            self.trim_points.pop_if(|(_, bytes)| *bytes / stride_bytes == self.seen_bytes / stride_bytes);
+        if self.trim_points.last().is_none_or(|(_, bytes)| self.seen_bytes > bytes + bytes / TRIM_POINT_GAP_DIVISOR) {
             self.trim_points.push((row.end_seq_num.min(self.end_seq_num), self.seen_bytes));
         }
     }
@@ -76,16 +79,18 @@ impl Indexer {
             return;
         }
         let seek = Seek { group: stream_key.0, stream: id, from_seq_num: stream.trim_point, goal: SeekGoal::Any };
-        let total_bytes = stream.index.metered_bytes();
+        let measure = SizeMeasure::of(view.config());
         let search = SizeSearch {
             stream_key,
             lookup: self.tables.lookup(seek, (cold.first, cold.last)),
             relocation_epoch: self.tables.relocation_epoch(),
             limit_bytes,
+            measure,
+            tail_seq_num: stream.tail.seq_num,
             end_seq_num: stream.index.first_hot(stream.tail.seq_num),
-            hot_bytes: total_bytes - cold.metered_bytes,
-            excess_bytes_max: total_bytes.saturating_sub(limit_bytes),
+            hot_bytes: stream.index.entries().iter().map(|entry| measure.entry_bytes(entry)).sum(),
             seen_bytes: 0,
+            seen_metered_bytes: 0,
             seen_up_to: 0,
             trim_points: Vec::new(),
         };
@@ -108,7 +113,7 @@ impl Indexer {
             let mut scan_budget = u32::MAX;
             cx.work.add(1);
             match search.lookup.step(block, keep, &mut scan_budget) {
-                CursorStep::Found(row) if row.key.first_seq_num < search.end_seq_num => search.add_row(&row),
+                CursorStep::Found(row) if row.key.first_seq_num < search.end_seq_num => search.add_row(&row, log.geometry()),
                 CursorStep::Found(_) | CursorStep::Done => return self.finish_size_search(groups, now, &search),
                 CursorStep::Paused => {}
                 CursorStep::NeedBlock(at) => {
@@ -132,9 +137,9 @@ impl Indexer {
         let Some(stream) = catalog.get_mut(id) else { return };
         let is_complete = search.relocation_epoch == self.tables.relocation_epoch()
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
-        let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_bytes) } else { 0 };
+        let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_metered_bytes) } else { 0 };
         let (basin, timed_s) = (stream.basin, stream.timed_deadline_s());
-        let has_grown = stream.index.metered_bytes() > search.seen_bytes + search.hot_bytes;
+        let has_grown = !is_complete || stream.tail.seq_num > search.tail_seq_num;
         catalog.usage.subtract(basin, removed_bytes);
         match search.trim_point() {
             Some(up_to) => groups.queue_task(BackgroundTask::Expire(group, id, up_to)),
@@ -145,5 +150,6 @@ impl Indexer {
     }
 }
 
-/// The number of trim points that a search remembers, at most.
-const TRIM_POINTS_MAX: u64 = 256;
+/// A search remembers a trim point whenever the bytes below it have grown by this fraction, which gives about 2,000
+/// points for a terabyte. A trim leaves up to this fraction of the excess for the next search.
+const TRIM_POINT_GAP_DIVISOR: u64 = 128;
