@@ -11,6 +11,7 @@ use model::planted_bugs::Mutation;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::producers::ProducerTotals;
+use crate::stream::retention_pace::RetentionPace;
 use crate::stream::state::Stream;
 
 /// All streams of a group.
@@ -193,6 +194,8 @@ impl Catalog {
         let (is_compacted, config) = (config.compaction.is_some(), self.intern(config));
         let Some(stream) = self.get_mut(id) else { return };
         stream.config = config;
+        // A new limit applies at once.
+        stream.retention_pace = RetentionPace::default();
         if is_compacted {
             self.compacted.insert(slot_of(id));
         } else {

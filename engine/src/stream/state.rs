@@ -14,6 +14,7 @@ use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
+use crate::stream::retention_pace::RetentionPace;
 
 /// The lifecycle state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub enum Lifecycle {
     Deleting,
 }
 
-/// One stream. Apart from `last_tailed_s`, it changes only when an entry is applied.
+/// One stream. Apart from `last_tailed_s` and `retention_pace`, it changes only when an entry is applied.
 ///
 /// Invariants: `trim_point <= tail.seq_num`, and the index covers `trim_point..tail.seq_num`.
 #[derive(Debug, Clone)]
@@ -61,6 +62,8 @@ pub struct Stream {
     pub deadline_s: u32,
     /// Time of the last request from a read session, in seconds on the shard's monotonic clock, or 0 for never.
     pub last_tailed_s: u32,
+    /// The pace of retention, if the stream is a partition.
+    pub retention_pace: RetentionPace,
     /// The lease state, if the stream has ever had a lease.
     pub lease: Option<Box<Lease>>,
     /// The idempotent producers, if any has written to the stream. Apart from trims, only the catalog may change
@@ -103,6 +106,7 @@ impl Stream {
             written_s: seconds(created_ms),
             deadline_s: 0,
             last_tailed_s: 0,
+            retention_pace: RetentionPace::default(),
             lease: None,
             producers: None,
             base: None,
@@ -226,9 +230,12 @@ impl Stream {
             return 1;
         }
         let timed_s = self.timed_deadline_s();
-        if self.config.retention_bytes.is_none() || self.lifecycle != Lifecycle::Active {
+        let is_paused = self.retention_pace.is_paused(self.written_s);
+        if (self.config.retention_bytes.is_none() && !is_paused) || self.lifecycle != Lifecycle::Active {
             return timed_s;
         }
+        // The expiry time of a paused partition has usually passed, and would make it due after every append.
+        let timed_s = if is_paused { 0 } else { timed_s };
         // Summing the index after each append would be slow, so the size is checked shortly afterwards. Further appends
         // must not postpone that check.
         let check_s = self.written_s.saturating_add(SIZE_CHECK_DELAY_S);
@@ -245,6 +252,13 @@ impl Stream {
                 let empty = self.empty_deadline_s(&self.config);
                 if expiry == 0 || (empty != 0 && empty < expiry) { empty } else { expiry }
             }
+        }
+    }
+
+    /// Records that retention has trimmed the stream at `now_s`, or has searched it in vain.
+    pub(crate) fn record_retention(&mut self, now_s: u32) {
+        if self.config.partition.is_some() {
+            self.retention_pace.record(now_s);
         }
     }
 
@@ -343,4 +357,4 @@ const PURGE_DELAY_S: u32 = 1;
 /// Seconds from an append to the check of the stream's size limit.
 const SIZE_CHECK_DELAY_S: u32 = 2;
 
-const _: () = assert!(size_of::<Stream>() <= 232, "a stream takes less than 256 bytes, excluding its name");
+const _: () = assert!(size_of::<Stream>() <= 240, "a stream takes less than 256 bytes, excluding its name");

@@ -7,6 +7,7 @@ use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::deadline::earliest;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
+use crate::shard::log::space::WritePurpose;
 use crate::shard::step_budget::STAGE_COST;
 use crate::shard::{Shard, Timer};
 use crate::stream::op::ControlOp;
@@ -79,9 +80,16 @@ impl Shard {
         if stream.applied.is_base {
             return self.process_due_base(now, (group, id));
         }
+        let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
+        if stream.applied.retention_pace.is_paused(now_s(now))
+            && stream.status() == PendingStatus::Active
+            && cutoff_s < Some(stream.applied.written_s)
+            && !self.needs_prompt_retention()
+        {
+            return self.groups[group].applied.catalog.set_deadline(id, now_s(now) + PAUSED_RECHECK_S);
+        }
         // The records of a base are older than all others, and expire first.
         let cold = stream.applied.index.cold().filter(|_| stream.applied.base.is_none());
-        let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
         let may_have_expired = cutoff_s.filter(|cutoff_s| cold.is_some_and(|cold| cold.arrived_s <= *cutoff_s));
         // Clocks may jump, but records must expire in order. Records indexed in memory expire only after all flushed
         // ones.
@@ -122,6 +130,9 @@ impl Shard {
                 self.groups.stage_control(&mut self.cx, &mut self.log, group, ControlOp::PurgeStream { id }, None);
             }
             PendingStatus::Active if is_expired => {
+                if let Some(stream) = self.groups[group].applied.catalog.get_mut(id) {
+                    stream.record_retention(now_s(now));
+                }
                 self.groups.mark_deadline_pending((group, id), index);
                 self.groups.stage_control(
                     &mut self.cx,
@@ -140,6 +151,15 @@ impl Shard {
             }
         }
         self.groups[group].applied.catalog.set_deadline(id, recheck_s);
+    }
+
+    /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,
+    /// the log is a cache, and is mostly full in normal operation.
+    fn needs_prompt_retention(&self) -> bool {
+        let is_mostly_full = self.log.free_bytes() < self.log.half_capacity_bytes(&self.cx.config) / 2;
+        (is_mostly_full && !self.cx.config.has_tier)
+            || self.log.needs_trimmed_space()
+            || !self.replicator.disk_pressure().allows(WritePurpose::Data)
     }
 
     /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
@@ -200,6 +220,8 @@ const IDLE_US: u64 = 10_000;
 const DUE_MAX: usize = 256;
 /// The pause between two batches of due streams.
 const DUE_PAUSE_MS: u64 = 10;
+/// Seconds between two checks whether a partition can still wait for its next round of retention.
+const PAUSED_RECHECK_S: u32 = 5;
 /// The pause between two batches of stream removals for a deleted basin.
 const REMOVAL_PAUSE_US: u64 = 500;
 /// The maximum interval between deadline checks, because the wall clock may jump.

@@ -121,6 +121,9 @@ impl Indexer {
             None if first_hot != end_seq_num => end_seq_num,
             None => stream.expired_up_to(&config, now_s(now)).min(stream.tail.seq_num),
         };
+        if up_to > stream.trim_point {
+            stream.record_retention(now_s(now));
+        }
         groups.queue_task(BackgroundTask::Expire(group_index, stream_key.1, up_to));
     }
 }

@@ -138,6 +138,7 @@ impl Indexer {
         let is_complete = search.relocation_epoch == self.tables.relocation_epoch()
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
         let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_metered_bytes) } else { 0 };
+        stream.record_retention(now_s(now));
         let (basin, timed_s) = (stream.basin, stream.timed_deadline_s());
         let has_grown = !is_complete || stream.tail.seq_num > search.tail_seq_num;
         catalog.usage.subtract(basin, removed_bytes);
