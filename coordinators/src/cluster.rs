@@ -23,7 +23,7 @@ mod view;
 use model::kafka::ErrorCode;
 use prost::Message as _;
 
-pub use self::config::{ConfigEdit, EditKind, MESSAGE_BYTES_MAX, TopicConfig};
+pub use self::config::{ConfigEdit, EditKind, TopicConfig};
 pub use self::message::{ClusterRequest, ClusterResponse, PolicyOutcome, TopicChange, TopicRequest};
 pub use self::network_policies::has_policy;
 pub use self::refusal::Refusal;
@@ -31,7 +31,7 @@ use self::restore::detect_restore;
 pub use self::restore::orphaned_producers;
 pub use self::rows::Broker;
 use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read};
-pub use self::settings::{EXPOSED_STREAM, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
+pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
 pub use self::stream_change::{SettingRevisions, StreamChange};
 pub use self::sync::{PartitionAction, SyncPlan};
 pub use self::topic::{PARTITIONS_MAX, Topic};

@@ -13,6 +13,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from millrace_process import binary, wait_until
 from raw_http import unique
+from raw_kafka import record_batch
 
 OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC, INVALID_TOPIC, TOPIC_DENIED = 1, 3, 17, 29
 ALREADY_EXISTS, INVALID_PARTITIONS, INVALID_FACTOR, INVALID_ASSIGNMENT, INVALID_CONFIG = 36, 37, 38, 39, 40
@@ -96,6 +97,15 @@ def test_each_topic_of_a_request_gets_its_own_result(broker):
     ]
     results = create(broker, *[topic for topic, _ in cases], new_topic(repeated))
     assert {result.name: result.error_code for result in results} == {topic["name"]: code for topic, code in cases}
+
+
+def test_the_batch_limit_of_a_topic_is_honoured_or_refused(node):
+    name = node.create_topic(config={"max.message.bytes": 2 << 20})
+    assert node.connect_to_leader(name).produce(name, record_batch([bytes((2 << 20) - 100)])).error_code == 0
+    excessive = str((2 << 20) + 1)
+    assert alter(node, name, "max.message.bytes", excessive) == INVALID_CONFIG
+    [result] = create(node, new_topic(unique("topic"), config={"max.message.bytes": excessive}))
+    assert result.error_code == INVALID_CONFIG and str(2 << 20) in result.error_message
 
 
 def test_validation_creates_nothing(broker):

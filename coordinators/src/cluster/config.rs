@@ -10,10 +10,7 @@ use model::{ResolvedStreamConfig, StreamName};
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
-use super::settings::{EXPOSED_STREAM, STORAGE_CLASS, Setting, SettingKind, list_items};
-
-/// The largest batch that any topic accepts, in bytes. A batch must fit in one extent of the log.
-pub const MESSAGE_BYTES_MAX: u32 = 2 << 20;
+use super::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, list_items};
 
 /// A valid topic configuration. The public fields are the values that requests need, with defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]

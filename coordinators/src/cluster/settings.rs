@@ -41,6 +41,8 @@ pub enum SettingKind {
     List(&'static [&'static str]),
 }
 
+/// The largest batch that any topic accepts, in bytes. A batch must fit in one extent of the log.
+pub const MESSAGE_BYTES_MAX: u32 = 2 << 20;
 /// The setting that selects the storage class of a topic's partitions.
 pub const STORAGE_CLASS: &str = "millrace.storage.class";
 /// The setting that makes an existing stream the only partition of a topic.
@@ -148,9 +150,9 @@ pub static TOPIC_SETTINGS: &[Setting] = {
         setting("max.compaction.lag.ms", Long(1), LONG_MAX)
             .synonym("log.cleaner.max.compaction.lag.ms")
             .effect("Age at which a record is compacted regardless of the dirty ratio."),
-        setting("max.message.bytes", Int(0, i32::MAX), "1048588")
+        setting("max.message.bytes", Int(0, MESSAGE_BYTES_MAX.cast_signed()), "1048588")
             .synonym("message.max.bytes")
-            .effect("Maximum size of a record batch as it is sent. A value above 2 MiB acts as 2 MiB."),
+            .effect("Maximum size of a record batch as it is sent. A value above 2 MiB is refused."),
         without_default("message.downconversion.enable", Boolean),
         without_default("message.format.version", Text),
         setting("message.timestamp.after.max.ms", Long(0), "3600000")
