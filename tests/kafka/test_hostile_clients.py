@@ -278,6 +278,7 @@ def test_connections_beyond_the_limit_are_closed(start_node):
 @pytest.mark.full
 def test_slow_and_unauthenticated_clients_time_out_but_idle_ones_do_not(start_node):
     root = "the-root-token-of-these-tests"
+    unused = start_node(name="open").connect(timeout=5)
     node = start_node(root_token=root)
     silent, chatty, trickling, idle = (node.connect(timeout=5) for _ in range(4))
     assert trickling.authenticate("root", root).error_code == idle.authenticate("root", root).error_code == 0
@@ -294,3 +295,4 @@ def test_slow_and_unauthenticated_clients_time_out_but_idle_ones_do_not(start_no
         time.sleep(0.5)
     assert 18 < closed_after["chatty"] < closed_after["trickling"] and silent.is_closed_by_broker()
     assert idle.call("Metadata", 12, topics=[]).brokers
+    assert unused.call("Metadata", 12, topics=[]).brokers

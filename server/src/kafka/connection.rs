@@ -118,6 +118,9 @@ struct RequestLoop<'a, S> {
 impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     async fn run(&mut self) -> Result<Infallible, CloseReason> {
         let shutdown = &self.kafka.worker.services.shutdown;
+        if !self.kafka.worker.services.authenticator.is_required() {
+            self.deadline.end_setup();
+        }
         while shutdown.phase() < ShutdownPhase::Closing {
             let limits = match self.sasl.identity() {
                 Some(_) => RequestLimits::for_memory_budget(self.kafka.settings.worker_bytes_max.as_usize()),

@@ -27,7 +27,7 @@ pub(super) const ADD_OFFSETS_IDLE_SECS_MAX: u32 = 18;
 pub(super) const STALL_SECS_MAX: u32 = 30;
 /// Time for a whole request to arrive, even if it makes steady progress, in seconds.
 pub(super) const REQUEST_SECS_MAX: u32 = 120;
-/// Time for a new connection to complete a request, and to authenticate if that is required, in seconds.
+/// Time for a new connection to authenticate if that is required, in seconds.
 const SETUP_SECS_MAX: u32 = 20;
 /// Maximum size of a request, and separately of its decoded elements.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
