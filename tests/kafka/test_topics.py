@@ -207,10 +207,28 @@ def test_topic_settings_reach_the_streams_and_s2_cannot_delete_them(broker):
     assert stream_config(stream)["retention_policy"] == {"age": 90}
     assert alter(broker, name, "retention.bytes", "1000") == 0
     assert stream_config(stream)["retention_bytes"] == 1000
-    assert stream.send("PUT", value={}).status == 200
     assert stream.send("DELETE").status == 422
     assert delete(broker, name) == 0
     assert stream.send("GET").status in (404, 409)
+
+
+def test_s2_cannot_change_what_the_settings_of_a_topic_promise(broker):
+    stream = broker.stream(broker.create_topic(config={"cleanup.policy": "compact"}))
+    before = stream_config(stream)
+    assert stream.send("PUT", value={}).status == 422
+    for change, setting in [
+        ({"compaction": None}, "cleanup.policy"),
+        ({"compaction": before["compaction"] | {"tombstone_retention_ms": 0}}, "cleanup.policy"),
+        ({"retention_policy": {"age": 1}}, "retention.ms"),
+        ({"retention_bytes": 1}, "retention.bytes"),
+        ({"timestamping": {"mode": "arrival"}}, "message.timestamp.type"),
+    ]:
+        response = stream.send("PATCH", value=change)
+        assert response.status == 422 and setting in response.json()["message"]
+    assert stream_config(stream) == before
+    assert stream.send("PUT", value=before).status == 200
+    unrelated = {"compaction": before["compaction"] | {"key_header": "id"}, "timestamping": {"uncapped": True}}
+    assert stream.send("PATCH", value=unrelated).status == 200
 
 
 def test_a_topic_adopts_existing_streams_without_shortening_their_retention(broker):
@@ -233,6 +251,8 @@ def test_an_exposed_stream_outlives_its_topic(broker):
     name = broker.create_topic(config={"millrace.stream": stream.name})
     assert broker.produce(name, [b"from kafka"]) == [1]
     assert settings_of(broker, name)["retention.ms"] == "999000"
+    assert stream.send("PATCH", value={"retention_policy": {"age": 777}}).status == 200
+    assert settings_of(broker, name)["retention.ms"] == "777000"
     others = [new_topic(unique("topic"), config={"millrace.stream": each}) for each in (stream.name, "missing")]
     assert [result.error_code for result in create(broker, *others)] == [POLICY_VIOLATION, INVALID_CONFIG]
     assert delete(broker, name) == 0

@@ -1,8 +1,8 @@
 //! The rules by which a topic's settings reach a stream that already exists.
 //!
-//! A stream can have settings that its topic does not know of: it was adopted, S2 has reconfigured it, or a restore has
-//! brought back an older topic row. Overwriting them could delete records. A stream therefore receives each setting
-//! only once after a client has changed it.
+//! A stream can have settings that its topic does not know of: it was adopted or exposed, or a restore has brought
+//! back an older topic row. Overwriting them could delete records. A stream therefore receives each setting only once
+//! after a client has changed it.
 
 use std::sync::Arc;
 

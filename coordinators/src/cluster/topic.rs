@@ -192,6 +192,13 @@ impl Topic {
     }
 }
 
+/// Returns the topic of which a stream with this name would be a partition.
+pub(super) fn topic_of_partition(stream: &StreamName) -> Option<TopicName> {
+    let (topic, partition) = stream.as_str().split_once('/')?;
+    partition.parse::<u32>().ok().filter(|partition| *partition < PARTITIONS_MAX)?;
+    TopicName::try_from(topic).ok()
+}
+
 /// Encodes the group that holds a partition: the storage class in the high four bits, and its shard in the low four.
 /// A stream that is placed by its name has location 0.
 pub(super) fn encode_location(group: GroupId) -> u8 {

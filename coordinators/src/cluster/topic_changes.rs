@@ -10,7 +10,7 @@ use super::message::{ClusterResponse, TopicChange, TopicRequest};
 use super::refusal::Refusal;
 use super::rows::{key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
-use super::topic::{PARTITIONS_MAX, Topic};
+use super::topic::{PARTITIONS_MAX, Topic, topic_of_partition};
 use crate::store::{RowKind, RowStore};
 
 /// Returns true if the request changes a topic so that it keeps fewer records. That must work in a full log.
@@ -206,13 +206,6 @@ fn save(store: &mut dyn RowStore, wall_ms: u64, topic: Topic) -> Result<(), Refu
     }
     store.put(key, topic.encode());
     Ok(())
-}
-
-/// Returns the topic of which a stream with this name would be a partition.
-fn topic_of_partition(stream: &StreamName) -> Option<TopicName> {
-    let (topic, partition) = stream.as_str().split_once('/')?;
-    partition.parse::<u32>().ok().filter(|partition| *partition < PARTITIONS_MAX)?;
-    TopicName::try_from(topic).ok()
 }
 
 fn topic_key(basin: BasinId, name: &TopicName) -> Bytes {

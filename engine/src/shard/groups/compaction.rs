@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coordinators::cluster::check_s2_change;
 use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
 use model::{Failure, Position, Rejected, StreamId, Unavailable};
@@ -55,8 +56,10 @@ impl Groups {
         stream_ref: StreamRef,
         new: &ResolvedStreamConfig,
     ) -> Result<(), PendingFailure> {
-        let cipher = self.stream(stream_ref).applied.cipher;
-        check_compactable(new, cipher).map_err(|failure| (failure, self.apply_point(stream_ref)))?;
+        let stream = self.stream(stream_ref);
+        check_compactable(new, stream.applied.cipher)
+            .and_then(|()| check_s2_change(&stream.applied.name, stream.config(), new).map_err(Failure::from))
+            .map_err(|failure| (failure, self.apply_point(stream_ref)))?;
         self.check_class_unchanged(config, stream_ref, new)
     }
 
