@@ -1,6 +1,6 @@
 //! Kafka record batches: validation, compression, and conversion to and from S2 records.
 //!
-//! Millrace stores a batch as the producer sent it, and converts it only for a reader that uses the other protocol. All
+//! Millrace stores a batch in Kafka's format, and converts it only for a reader that uses the other protocol. All
 //! functions decompress incrementally, so their memory use does not depend on the decompressed size of a batch. The
 //! crate uses no I/O, clock or randomness.
 

@@ -1,7 +1,7 @@
 //! Validation of a produced batch, with the error codes of Apache Kafka.
 //!
 //! Every record is parsed, so a stored batch can always be converted for S2 readers and compacted. The header is then
-//! corrected where Kafka corrects it. The records are never copied or recompressed.
+//! corrected where Kafka corrects it. The records are copied only if the topic asks for their compression.
 
 use std::ops::RangeInclusive;
 
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use model::kafka::{BatchHeader, Compression, ErrorCode, KafkaBatch};
 use model::limits::RECORD_STORED_BYTES_MAX;
 
+use crate::compression::compress;
 use crate::error::{CorruptBatch, InvalidBatch, RecordError};
 use crate::limits::{BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, RECORD_ERRORS_MAX};
 use crate::mapping::{metered_bytes, s2_stored_bytes_max};
@@ -25,6 +26,8 @@ pub struct Rules {
     pub requires_key: bool,
     /// False if the version of the request predates Zstandard.
     pub allows_zstd: bool,
+    /// The codec for batches that arrive uncompressed (`compression.type`). Other batches keep their codec.
+    pub compression: Compression,
     /// The source of the records' timestamps.
     pub timestamping: Timestamping,
 }
@@ -44,6 +47,7 @@ impl Default for Rules {
             batch_bytes_max: KafkaBatch::BYTES_MAX,
             requires_key: false,
             allows_zstd: true,
+            compression: Compression::None,
             timestamping: Timestamping::CreateTime(i64::MIN..=i64::MAX),
         }
     }
@@ -67,9 +71,15 @@ pub fn validate_within(bytes: &Bytes, rules: &Rules, budget: &mut usize) -> Opti
         Ok(header) => header,
         Err(refusal) => return Some(Err(refusal)),
     };
-    let setup = if header.compression == Compression::None { 0 } else { DECOMPRESSOR_WORK };
+    let codec_work = if header.compression != Compression::None {
+        DECOMPRESSOR_WORK
+    } else if rules.compression != Compression::None {
+        COMPRESSOR_WORK + bytes.len() * COMPRESSED_BYTE_WORK
+    } else {
+        0
+    };
     *budget = budget
-        .checked_sub(setup + bytes.len() / SCANNED_BYTES_PER_UNIT + header.records_count as usize * RECORD_WORK)?;
+        .checked_sub(codec_work + bytes.len() / SCANNED_BYTES_PER_UNIT + header.records_count as usize * RECORD_WORK)?;
     if let Err(refusal) = check_header(bytes, &header, rules) {
         return Some(Err(refusal));
     }
@@ -185,8 +195,16 @@ fn finish(bytes: &Bytes, received: BatchHeader, rules: &Rules, summary: Summary)
     };
     // Some clients do not set the maximum timestamp. Flags that only a broker may set are cleared.
     let flags = flags | (received.flags & BatchHeader::TRANSACTIONAL);
-    let corrected = BatchHeader { flags, max_timestamp, ..received };
-    let records = bytes.slice(BatchHeader::BYTES..);
+    let mut corrected = BatchHeader { flags, max_timestamp, ..received };
+    let mut records = bytes.slice(BatchHeader::BYTES..);
+    if received.compression == Compression::None && rules.compression != Compression::None {
+        let mut compressed = Vec::new();
+        compress(rules.compression, &records, &mut compressed);
+        // A batch that grew could exceed the size limits.
+        if compressed.len() < records.len() {
+            (corrected.compression, records) = (rules.compression, compressed.into());
+        }
+    }
     let header = match bytes.first_chunk() {
         Some(header) if corrected == received => *header,
         Some(_) | None => encode_header(corrected, &records),
@@ -199,6 +217,9 @@ const ONE_BATCH: &str = "a Produce request must have exactly one record batch fo
 const NO_TIMESTAMP: i64 = -1;
 /// The work of creating a decompressor.
 const DECOMPRESSOR_WORK: usize = 4096;
+/// The work of creating a compressor, and of compressing one byte, with the slowest codec.
+const COMPRESSOR_WORK: usize = 32 << 10;
+const COMPRESSED_BYTE_WORK: usize = 8;
 /// The work of parsing a record.
 const RECORD_WORK: usize = 16;
 /// The number of bytes whose CRC takes one unit of work.

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use model::config::{CompactionConfig, Patch, RetentionPolicy, StreamReconfiguration, TimestampingMode};
-use model::kafka::ErrorCode;
+use model::kafka::{Compression, ErrorCode};
 use model::{ResolvedStreamConfig, StreamName};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ pub struct TopicConfig {
     pub deletes: bool,
     /// Maximum size of a batch in bytes, at most [`MESSAGE_BYTES_MAX`].
     pub max_message_bytes: u32,
+    /// The codec with which the server compresses uncompressed batches.
+    pub compression: Compression,
     /// True if the server replaces the producer's timestamps.
     pub is_log_append_time: bool,
     /// Maximum time by which a timestamp may be behind the clock, in milliseconds. `i64::MAX` means no limit.
@@ -198,6 +200,13 @@ impl TopicConfig {
             compacts,
             deletes,
             max_message_bytes: parse(&explicit, "max.message.bytes").unwrap_or(u32::MAX).min(MESSAGE_BYTES_MAX),
+            compression: match value(&explicit, "compression.type") {
+                Some("gzip") => Compression::Gzip,
+                Some("snappy") => Compression::Snappy,
+                Some("lz4") => Compression::Lz4,
+                Some("zstd") => Compression::Zstd,
+                Some(_) | None => Compression::None,
+            },
             is_log_append_time: value(&explicit, "message.timestamp.type") == Some("LogAppendTime"),
             timestamp_before_max_ms: timestamp_limit("message.timestamp.before.max.ms"),
             timestamp_after_max_ms: timestamp_limit("message.timestamp.after.max.ms"),

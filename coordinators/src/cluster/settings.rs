@@ -133,7 +133,8 @@ pub static TOPIC_SETTINGS: &[Setting] = {
         setting("compression.gzip.level", Int(-1, 9), "-1").synonym("compression.gzip.level"),
         setting("compression.lz4.level", Int(1, 17), "9").synonym("compression.lz4.level"),
         setting("compression.type", Choice(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]), "producer")
-            .synonym("compression.type"),
+            .synonym("compression.type")
+            .effect("Codec for batches that arrive uncompressed. Other batches keep the producer's codec."),
         setting("compression.zstd.level", Int(-131_072, 22), "3").synonym("compression.zstd.level"),
         setting("delete.retention.ms", Long(0), "86400000")
             .synonym("log.cleaner.delete.retention.ms")

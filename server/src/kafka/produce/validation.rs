@@ -75,6 +75,7 @@ fn rules(config: &TopicConfig, version: i16, now_ms: i64) -> Rules {
         batch_bytes_max: config.max_message_bytes as usize,
         requires_key: config.compacts,
         allows_zstd: version >= ZSTD_VERSION,
+        compression: config.compression,
         timestamping,
     }
 }
