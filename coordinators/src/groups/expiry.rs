@@ -71,8 +71,7 @@ pub(super) fn expire_offsets<W: Copy>(
 
 fn is_old<W>(cx: &Context<'_, W>, value: Bytes, unused_since_ms: u64) -> bool {
     rows::decode::<OffsetRow>(value).is_ok_and(|row| {
-        // A client can only shorten the retention. Otherwise its rows could hold their memory for ever.
-        let expires_at_ms = match row.retention_ms.filter(|ms| *ms < cx.config.offsets_retention_ms) {
+        let expires_at_ms = match row.retention_ms {
             Some(retention_ms) => row.committed_at_ms.saturating_add(retention_ms),
             None => row.committed_at_ms.max(unused_since_ms).saturating_add(cx.config.offsets_retention_ms),
         };

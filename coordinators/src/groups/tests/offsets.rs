@@ -170,13 +170,15 @@ fn offsets_of_other_protocol_types_do_not_expire_while_there_are_members() {
 }
 
 #[test]
-fn retention_of_an_old_client_can_only_shorten_the_configured_one() {
+fn retention_of_an_old_client_replaces_the_configured_one() {
     let mut host = host_with_short_retention();
-    for (index, retention_ms) in [(0, 1), (1, u64::MAX)] {
+    for (index, retention_ms) in [(0, 1), (1, 3 * RETENTION_MS)] {
         let (retention_ms, offsets) = (Some(retention_ms), vec![offset("t", index, 1)]);
         host.call(GroupOp::Commit(CommitRequest { retention_ms, ..CommitRequest::new(Membership::NONE, offsets) }));
     }
     host.advance(SCAN_INTERVAL_MS);
+    assert_eq!(host.offsets(), [offset("t", 1, 1)]);
+    host.advance(2 * RETENTION_MS - SCAN_INTERVAL_MS);
     assert_eq!(host.offsets(), [offset("t", 1, 1)]);
     host.advance(RETENTION_MS + SCAN_INTERVAL_MS);
     assert_eq!(host.offsets(), []);
