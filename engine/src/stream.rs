@@ -15,7 +15,7 @@ pub mod marks;
 pub mod op;
 pub(crate) mod pending;
 pub(crate) mod produce;
-pub(crate) mod retention_pace;
+pub mod retention_pace;
 pub(crate) mod size_limit;
 pub mod state;
 pub(crate) mod token_codec;

@@ -1,7 +1,7 @@
 //! Validation of a produced batch, with the error codes of Apache Kafka.
 //!
 //! Every record is parsed, so a stored batch can always be converted for S2 readers and compacted. The header is then
-//! corrected where Kafka corrects it. The records are copied only if the topic asks for their compression.
+//! corrected where Kafka corrects it. The records are copied only if the topic requires their compression.
 
 use std::ops::RangeInclusive;
 

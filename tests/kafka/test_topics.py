@@ -270,6 +270,15 @@ def test_a_partition_is_trimmed_to_its_size_limit(node):
     assert 600_000 <= directory.topics[0].partitions[0].partition_size < 601_000
 
 
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_a_topic_compresses_the_batches_that_arrive_uncompressed(broker, codec):
+    name, values = broker.create_topic(config={"compression.type": codec}), [b"x" * 100_000, b"y" * 100_000]
+    connection = broker.connect_to_leader(name)
+    assert connection.produce(name, record_batch(values)).error_code == 0
+    assert 0 < len(connection.fetch(name, 0).records) < 20_000
+    assert broker.values(name) == values
+
+
 def test_automatic_creation_follows_the_settings_and_survives_a_restart(start_node):
     node = start_node("--kafka-default-partitions", "3")
     assert node.metadata("auto").topics[0].error_code == UNKNOWN_TOPIC

@@ -34,7 +34,11 @@ impl Cluster {
 
     fn create(&mut self, name: &str, id: u128, partitions_count: u32, settings: &[(&str, &str)]) -> ErrorCode {
         let settings = settings.iter().map(|(name, value)| edit(name, EditKind::Set, value)).collect();
-        self.change(name, id, TopicChange::Create { partitions_count, settings, may_adopt: true, replication_factor: None })
+        self.change(
+            name,
+            id,
+            TopicChange::Create { partitions_count, settings, may_adopt: true, replication_factor: None },
+        )
     }
 
     fn alter(&mut self, name: &str, kind: EditKind, value: &str) -> ErrorCode {
@@ -108,7 +112,8 @@ fn clients_see_partitions_only_after_the_reconciler_reports_them() {
 #[test]
 fn a_creation_from_version_0_4_0_has_no_replication_factor() {
     let creation = |replication_factor| {
-        let change = TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor };
+        let change =
+            TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor };
         let name = "t".try_into().unwrap();
         ClusterRequest::Topic(TopicRequest { basin: BASIN, name, id: TopicId(1), validate_only: false, change })
     };

@@ -15,6 +15,7 @@ mod lease;
 mod log_suffix;
 mod markers;
 mod partition;
+mod partition_retention;
 mod produce;
 mod read;
 mod replication;

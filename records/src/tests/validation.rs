@@ -10,7 +10,8 @@ use proptest::prelude::*;
 use super::{Owned, batch, consume, record};
 use crate::writer::seal;
 use crate::{
-    KEY_HEADER_BYTES_MAX, READER_BYTES_MAX, RecordReader, Rules, S2Reader, Timestamping, validate, validate_within,
+    KEY_HEADER_BYTES_MAX, NewRecord, READER_BYTES_MAX, RecordReader, Rules, S2Reader, Timestamping, build_batch,
+    validate, validate_within,
 };
 
 fn code(bytes: Bytes) -> ErrorCode {
@@ -180,5 +181,21 @@ proptest! {
         if let Ok(valid) = validate(corrupt, &Rules::default()) {
             prop_assert!(consume(&valid.to_bytes(4, 0)).iter().map(|(offset, _)| *offset).eq(4..7));
         }
+    }
+}
+
+#[test]
+fn an_uncompressed_batch_gets_the_codec_of_its_topic_if_that_saves_space() {
+    let stored = |value: &[u8], sent, compression| {
+        let sent = build_batch(&[NewRecord { value: Some(value), ..NewRecord::default() }], sent, None);
+        let stored = validate(sent, &Rules { compression, ..Rules::default() }).unwrap();
+        let again = validate(stored.to_bytes(0, 0), &Rules::default()).unwrap();
+        assert_eq!(again.metered_bytes(), stored.metered_bytes());
+        stored.header().compression
+    };
+    for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
+        assert_eq!(stored(&[7; 10_000], Compression::None, codec), codec);
+        assert_eq!(stored(b"short", Compression::None, codec), Compression::None);
+        assert_eq!(stored(&[7; 10_000], Compression::Lz4, codec), Compression::Lz4);
     }
 }

@@ -75,7 +75,9 @@ fn topic_request(basin: BasinId, rng: &mut Rng) -> TopicRequest {
     let change = match rng.below(4) {
         0 => TopicChange::Delete,
         1 => TopicChange::Grow { partitions_count: rng.pick(&[2, 3, 4]), may_adopt: true },
-        _ => TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None },
+        _ => {
+            TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None }
+        }
     };
     let name = TopicName::try_from(format!("t{number}").as_str()).expect("valid");
     TopicRequest { basin, name, id: TopicId((basin.0 * NAMES_COUNT + number).into()), validate_only: false, change }

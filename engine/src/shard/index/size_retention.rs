@@ -113,7 +113,9 @@ impl Indexer {
             let mut scan_budget = u32::MAX;
             cx.work.add(1);
             match search.lookup.step(block, keep, &mut scan_budget) {
-                CursorStep::Found(row) if row.key.first_seq_num < search.end_seq_num => search.add_row(&row, log.geometry()),
+                CursorStep::Found(row) if row.key.first_seq_num < search.end_seq_num => {
+                    search.add_row(&row, log.geometry())
+                }
                 CursorStep::Found(_) | CursorStep::Done => return self.finish_size_search(groups, now, &search),
                 CursorStep::Paused => {}
                 CursorStep::NeedBlock(at) => {

@@ -125,7 +125,8 @@ fn trim(rig: &mut Rig, name: &str, up_to: u64) {
 
 /// Creates the row of the topic to which `create_partition` binds its streams.
 pub(super) fn create_topic(rig: &mut Rig) {
-    let change = TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None };
+    let change =
+        TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None };
     let (basin, name) = (target("p").basin_id, "t".try_into().unwrap());
     rig.request(Op::cluster(ClusterRequest::Topic(TopicRequest {
         basin,

@@ -44,7 +44,10 @@ pub(super) fn topic_op(name: &str, change: TopicChange) -> Op {
 }
 
 pub(super) fn create_topic_op(name: &str) -> Op {
-    topic_op(name, TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None })
+    topic_op(
+        name,
+        TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None },
+    )
 }
 
 pub(super) fn join_op(name: &str, metadata_bytes: usize) -> Op {

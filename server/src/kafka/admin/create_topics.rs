@@ -248,7 +248,9 @@ const fn tool_safe(id: TopicId) -> TopicId {
 }
 
 fn describe_created(change: &TopicRequest, brokers: &Brokers) -> CreatableTopicResult {
-    let TopicChange::Create { partitions_count, settings, replication_factor, .. } = &change.change else { unreachable!("not a creation") };
+    let TopicChange::Create { partitions_count, settings, replication_factor, .. } = &change.change else {
+        unreachable!("not a creation")
+    };
     let config = TopicConfig::new(settings).unwrap_or_default();
     let configs = topic_entries(&config).map(|entry| {
         let config = CreatableTopicConfigs::default().with_name(entry.name).with_value(entry.value);
