@@ -101,7 +101,7 @@ def test_each_topic_of_a_request_gets_its_own_result(broker):
 
 def test_the_batch_limit_of_a_topic_is_honoured_or_refused(node):
     name = node.create_topic(config={"max.message.bytes": 2 << 20})
-    assert node.connect_to_leader(name).produce(name, record_batch([bytes((2 << 20) - 100)])).error_code == 0
+    assert node.connect_to_leader(name).produce(name, record_batch([bytes((1 << 20) - 100)] * 2)).error_code == 0
     excessive = str((2 << 20) + 1)
     assert alter(node, name, "max.message.bytes", excessive) == INVALID_CONFIG
     [result] = create(node, new_topic(unique("topic"), config={"max.message.bytes": excessive}))
