@@ -32,5 +32,6 @@ mod response_queue;
 mod sasl;
 #[cfg(test)]
 mod test_frames;
+mod time_slice;
 pub(crate) mod topics;
 pub(crate) mod transactions;

@@ -13,6 +13,7 @@ import pytest
 import raw_http
 from millrace_process import wait_until
 from raw_kafka import encode_request, record_batch
+from raw_routing import Code
 from raw_transactions import TransactionClient
 
 pytestmark = pytest.mark.millrace_only
@@ -20,6 +21,12 @@ pytestmark = pytest.mark.millrace_only
 MIB = 1 << 20
 # With this budget, a request may have 4 MiB and 16,384 array elements.
 SMALL = ("--workers", "1", "--shards", "1", "--worker-bytes-max", "32MiB")
+# With this one, it may have 64 MiB and 262,144 array elements.
+LARGE = ("--workers", "1", "--shards", "1", "--worker-bytes-max", "512MiB")
+# The fields that distinguish the elements of an array.
+ELEMENT_KEYS = {"name", "topic", "resource_name", "member_id", "index", "partition", "partition_index", "producer_id"}
+# Well below an election timeout, with room for a debug build.
+POLL_CPU_SECONDS_MAX = 0.15
 BODIES_BYTES_MAX = 16 * MIB
 RESIDENT_BYTES_MAX = 256 * MIB
 
@@ -72,6 +79,11 @@ def assert_serves_others(node, topic):
     assert metric(node, "millrace_panics_total") == 0
 
 
+def assert_yields_often(node, request=None):
+    """Checks the CPU time between two yields, which does not depend on the load of the machine."""
+    assert metric(node, "millrace_kafka_longest_poll_cpu_seconds") < POLL_CPU_SECONDS_MAX, request
+
+
 def assert_releases_memory(node, attackers):
     for attacker in attackers:
         attacker.close()
@@ -110,6 +122,14 @@ def test_malformed_request_closes_the_connection_after_earlier_responses(node, n
     assert metric(node, "millrace_kafka_invalid_requests_total") == invalid_before + 1
 
 
+class Request:
+    def __init__(self, api, version, /, **fields):
+        self.api, self.version, self.fields = api, version, fields
+
+    def encode(self):
+        return encode_request(self.api, self.version, **self.fields)
+
+
 def valid_requests(topic):
     """Returns a request for each API that carries a client's names and numbers to a handler."""
     group = {"group_id": "group"}
@@ -123,22 +143,32 @@ def valid_requests(topic):
         return [{"name": topic, "partitions": [{"partition_index": 0, **fields}]}]
 
     return [
-        encode_request("Produce", 7, transactional_id=None, acks=1, timeout_ms=1000, topic_data=produce),
-        encode_request("Fetch", 11, replica_id=-1, max_bytes=1000, topics=fetch),
-        encode_request("ListOffsets", 7, replica_id=-1, topics=partition(timestamp=5)),
-        encode_request("Metadata", 12, topics=[{"name": topic}], allow_auto_topic_creation=False),
-        encode_request("InitProducerId", 4, transactional_id=None, transaction_timeout_ms=1000),
-        encode_request("FindCoordinator", 4, key_type=0, coordinator_keys=["group"]),
-        encode_request("JoinGroup", 5, session_timeout_ms=10_000, rebalance_timeout_ms=10, **member, **protocols),
-        encode_request("SyncGroup", 3, generation_id=1, assignments=[], **member),
-        encode_request("Heartbeat", 4, generation_id=1, **member),
-        encode_request("OffsetCommit", 8, topics=partition(committed_offset=1), **member),
-        encode_request("OffsetFetch", 7, topics=[{"name": topic, "partition_indexes": [0]}], **group),
-        encode_request("DescribeGroups", 5, groups=["group"]),
-        encode_request("DescribeConfigs", 4, resources=resources),
-        encode_request("DeleteRecords", 2, topics=partition(offset=0), timeout_ms=1000),
-        encode_request("CreateTopics", 5, topics=[{"name": "new", "num_partitions": 1}], validate_only=True),
-        encode_request("SaslHandshake", 1, mechanism="PLAIN"),
+        Request("Produce", 7, transactional_id=None, acks=1, timeout_ms=1000, topic_data=produce),
+        Request("Fetch", 11, replica_id=-1, max_bytes=1000, topics=fetch),
+        Request("ListOffsets", 7, replica_id=-1, topics=partition(timestamp=5)),
+        Request("Metadata", 12, topics=[{"name": topic}], allow_auto_topic_creation=False),
+        Request("InitProducerId", 4, transactional_id=None, transaction_timeout_ms=1000),
+        Request("FindCoordinator", 4, key_type=0, coordinator_keys=["group"]),
+        Request("JoinGroup", 5, session_timeout_ms=10_000, rebalance_timeout_ms=10, **member, **protocols),
+        Request("SyncGroup", 3, generation_id=1, assignments=[{"member_id": "member", "assignment": b""}], **member),
+        Request("Heartbeat", 4, generation_id=1, **member),
+        Request("OffsetCommit", 8, topics=partition(committed_offset=1), **member),
+        Request("OffsetFetch", 7, topics=[{"name": topic, "partition_indexes": [0]}], **group),
+        Request("DescribeGroups", 5, groups=["group"]),
+        Request("DescribeConfigs", 4, resources=[resources[0] | {"configuration_keys": ["retention.ms"]}]),
+        Request("DeleteRecords", 2, topics=partition(offset=0), timeout_ms=1000),
+        Request("CreateTopics", 5, topics=[{"name": "new", "num_partitions": 1}], validate_only=True),
+        Request("OffsetForLeaderEpoch", 3, topics=[{"topic": topic, "partitions": [{"partition": 0}]}]),
+        Request("OffsetDelete", 0, topics=partition(), **group),
+        Request("LeaveGroup", 4, members=[{"member_id": "member"}], **group),
+        Request("ListGroups", 4, states_filter=["Stable"]),
+        Request("DeleteGroups", 2, groups_names=["other"]),
+        Request("DescribeLogDirs", 2, topics=[{"topic": topic, "partitions": [0]}]),
+        Request("DescribeTopicPartitions", 0, topics=[{"name": topic}], cursor=None),
+        Request("AlterConfigs", 2, resources=[resources[0] | {"configs": [{"name": "x", "value": "1"}]}]),
+        Request("CreatePartitions", 2, topics=[{"name": topic, "count": 2, "assignments": None}], validate_only=True),
+        Request("DeleteTopics", 5, topic_names=["missing"], timeout_ms=1000),
+        Request("SaslHandshake", 1, mechanism="PLAIN"),
     ]
 
 
@@ -156,19 +186,19 @@ def transactional_requests(topic, producer_id):
     owned = [{"topic_id": uuid.UUID(int=7), "partitions": [0]}]
     filters = {"state_filters": ["Ongoing"], "producer_id_filters": [producer_id], "transactional_id_pattern": "t.*"}
     return [
-        encode_request("InitProducerId", 5, transactional_id="other", transaction_timeout_ms=1000, **producer),
-        encode_request("AddPartitionsToTxn", 3, **{f"v3_and_below_{name}": value for name, value in added.items()}),
-        encode_request("AddOffsetsToTxn", 4, group_id="consumers", **identity),
-        encode_request("Produce", 12, transactional_id="transaction", acks=-1, timeout_ms=1000, topic_data=produce),
-        encode_request("TxnOffsetCommit", 5, group_id="consumers", topics=offsets, **identity),
-        encode_request("EndTxn", 4, committed=True, **identity),
-        encode_request("WriteTxnMarkers", 1, markers=[{"transaction_result": False, "topics": indexes, **producer}]),
-        encode_request("DescribeProducers", 0, topics=indexes),
-        encode_request("DescribeTransactions", 0, transactional_ids=["transaction"]),
-        encode_request("ListTransactions", 2, duration_filter=1, **filters),
-        encode_request("ConsumerGroupHeartbeat", 1, member_epoch=0, topic_partitions=[], **member, **subscription),
-        encode_request("ConsumerGroupHeartbeat", 0, member_epoch=2, topic_partitions=owned, **member),
-        encode_request("ConsumerGroupDescribe", 1, group_ids=["consumers"]),
+        Request("InitProducerId", 5, transactional_id="other", transaction_timeout_ms=1000, **producer),
+        Request("AddPartitionsToTxn", 3, **{f"v3_and_below_{name}": value for name, value in added.items()}),
+        Request("AddOffsetsToTxn", 4, group_id="consumers", **identity),
+        Request("Produce", 12, transactional_id="transaction", acks=-1, timeout_ms=1000, topic_data=produce),
+        Request("TxnOffsetCommit", 5, group_id="consumers", topics=offsets, **identity),
+        Request("EndTxn", 4, committed=True, **identity),
+        Request("WriteTxnMarkers", 1, markers=[{"transaction_result": False, "topics": indexes, **producer}]),
+        Request("DescribeProducers", 0, topics=indexes),
+        Request("DescribeTransactions", 0, transactional_ids=["transaction"]),
+        Request("ListTransactions", 2, duration_filter=1, **filters),
+        Request("ConsumerGroupHeartbeat", 1, member_epoch=0, topic_partitions=[], **member, **subscription),
+        Request("ConsumerGroupHeartbeat", 0, member_epoch=2, topic_partitions=owned, **member),
+        Request("ConsumerGroupDescribe", 1, group_ids=["consumers"]),
     ]
 
 
@@ -176,7 +206,7 @@ def transactional_requests(topic, producer_id):
 def test_corrupted_requests_never_cause_a_panic(start_node, count):
     node, generator = start_node(*SMALL), random.Random(count)
     topic, producer = node.create_topic(), TransactionClient(node, 1, "transaction").start()
-    requests = valid_requests(topic) + transactional_requests(topic, producer.producer_id)
+    requests = [each.encode() for each in valid_requests(topic) + transactional_requests(topic, producer.producer_id)]
     extremes = [b"\0", b"\x01", b"\xff", b"\xff" * 8, b"\x7f" + b"\xff" * 7, b"\x80" + bytes(7), b"\x7f\xff\xff\xff"]
     for _ in range(count):
         request = bytearray(generator.choice(requests))
@@ -188,6 +218,80 @@ def test_corrupted_requests_never_cause_a_panic(start_node, count):
             connection.read_frame()
     assert_serves_others(node, node.create_topic())
     assert_releases_memory(node, [])
+    assert_yields_often(node)
+
+
+def inflations(value, count):
+    """Yields a copy of `value` for each array in it, in which that array has `count` different elements."""
+
+    def numbered(element, number):
+        if not isinstance(element, dict):
+            return f"{element}{number}" if isinstance(element, str) else number
+        key = next((key for key in element if key in ELEMENT_KEYS), None)
+        emptied = {name: [] for name, field in element.items() if isinstance(field, list)}
+        return element | emptied | ({key: numbered(element[key], number)} if key else {})
+
+    if isinstance(value, dict):
+        yield from (value | {name: each} for name, field in value.items() for each in inflations(field, count))
+    elif isinstance(value, list) and value:
+        # The step is prime, so the elements are distinct but not sorted.
+        yield [numbered(value[0], number * 7919 % count) for number in range(count)]
+        yield from ([each] for each in inflations(value[0], count))
+
+
+def with_long_topic_name(fields):
+    """Returns the fields with a name of the maximum length, if they have one topic with many partitions."""
+    for name, field in fields.items():
+        if isinstance(field, list) and len(field) == 1 and isinstance(field[0], dict):
+            for key in field[0].keys() & {"name", "topic"}:
+                if any(isinstance(nested, list) and len(nested) > 1 for nested in field[0].values()):
+                    return fields | {name: [field[0] | {key: "x" * 32_000}]}
+    return None
+
+
+@pytest.mark.parametrize(
+    ("count", "apis"), [(20_000, ["ListOffsets", "Fetch"]), pytest.param(250_000, None, marks=pytest.mark.full)]
+)
+def test_requests_with_many_elements_yield_often(start_node, count, apis):
+    node = start_node(*LARGE)
+    topic, producer = node.create_topic(), TransactionClient(node, 1, "transaction").start()
+    requests = valid_requests(topic) + transactional_requests(topic, producer.producer_id)
+    for request in (each for each in requests if not apis or each.api in apis):
+        for inflated in inflations(request.fields, count):
+            for fields in filter(None, [inflated, with_long_topic_name(inflated)]):
+                encoded = encode_request(request.api, request.version, **fields)
+                with node.connect(timeout=120) as connection:
+                    connection.call("ApiVersions", 0)  # The first request of a connection has a time limit.
+                    connection.socket.sendall(encoded)
+                    connection.read_frame()
+                assert_yields_often(node, request.api)
+
+
+@pytest.mark.full
+def test_requests_with_large_responses_yield_often(start_node):
+    node = start_node(*LARGE)
+    topics = [{"name": f"t{number}", "num_partitions": 10, "replication_factor": -1} for number in range(5000)]
+    node.connect(timeout=120).call("CreateTopics", 5, topics=topics, timeout_ms=60_000)
+    resources = [{"resource_type": 2, "resource_name": each["name"], "configuration_keys": None} for each in topics]
+    requests = [Request("Metadata", 12, topics=None)] * 20 + [
+        Request("DescribeConfigs", 4, resources=resources, include_synonyms=True),
+        Request("DescribeLogDirs", 2, topics=None),
+    ]
+    connections = [node.connect(timeout=120) for _ in requests]
+    for connection, request in zip(connections, requests):
+        connection.call("ApiVersions", 0)
+        connection.socket.sendall(request.encode())
+    with concurrent.futures.ThreadPoolExecutor(len(connections)) as pool:
+        assert all(len(response) > MIB for response in pool.map(lambda each: each.read_frame(), connections))
+    assert_yields_often(node)
+
+
+def test_a_topic_name_that_is_too_long_fails_only_its_own_partitions(node):
+    topic, partitions = node.create_topic(), [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1000}]
+    wanted = [{"topic": name, "partitions": partitions} for name in ("x" * 250, topic)]
+    response = node.call("Fetch", 11, replica_id=-1, max_wait_ms=60_000, min_bytes=1, max_bytes=1000, topics=wanted)
+    codes = {each.topic: each.partitions[0].error_code for each in response.responses}
+    assert codes == {topic: Code.NONE, "x" * 250: Code.UNKNOWN_TOPIC_OR_PARTITION}
 
 
 def test_declared_sizes_take_no_memory_from_other_clients(start_node):

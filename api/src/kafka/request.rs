@@ -82,6 +82,12 @@ impl CheckedRequest {
         self.elements_count
     }
 
+    /// Returns the size of the request without its header, in bytes.
+    #[must_use]
+    pub fn body_bytes(&self) -> usize {
+        self.body.len()
+    }
+
     /// Decodes the request. Strings and byte fields are slices of the frame.
     ///
     /// # Errors

@@ -1,13 +1,16 @@
 //! The table of supported APIs. It drives dispatch, the ApiVersions response and the documentation.
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
-use api::kafka::{CheckedRequest, DecodeError, RequestHeader};
+use api::kafka::{CheckedRequest, DecodeError, Request, RequestHeader};
 use kafka_protocol::messages::ApiKey;
 
+use super::close_reason::CloseReason;
 use super::context::RequestContext;
-use super::outcome::{IntoOutcome as _, LocalFuture, Outcome};
+use super::limits::{INLINE_BYTES_MAX, INLINE_ELEMENTS_MAX};
+use super::outcome::{EncodedResponse, Encoder, IntoOutcome as _, LocalFuture, Outcome};
+use super::time_slice::detect_long_work;
+use crate::offload::offload;
 
 /// A supported API.
 pub(super) struct Api {
@@ -16,8 +19,8 @@ pub(super) struct Api {
     pub(super) handler: Handler,
 }
 
-/// Decodes a request, and returns the future that handles it.
-pub(super) type Start<T> = fn(RequestContext, CheckedRequest) -> Result<LocalFuture<T>, DecodeError>;
+/// Returns the future that decodes and handles a request.
+pub(super) type Start<T> = fn(RequestContext, CheckedRequest) -> LocalFuture<Result<T, CloseReason>>;
 
 /// The handler of an API, by the way in which it is scheduled on its connection.
 #[derive(Clone, Copy)]
@@ -25,9 +28,9 @@ pub(super) enum Handler {
     /// ApiVersions and SASL, which the connection handles itself. They need no authentication.
     Negotiation,
     /// Starts once all earlier responses are written, and runs to completion.
-    Serial(Start<Outcome>),
+    Serial(Start<EncodedResponse>),
     /// Like `Serial`, but may wait for long. It is cancelled if the client disconnects or the server drains.
-    Waiting(Start<Outcome>),
+    Waiting(Start<EncodedResponse>),
     /// Submits its work in request order, and yields a future that overlaps with later pipelined requests.
     Pipelined(Start<LocalFuture<Outcome>>),
 }
@@ -44,24 +47,22 @@ macro_rules! handler {
     };
     (pipelined $($path:ident)::+) => {
         Handler::Pipelined(|cx, request| {
-            let (header, metrics) = (request.header(), Arc::clone(&cx.worker().metrics));
-            let submit = super::$($path)::+(cx, request.decode()?);
-            #[expect(clippy::async_yields_async, reason = "the connection awaits the outcomes concurrently")]
-            let submitted = async move {
-                let completion = submit.await;
+            Box::pin(async move {
+                let encoder = Encoder::new(&cx, request.header(), is_large(&request));
+                let completion = super::$($path)::+(cx, decode(request).await?).await;
                 let outcome: LocalFuture<Outcome> =
-                    Box::pin(async move { completion.await.into_outcome(header, &metrics.kafka) });
-                outcome
-            };
-            Ok(Box::pin(submitted))
+                    Box::pin(async move { completion.await.into_outcome(encoder).await });
+                Ok(outcome)
+            })
         })
     };
     (@single $($path:ident)::+) => {
         |cx, request| {
-            let (header, request) = (request.header(), request.decode()?);
-            Ok(Box::pin(async move {
-                super::$($path)::+(&cx, request).await.into_outcome(header, &cx.worker().metrics.kafka)
-            }))
+            Box::pin(async move {
+                let (header, is_large) = (request.header(), is_large(&request));
+                let (response, took_long) = detect_long_work(super::$($path)::+(&cx, decode(request).await?)).await;
+                response.into_outcome(Encoder::new(&cx, header, is_large || took_long)).await
+            })
         }
     };
 }
@@ -136,6 +137,15 @@ apis! {
 /// Returns the handler of a request, or `None` if its API or version is not supported.
 pub(super) fn handler_for(header: RequestHeader) -> Option<Handler> {
     APIS.iter().find(|api| api.key == header.api && api.versions.contains(&header.version)).map(|api| api.handler)
+}
+
+/// Decodes a request. The decoder cannot yield, so a large request goes to a helper thread.
+async fn decode<R: Request + Send + 'static>(request: CheckedRequest) -> Result<R, DecodeError> {
+    if is_large(&request) { Box::pin(offload(move || request.decode())).await } else { request.decode() }
+}
+
+fn is_large(request: &CheckedRequest) -> bool {
+    request.elements_count() > INLINE_ELEMENTS_MAX || request.body_bytes() > INLINE_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 //! Kafka has no response that announces a shutdown, and clients can use only the leader of a partition. A stopping
 //! node therefore serves them until it has transferred its leadership, and closes their connections last.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -20,6 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use api::kafka::{CheckedRequest, DecodeError, RequestHeader, api_versions, api_versions_fallback};
+use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -29,13 +30,16 @@ use super::close_reason::CloseReason;
 use super::context::{ConnectionState, KafkaWorker, RequestContext};
 use super::frame_reader::{Frame, FrameReader};
 use super::limits::{
-    ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, RESPONSE_BYTES_MIN, RequestLimits, STALL_SECS_MAX,
+    ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, INLINE_ELEMENTS_MAX, RESPONSE_BYTES_MIN, RequestLimits,
+    STALL_SECS_MAX,
 };
-use super::outcome::{IntoOutcome as _, LocalFuture, Outcome};
+use super::outcome::{LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
+use super::time_slice::run_in_slices;
 use crate::connection::timeouts::{ConnectionGuard, OpenRequest};
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
+use crate::offload::offload;
 use crate::shutdown_phase::ShutdownPhase;
 
 /// Serves a connection until it closes.
@@ -97,7 +101,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
         cx.waker().wake_by_ref();
         Poll::Pending
     });
-    let reason = closed.await;
+    let reason = run_in_slices(closed, &kafka.worker.metrics.kafka).await;
     queue.borrow_mut().detach_running();
     reason
 }
@@ -154,7 +158,11 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         if header.api == ApiKey::AddOffsetsToTxn {
             self.reader.idle_secs_max = ADD_OFFSETS_IDLE_SECS_MAX;
         }
-        let request = CheckedRequest::new(&frame.bytes, limits.elements_max)?;
+        let elements_max = match handler {
+            Handler::Negotiation => RequestLimits::UNAUTHENTICATED.elements_max,
+            Handler::Serial(_) | Handler::Waiting(_) | Handler::Pipelined(_) => limits.elements_max,
+        };
+        let request = check(&frame.bytes, elements_max).await?;
         if let Handler::Pipelined(start) = handler {
             return self.start_pipelined(start, request, frame).await;
         }
@@ -162,9 +170,9 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         drop(frame);
         let outcome = match handler {
             Handler::Negotiation => Box::pin(self.negotiate(request)).await,
-            Handler::Serial(start) => start(self.context(&request).await?, request)?.await,
+            Handler::Serial(start) => start(self.context(&request).await?, request).await,
             Handler::Waiting(start) => {
-                let handled = start(self.context(&request).await?, request)?;
+                let handled = start(self.context(&request).await?, request);
                 self.run_while_wanted(handled).await
             }
             Handler::Pipelined(_) => unreachable!("handled above"),
@@ -191,7 +199,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         }
         charge.mark_waiting_for_server();
         let ticket = self.ticket(request.header().api, arrived_at).await;
-        let completion = start(self.context(&request).await?, request)?.await;
+        let completion = start(self.context(&request).await?, request).await?;
         let completion = async move {
             let _charge = charge;
             completion.await
@@ -239,6 +247,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
             budget: Rc::clone(&self.budget),
             kafka: Rc::clone(self.kafka),
             connection: Rc::clone(&self.state),
+            large_response_turn: OnceCell::new(),
         })
     }
 
@@ -256,12 +265,12 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     async fn negotiate(&mut self, request: CheckedRequest) -> Outcome {
         let (header, metrics) = (request.header(), &self.kafka.worker.metrics.kafka);
         if header.api == ApiKey::SaslHandshake {
-            self.sasl.handshake(&request.decode()?, header.version).into_outcome(header, metrics)
+            small_outcome(&self.sasl.handshake(&request.decode()?, header.version), header, metrics)
         } else if header.api == ApiKey::SaslAuthenticate {
-            self.sasl.authenticate(request.decode()?, header.version).await?.into_outcome(header, metrics)
+            small_outcome(&self.sasl.authenticate(request.decode()?, header.version).await?, header, metrics)
         } else {
             let supported = APIS.iter().map(|api| (api.key, api.versions.clone()));
-            api_versions(&request.decode()?, header.version, supported).into_outcome(header, metrics)
+            small_outcome(&api_versions(&request.decode()?, header.version, supported), header, metrics)
         }
     }
 
@@ -272,7 +281,9 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         }
         let (ticket, _charge) = self.admit_alone(header.api, frame, 0).await;
         let (header, response) = api_versions_fallback(header);
-        self.queue.borrow_mut().push_complete(ticket, response.into_outcome(header, &self.kafka.worker.metrics.kafka));
+        self.queue
+            .borrow_mut()
+            .push_complete(ticket, small_outcome(&response, header, &self.kafka.worker.metrics.kafka));
         Ok(())
     }
 }
@@ -281,6 +292,17 @@ impl<S> Drop for RequestLoop<'_, S> {
     fn drop(&mut self) {
         // A handler's state may own a task whose context refers back to that state.
         self.state.clear();
+    }
+}
+
+/// Verifies the lengths in a request. A helper thread does so for a request with many elements.
+async fn check(frame: &Bytes, elements_max: usize) -> Result<CheckedRequest, DecodeError> {
+    match CheckedRequest::new(frame, elements_max.min(INLINE_ELEMENTS_MAX)) {
+        Err(DecodeError::TooManyElements) if elements_max > INLINE_ELEMENTS_MAX => {
+            let frame = frame.clone();
+            Box::pin(offload(move || CheckedRequest::new(&frame, elements_max))).await
+        }
+        result => result,
     }
 }
 

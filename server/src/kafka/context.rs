@@ -1,7 +1,7 @@
 //! The state that the handlers of Kafka requests can use: that of the request, the connection and the worker.
 
 use std::any::Any;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,8 +9,9 @@ use std::sync::Arc;
 use engine::event::BasinInfo;
 use model::token::AccessTarget;
 use model::{Operation, StreamName};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::limits::RESPONSE_BYTES_MIN;
+use super::limits::{RESPONSE_BYTES_MIN, SMALL_RESPONSE_ELEMENTS_MAX};
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
 use crate::http::Worker;
@@ -38,6 +39,8 @@ pub(crate) struct RequestContext {
     pub(crate) kafka: Rc<KafkaWorker>,
     /// The connection on which the request arrived.
     pub(crate) connection: Rc<ConnectionState>,
+    /// Set while this request is the one for which the worker builds a large response.
+    pub(super) large_response_turn: OnceCell<Rc<OwnedMutexGuard<()>>>,
 }
 
 /// The state that the Kafka connections of one worker share.
@@ -49,6 +52,8 @@ pub(crate) struct KafkaWorker {
     /// The address at which clients reach this node.
     pub(crate) advertised: AdvertisedAddress,
     handler_states: HandlerStates,
+    /// The lock behind [`RequestContext::wait_for_response_space`].
+    large_response: Arc<Mutex<()>>,
     /// The second of the last warning about a connection.
     warned_at: Cell<Option<u32>>,
 }
@@ -96,9 +101,23 @@ impl RequestContext {
     }
 
     /// Waits until the pool for responses has space. A handler whose response can be much larger than its request
-    /// calls this after its last other await, because the responses of concurrent requests may have filled the pool.
-    pub(crate) async fn wait_for_response_space(&self) {
-        drop(self.budget.charge(MemoryCategory::Responses, RESPONSE_BYTES_MIN).await);
+    /// calls this after its last wait for a shard, because concurrent responses may have filled the pool.
+    ///
+    /// A response is charged only once it is encoded. A worker therefore builds one at a time of those whose
+    /// `elements_count` is high.
+    pub(crate) async fn wait_for_response_space(&self, elements_count: usize) {
+        loop {
+            drop(self.budget.charge(MemoryCategory::Responses, RESPONSE_BYTES_MIN).await);
+            if elements_count <= SMALL_RESPONSE_ELEMENTS_MAX {
+                return;
+            }
+            let turn = Arc::clone(&self.kafka.large_response).lock_owned().await;
+            // A client that must wait for memory gives up its turn, so that it does not block other clients.
+            if self.budget.can_charge(MemoryCategory::Responses, RESPONSE_BYTES_MIN) {
+                self.large_response_turn.get_or_init(|| Rc::new(turn));
+                return;
+            }
+        }
     }
 
     /// Returns the client's IP address.
@@ -131,6 +150,7 @@ impl KafkaWorker {
             settings: settings.clone(),
             advertised: settings.kafka_advertise.resolve(address),
             handler_states: HandlerStates::default(),
+            large_response: Arc::default(),
             warned_at: Cell::new(None),
         }
     }

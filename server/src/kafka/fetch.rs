@@ -34,11 +34,12 @@ use self::pacing::{Pacing, is_throttled};
 use self::read_ahead::ReadAhead;
 use self::reader::{PartitionReader, ReadBuffer, TakenRecords};
 use self::session::{FetchSession, PartitionKey, SessionPartition, SessionSlot};
-use self::wire::{ResponseBuilder, session_request, topic_key};
+use self::wire::{ResponseBuilder, session_request, take_overlong_topics, topic_key};
 use super::context::RequestContext;
 use super::isolation::Isolation;
 use super::outcome::FetchOutcome;
 use super::partition_status::{LedPartition, PartitionStatus, confirmed_statuses, poll_statuses};
+use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::resolve_topic;
 use crate::memory::{Charge, MemoryCategory};
 use crate::usage::Meter;
@@ -56,13 +57,17 @@ struct Consumer {
 }
 
 /// Handles a Fetch request.
-pub(crate) async fn fetch(cx: &RequestContext, request: FetchRequest) -> FetchOutcome {
+pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> FetchOutcome {
     let consumer = cx.connection_state::<Consumer>();
-    let mut session = match consumer.begin_session(cx, &request) {
+    let overlong_topics = take_overlong_topics(&mut request);
+    let mut session = match consumer.begin_session(cx, &request).await {
         Ok(session) => session,
         Err(code) => return ResponseBuilder::failed(code),
     };
     let mut goal = goal_of(&request);
+    if !overlong_topics.is_empty() {
+        goal.deadline = Instant::now();
+    }
     let order = consumer.priority_order(&session, &request);
     drop(request);
     let throttle = consumer.pacing.borrow_mut().admit(cx).err();
@@ -70,10 +75,13 @@ pub(crate) async fn fetch(cx: &RequestContext, request: FetchRequest) -> FetchOu
     consumer.pause(&mut open, throttle.is_some(), &mut goal);
     open.watch = gather(cx, &mut open.slots, &order, goal, open.watch).await;
     let is_idle = open.is_idle();
-    let records = take_records(cx, &mut open.slots, &order, goal.bytes_max);
+    let records = take_records(cx, &mut open.slots, &order, goal.bytes_max).await;
     consumer.record_response(cx, &session, (&open.slots, &records), &order);
     let is_served: Vec<bool> = records.iter().map(Option::is_some).collect();
-    let response = respond(cx, &mut session, &open.slots, records);
+    let mut response = respond(cx, &mut session, &open.slots, records).await;
+    for topic in overlong_topics {
+        response.add_unknown_topic(topic).await;
+    }
     if is_idle {
         consumer.idle.keep(cx, &session.partitions, open);
     } else {
@@ -86,9 +94,9 @@ pub(crate) async fn fetch(cx: &RequestContext, request: FetchRequest) -> FetchOu
 }
 
 impl Consumer {
-    fn begin_session(&self, cx: &RequestContext, request: &FetchRequest) -> Result<FetchSession, ErrorCode> {
-        let mut charge = self.session_charge.borrow_mut();
+    async fn begin_session(&self, cx: &RequestContext, request: &FetchRequest) -> Result<FetchSession, ErrorCode> {
         let reserve = |partitions_count: usize| {
+            let mut charge = self.session_charge.borrow_mut();
             *charge = None;
             let bytes = partitions_count * SESSION_PARTITION_BYTES;
             *charge = cx.budget.try_charge_optional(MemoryCategory::Requests, bytes);
@@ -96,7 +104,10 @@ impl Consumer {
             charge.iter_mut().for_each(Charge::record_progress);
             charge.is_some()
         };
-        self.session.borrow_mut().begin(session_request(cx.version, request), reserve)
+        let mut slot = self.session.take();
+        let session = slot.begin(session_request(cx.version, request).await, reserve).await;
+        self.session.replace(slot);
+        session
     }
 
     fn end_session(&self, session: FetchSession) {
@@ -126,7 +137,7 @@ impl Consumer {
         }
         let statuses = statuses_of(cx, partitions).await;
         let open = |(wanted, status)| self.open(cx, wanted, status, goal.isolation);
-        let slots = partitions.iter().zip(statuses).map(open).collect();
+        let slots = collect_paced(partitions.iter().zip(statuses).map(open)).await;
         OpenPartitions { slots, watch: None, opened_at: Instant::now() }
     }
 
@@ -215,7 +226,7 @@ async fn statuses_of(cx: &RequestContext, partitions: &[SessionPartition]) -> Ve
     for of_topic in partitions.chunk_by(|a, b| a.key.0 == b.key.0) {
         let topic = resolve_topic(cx, topic_key(&of_topic[0].key.0));
         let keys = of_topic.iter().map(|wanted| (wanted.key.1, wanted.demand.leader_epoch));
-        resolved.extend(keys.map(|key| LedPartition::resolve(cx, &topic, key, Operation::Read)));
+        extend_paced(&mut resolved, keys.map(|key| LedPartition::resolve(cx, &topic, key, Operation::Read))).await;
     }
     let statuses = poll_statuses(cx, resolved).await;
     let is_beyond_tail = |(wanted, status): (&SessionPartition, &PartitionStatus)| {
@@ -229,13 +240,13 @@ async fn statuses_of(cx: &RequestContext, partitions: &[SessionPartition]) -> Ve
 }
 
 /// Takes from each buffer the batches that fit into the response. The very first batch always fits (KIP-74).
-fn take_records(
+async fn take_records(
     cx: &RequestContext,
     slots: &mut [Slot],
     order: &[usize],
     bytes_max: usize,
 ) -> Vec<Option<TakenRecords>> {
-    let mut records: Vec<_> = slots.iter().map(|_| None).collect();
+    let mut records = collect_paced(slots.iter().map(|_| None)).await;
     let (accepts_zstd, mut taken_bytes) = (cx.version >= ZSTD_VERSION_MIN, 0);
     for at in order.iter().copied() {
         let Some(reader) = slots[at].as_mut().ok().filter(|reader| reader.buffer.bytes() > 0) else { continue };
@@ -252,7 +263,7 @@ fn take_records(
 }
 
 /// Lists the partitions that the client needs to know about.
-fn respond(
+async fn respond(
     cx: &RequestContext,
     session: &mut FetchSession,
     slots: &[Slot],
@@ -260,6 +271,7 @@ fn respond(
 ) -> ResponseBuilder {
     let mut response = ResponseBuilder::default();
     for ((wanted, slot), taken) in session.partitions.iter_mut().zip(slots).zip(records) {
+        pace().await;
         if !wanted.report(slot.as_ref().ok().map(PartitionReader::watermarks), taken.is_some()) {
             continue;
         }

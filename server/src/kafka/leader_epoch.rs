@@ -8,6 +8,7 @@ use kafka_protocol::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpoch
 
 use super::context::RequestContext;
 use super::partition_status::{LedPartition, PartitionStatus, confirmed_statuses, kafka_offset};
+use super::time_slice::{collect_paced, extend_paced};
 use super::topics::{TopicKey, resolve_topic};
 
 /// Handles an OffsetForLeaderEpoch request.
@@ -19,15 +20,17 @@ pub(crate) async fn offset_for_leader_epoch(
     for requested in &request.topics {
         let topic = resolve_topic(cx, TopicKey::Name(&requested.topic));
         let keys = requested.partitions.iter().map(|wanted| (wanted.partition, wanted.current_leader_epoch));
-        partitions.extend(keys.map(|key| LedPartition::resolve_for_offsets(cx, &topic, key)));
+        extend_paced(&mut partitions, keys.map(|key| LedPartition::resolve_for_offsets(cx, &topic, key))).await;
     }
     let mut statuses = confirmed_statuses(cx, partitions).await.into_iter();
-    let topics = request.topics.into_iter().map(|topic| {
+    let mut topics = Vec::new();
+    for topic in request.topics {
         let ends = topic.partitions.iter().zip(&mut statuses);
         let ends = ends.map(|(wanted, status)| epoch_end(wanted.leader_epoch, status).with_partition(wanted.partition));
-        OffsetForLeaderTopicResult::default().with_partitions(ends.collect()).with_topic(topic.topic)
-    });
-    OffsetForLeaderEpochResponse::default().with_topics(topics.collect())
+        let ends = collect_paced(ends).await;
+        topics.push(OffsetForLeaderTopicResult::default().with_partitions(ends).with_topic(topic.topic));
+    }
+    OffsetForLeaderEpochResponse::default().with_topics(topics)
 }
 
 /// Returns the end of an epoch. The default value, which has no epoch and no offset, means that the epoch is unknown.

@@ -9,10 +9,16 @@ use crate::connection::timeouts::ConnectionGuard;
 pub(super) const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Memory charge per array element of a request, for the decoded element and its counterpart in the response.
 pub(super) const ELEMENT_BYTES: usize = 256;
+/// Maximum elements of a request or a response that a worker decodes or encodes itself. A helper thread handles more.
+pub(super) const INLINE_ELEMENTS_MAX: usize = 4096;
+/// The same limit for the size of a message.
+pub(super) const INLINE_BYTES_MAX: usize = 4 << 20;
 /// Maximum requests per connection whose responses are not written yet. At the limit, the connection is not read.
 pub(super) const PIPELINE_REQUESTS_MAX: usize = 64;
 /// Memory that is reserved for a response before its request starts.
 pub(super) const RESPONSE_BYTES_MIN: usize = 256;
+/// Maximum elements of a response that is built concurrently with others. Larger ones wait for their turn.
+pub(super) const SMALL_RESPONSE_ELEMENTS_MAX: usize = 512;
 /// Minimum transfer that counts as progress. Otherwise a client could hold memory by moving one byte at a time.
 pub(super) const PROGRESS_BYTES: usize = 16 << 10;
 /// Time between two requests, in seconds. It equals the default of Kafka's `connections.max.idle.ms`.

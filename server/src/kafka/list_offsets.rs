@@ -18,6 +18,7 @@ use self::search::{FoundOffset, TimeSearch};
 use super::context::RequestContext;
 use super::isolation::Isolation;
 use super::partition_status::{LedPartition, PartitionStatus, confirmed_statuses, kafka_offset};
+use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::{TopicKey, resolve_topic};
 use crate::memory::MemoryCategory;
 use crate::offload::offload;
@@ -41,21 +42,23 @@ pub(crate) async fn list_offsets(cx: &RequestContext, request: ListOffsetsReques
     let timeout = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0).map_or(TIME_MAX, Duration::from_millis);
     let deadline = Instant::now() + timeout.min(TIME_MAX);
     let isolation = Isolation::from_wire(request.isolation_level);
-    let (queries, partitions) = resolve(cx, &request);
+    let (queries, partitions) = resolve(cx, &request).await;
     let mut lookups = queries.into_iter().zip(confirmed_statuses(cx, partitions).await).peekable();
     let mut results = Vec::new();
     while lookups.peek().is_some() {
+        pace().await;
         let next = lookups.by_ref().take(CONCURRENT_LOOKUPS);
         results.extend(join_all(next.map(|lookup| Box::pin(look_up(cx, lookup, isolation, deadline))).collect()).await);
     }
-    let mut results = results.into_iter();
-    let topics = request.topics.into_iter().map(|topic| {
+    let (mut results, mut topics) = (results.into_iter(), Vec::new());
+    for topic in request.topics {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
             partition_response(cx.version, result).with_partition_index(wanted.partition_index)
         });
-        ListOffsetsTopicResponse::default().with_partitions(partitions.collect()).with_name(topic.name)
-    });
-    ListOffsetsResponse::default().with_topics(topics.collect())
+        let partitions = collect_paced(partitions).await;
+        topics.push(ListOffsetsTopicResponse::default().with_partitions(partitions).with_name(topic.name));
+    }
+    ListOffsetsResponse::default().with_topics(topics)
 }
 
 impl OffsetQuery {
@@ -74,24 +77,28 @@ impl OffsetQuery {
 }
 
 /// Returns the query and the partition of each element of the request.
-fn resolve(
+async fn resolve(
     cx: &RequestContext,
     request: &ListOffsetsRequest,
 ) -> (Vec<Option<OffsetQuery>>, Vec<Result<LedPartition, ErrorCode>>) {
+    let topics = request.topics.iter().map(|requested| resolve_topic(cx, TopicKey::Name(&requested.name)));
+    let topics = collect_paced(topics).await;
     let mut counts = BTreeMap::<_, usize>::new();
-    for topic in &request.topics {
-        for wanted in &topic.partitions {
-            *counts.entry((topic.name.as_str(), wanted.partition_index)).or_default() += 1;
+    for (requested, topic) in request.topics.iter().zip(&topics) {
+        let Ok(topic) = topic else { continue };
+        for wanted in &requested.partitions {
+            pace().await;
+            *counts.entry((topic.id, wanted.partition_index)).or_default() += 1;
         }
     }
     let mut resolved = (Vec::new(), Vec::new());
-    for requested in &request.topics {
-        let topic = resolve_topic(cx, TopicKey::Name(&requested.name));
-        resolved.extend(requested.partitions.iter().map(|wanted| {
+    for (requested, topic) in request.topics.iter().zip(topics) {
+        let is_repeated = |index| topic.as_ref().is_ok_and(|topic| counts[&(topic.id, index)] > 1);
+        let partitions = requested.partitions.iter().map(|wanted| {
             let query = OffsetQuery::parse(wanted.timestamp, cx.version);
             let key = (wanted.partition_index, wanted.current_leader_epoch);
             let partition = match query {
-                _ if counts[&(requested.name.as_str(), wanted.partition_index)] > 1 => Err(ErrorCode::InvalidRequest),
+                _ if is_repeated(wanted.partition_index) => Err(ErrorCode::InvalidRequest),
                 None => Err(ErrorCode::UnsupportedVersion),
                 Some(OffsetQuery::Latest | OffsetQuery::Earliest | OffsetQuery::LatestTiered) => {
                     LedPartition::resolve_for_offsets(cx, &topic, key)
@@ -101,7 +108,8 @@ fn resolve(
                 }
             };
             (query, partition)
-        }));
+        });
+        extend_paced(&mut resolved, partitions).await;
     }
     resolved
 }

@@ -1,13 +1,18 @@
 //! The results of handlers, and their conversion to the bytes of a response.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use api::kafka::{EncodeError, RequestHeader, Response, encode_fetch_response, encode_response};
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchResponse, ProduceResponse};
 
 use super::close_reason::CloseReason;
+use super::context::RequestContext;
+use super::limits::{INLINE_BYTES_MAX, INLINE_ELEMENTS_MAX};
 use crate::memory::Charge;
+use crate::offload::offload;
+use crate::telemetry::metrics::WorkerMetrics;
 use crate::telemetry::metrics::kafka::KafkaMetrics;
 
 /// A boxed future that stays on its worker.
@@ -44,24 +49,50 @@ pub(crate) struct EncodedResponse {
 /// The response to a request, or the reason to close the connection instead.
 pub(crate) type Outcome = Result<EncodedResponse, CloseReason>;
 
-/// A value that a handler may return.
-pub(crate) trait IntoOutcome {
-    /// Encodes the response to the request that has `header`, and counts its errors.
-    fn into_outcome(self, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome;
+/// The encoder of one response. Encoding cannot yield, so a helper thread encodes and frees a large response.
+pub(crate) struct Encoder {
+    header: RequestHeader,
+    metrics: Arc<WorkerMetrics>,
+    /// True if the response may have many elements.
+    is_large: bool,
 }
 
-impl<R: Response> IntoOutcome for R {
-    fn into_outcome(self, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
-        count_errors(&self, header, metrics);
-        let frame = encode_response(header, &self).map_err(|error| unencodable(header, error))?;
-        Ok(EncodedResponse { chunks: vec![frame], charges: Vec::new() })
+/// A value that a handler may return.
+pub(crate) trait IntoOutcome {
+    /// Encodes the response, and counts its errors.
+    async fn into_outcome(self, encoder: Encoder) -> Outcome;
+}
+
+impl Encoder {
+    pub(super) fn new(cx: &RequestContext, header: RequestHeader, is_large: bool) -> Self {
+        Self { header, metrics: Arc::clone(&cx.worker().metrics), is_large }
+    }
+
+    async fn run(
+        self,
+        encode: impl FnOnce(RequestHeader, &KafkaMetrics) -> Result<Vec<Bytes>, EncodeError> + Send + 'static,
+    ) -> Result<Vec<Bytes>, CloseReason> {
+        let Self { header, metrics, is_large } = self;
+        let encode = move || encode(header, &metrics.kafka);
+        let chunks = if is_large { Box::pin(offload(encode)).await } else { encode() };
+        chunks.map_err(|error| unencodable(header, error))
+    }
+}
+
+impl<R: Response + Send + 'static> IntoOutcome for R {
+    async fn into_outcome(self, mut encoder: Encoder) -> Outcome {
+        // A few elements can refer to many bytes, such as the metadata of group members.
+        encoder.is_large =
+            encoder.is_large || self.compute_size(encoder.header.version).is_ok_and(|bytes| bytes > INLINE_BYTES_MAX);
+        let chunks = encoder.run(move |header, metrics| encode(&self, header, metrics)).await?;
+        Ok(EncodedResponse { chunks, charges: Vec::new() })
     }
 }
 
 impl IntoOutcome for ProduceOutcome {
-    fn into_outcome(self, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
+    async fn into_outcome(self, encoder: Encoder) -> Outcome {
         match self {
-            Self::Respond(response) => response.into_outcome(header, metrics),
+            Self::Respond(response) => response.into_outcome(encoder).await,
             Self::Silent => Ok(EncodedResponse::default()),
             Self::Close => Err(CloseReason::ProduceFailed),
         }
@@ -69,12 +100,27 @@ impl IntoOutcome for ProduceOutcome {
 }
 
 impl IntoOutcome for FetchOutcome {
-    fn into_outcome(self, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
+    async fn into_outcome(self, encoder: Encoder) -> Outcome {
         let Self { response, records, charges } = self;
-        count_errors(&response, header, metrics);
-        let chunks = encode_fetch_response(header, response, records).map_err(|error| unencodable(header, error))?;
-        Ok(EncodedResponse { chunks, charges })
+        // A fetch can also take long because of its records, which the encoder does not copy.
+        let encoder = Encoder { is_large: records.len() > INLINE_ELEMENTS_MAX, ..encoder };
+        let chunks = encoder.run(move |header, metrics| {
+            count_errors(&response, header, metrics);
+            encode_fetch_response(header, response, records)
+        });
+        Ok(EncodedResponse { chunks: chunks.await?, charges })
     }
+}
+
+/// Encodes a response that is always small, and counts its errors.
+pub(super) fn small_outcome(response: &impl Response, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
+    let chunks = encode(response, header, metrics).map_err(|error| unencodable(header, error))?;
+    Ok(EncodedResponse { chunks, charges: Vec::new() })
+}
+
+fn encode(response: &impl Response, header: RequestHeader, metrics: &KafkaMetrics) -> Result<Vec<Bytes>, EncodeError> {
+    count_errors(response, header, metrics);
+    Ok(vec![encode_response(header, response)?])
 }
 
 fn count_errors(response: &impl Response, header: RequestHeader, metrics: &KafkaMetrics) {

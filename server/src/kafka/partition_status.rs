@@ -15,6 +15,7 @@ use model::{Failure, Operation, ShardId, Unavailable};
 
 use super::context::RequestContext;
 use super::isolation::Isolation;
+use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::{PartitionRoute, resolve_partition};
 use crate::service::join_all;
 use crate::shard_client::{AuthorizedClient, unexpected_reply};
@@ -69,6 +70,15 @@ pub(super) async fn poll_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
+    let (mut statuses, mut rest) = (Vec::with_capacity(partitions.len()), partitions.into_iter());
+    while rest.len() > 0 {
+        pace().await;
+        statuses.extend(poll_together(cx, rest.by_ref().take(POLLED_PARTITIONS_MAX).collect()).await);
+    }
+    statuses
+}
+
+async fn poll_together(cx: &RequestContext, partitions: Vec<Result<LedPartition, ErrorCode>>) -> Vec<PartitionStatus> {
     let led = partitions.iter().enumerate().filter_map(|(at, partition)| Some((at, partition.as_ref().ok()?, 0)));
     let polls =
         WatchRequest::split(led).into_iter().map(|request| Box::pin(request.send(cx.shard_client(), WatchMode::Poll)));
@@ -87,8 +97,8 @@ pub(super) async fn confirmed_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
-    let groups: BTreeSet<_> =
-        partitions.iter().flatten().map(|led| (led.route.target.group, led.route.shard)).collect();
+    let mut groups = BTreeSet::new();
+    extend_paced(&mut groups, partitions.iter().flatten().map(|led| (led.route.target.group, led.route.shard))).await;
     let confirm = |(group, shard)| async move {
         let applied = cx.shard_client().request_here(shard, Op::AppliedIndex { group });
         let result =
@@ -98,7 +108,8 @@ pub(super) async fn confirmed_statuses(
     let confirmations = join_all(groups.into_iter().map(|group| Box::pin(confirm(group))).collect()).await;
     let failed: BTreeMap<_, _> = confirmations.into_iter().flatten().collect();
     let unless_failed = |led: LedPartition| failed.get(&led.route.target.group).map_or(Ok(led), |code| Err(*code));
-    poll_statuses(cx, partitions.into_iter().map(|partition| partition.and_then(unless_failed)).collect()).await
+    let partitions = collect_paced(partitions.into_iter().map(|partition| partition.and_then(unless_failed))).await;
+    poll_statuses(cx, partitions).await
 }
 
 /// Waits until one of the partitions fails, or passes the given offset with its end for `isolation`. The result may
@@ -176,6 +187,8 @@ pub(super) fn kafka_offset(seq_num: u64) -> i64 {
     i64::try_from(seq_num).unwrap_or(i64::MAX)
 }
 
+/// The number of partitions whose statuses one request polls at a time.
+const POLLED_PARTITIONS_MAX: usize = 2 * Watch::STREAMS_MAX;
 /// A leader that cannot reach a quorum steps down well within this time.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);

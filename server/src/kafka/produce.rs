@@ -23,10 +23,11 @@ use records::InvalidBatch;
 use tokio::time::{Instant, timeout_at};
 
 use self::response::{Place, ResponseBuilder, failed, refused};
-use self::validation::Validator;
+use self::validation::validate_batch;
 use self::verification::Verification;
 use super::context::RequestContext;
 use super::outcome::ProduceOutcome;
+use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 use crate::rate_limit::append_throttle::AppendThrottle;
 use crate::shard_client::{PendingReply, SubmitError, unexpected_reply};
@@ -42,7 +43,6 @@ pub(crate) async fn produce(
         cx,
         acks: request.acks,
         deadline: Instant::now() + timeout,
-        validator: Validator::default(),
         verification: Verification::default(),
         in_flight: Vec::new(),
     };
@@ -51,6 +51,7 @@ pub(crate) async fn produce(
         let _ = Box::pin(timeout_at(progress.deadline, progress.verification.run(&progress.cx, id, &request))).await;
     }
     for data in request.topic_data {
+        pace().await;
         progress.submit_topic(data).await;
     }
     progress.finish()
@@ -61,7 +62,6 @@ struct Progress {
     cx: RequestContext,
     acks: i16,
     deadline: Instant,
-    validator: Validator,
     verification: Verification,
     response: ResponseBuilder,
     in_flight: Vec<(Place, Arc<Topic>, Submitted)>,
@@ -80,6 +80,7 @@ impl Progress {
         let topic = requested_topic(&self.cx, self.acks, &data);
         self.response.add_topic(&data);
         for partition in data.partition_data {
+            pace().await;
             let place = self.response.add_partition(partition.index);
             let topic = match &topic {
                 Ok(topic) => topic,
@@ -88,7 +89,6 @@ impl Progress {
                     continue;
                 }
             };
-            self.validator.yield_if_due().await;
             let submitted = timeout_at(self.deadline, self.submit_partition(topic, partition)).await;
             match submitted.unwrap_or_else(|_| Err(InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_SUBMITTED))) {
                 Ok(submitted) => self.in_flight.push((place, Arc::clone(topic), submitted)),
@@ -101,7 +101,7 @@ impl Progress {
     async fn submit_partition(&mut self, topic: &Topic, data: PartitionProduceData) -> Result<Submitted, InvalidBatch> {
         let route = resolve_partition(&self.cx, topic, data.index, Operation::Append).map_err(refused)?;
         let PartitionRoute { shard, target, leader_epoch } = route;
-        let batch = self.validator.validate(&self.cx, &topic.config, data.records.unwrap_or_default()).await?;
+        let batch = validate_batch(&self.cx, &topic.config, data.records.unwrap_or_default()).await?;
         let guard = self.verification.guard_for((topic.id, data.index), &batch.header())?;
         let metered_bytes = batch.metered_bytes().into();
         let append_time_ms = topic.config.is_log_append_time.then(|| batch.max_timestamp());
@@ -132,6 +132,7 @@ impl Progress {
     async fn finish(self) -> ProduceOutcome {
         let Self { cx, acks, deadline, mut response, in_flight, .. } = self;
         for (place, topic, Submitted { reply, metered_bytes, append_time_ms }) in in_flight {
+            pace().await;
             match timeout_at(deadline, reply).await {
                 Ok(Reply::Appended(appended)) => {
                     let (services, basin) = (cx.services(), (cx.basin.id, &cx.basin.name));

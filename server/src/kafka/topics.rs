@@ -11,6 +11,7 @@ use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{GroupId, Operation, ShardId, Slot, StreamName};
 
 use super::context::RequestContext;
+use super::time_slice::pace;
 use crate::service::Services;
 use crate::shard_client::router::Router;
 
@@ -117,10 +118,16 @@ pub(super) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<T
 }
 
 /// Returns the ready topics that the client may see, in the order of their names.
-pub(super) fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
-    let mut topics: Vec<_> = cx.services().router.cluster_view().topics(cx.basin.id).cloned().collect();
-    topics.retain(|topic| topic.is_visible() && may_describe(cx, &topic.stream(0)));
-    topics
+pub(super) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
+    let all: Vec<_> = cx.services().router.cluster_view().topics(cx.basin.id).cloned().collect();
+    let mut visible = Vec::new();
+    for topic in all {
+        pace().await;
+        if topic.is_visible() && may_describe(cx, &topic.stream(0)) {
+            visible.push(topic);
+        }
+    }
+    visible
 }
 
 /// Returns the error for a topic that does not exist.

@@ -19,16 +19,20 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 use super::changes::Deadline;
 use super::producers::producers_of;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::pace;
 use crate::kafka::topics::{TopicKey, resolve_partition, resolve_topic};
 use crate::kafka::transactions::coordinator::{call_leader, find_unfinished};
 
 pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
     let (deadline, mut markers) = (Deadline::after(ABORT_TIME_MAX), Vec::new());
     for marker in &request.markers {
+        pace().await;
         let mut topics = Vec::new();
         for topic in &marker.topics {
+            pace().await;
             let mut partitions = Vec::new();
             for &index in &topic.partition_indexes {
+                pace().await;
                 let result = deadline.run(abort(cx, marker, topic.name.as_str(), index)).await;
                 let code = result.map_or_else(|refusal| Some(refusal.code), Result::err).map_or(0, ErrorCode::code);
                 partitions.push(

@@ -12,6 +12,7 @@ use model::kafka::ErrorCode;
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{TOPIC_RESOURCE, distinct, error_fields};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::TopicKey;
 
 pub(crate) async fn alter_configs(cx: &RequestContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
@@ -19,12 +20,12 @@ pub(crate) async fn alter_configs(cx: &RequestContext, request: AlterConfigsRequ
         let edits = resource.configs.iter().map(|config| parse_edit(&config.name, SET, config.value.as_ref()));
         Resource { kind: resource.resource_type, name: resource.resource_name, edits: ConfigEdit::collect(edits) }
     });
-    let results = alter(cx, &resources.collect::<Vec<_>>(), true, request.validate_only).await;
+    let results = alter(cx, &collect_paced(resources).await, true, request.validate_only).await;
     let responses = results.into_iter().map(|(kind, name, (code, message))| {
         let response = alter_configs_response::AlterConfigsResourceResponse::default();
         response.with_resource_type(kind).with_resource_name(name).with_error_code(code).with_error_message(message)
     });
-    AlterConfigsResponse::default().with_responses(responses.collect())
+    AlterConfigsResponse::default().with_responses(collect_paced(responses).await)
 }
 
 pub(crate) async fn incremental_alter_configs(
@@ -36,12 +37,12 @@ pub(crate) async fn incremental_alter_configs(
         let edits = configs.map(|config| parse_edit(&config.name, config.config_operation, config.value.as_ref()));
         Resource { kind: resource.resource_type, name: resource.resource_name, edits: ConfigEdit::collect(edits) }
     });
-    let results = alter(cx, &resources.collect::<Vec<_>>(), false, request.validate_only).await;
+    let results = alter(cx, &collect_paced(resources).await, false, request.validate_only).await;
     let responses = results.into_iter().map(|(kind, name, (code, message))| {
         let response = incremental_alter_configs_response::AlterConfigsResourceResponse::default();
         response.with_resource_type(kind).with_resource_name(name).with_error_code(code).with_error_message(message)
     });
-    IncrementalAlterConfigsResponse::default().with_responses(responses.collect())
+    IncrementalAlterConfigsResponse::default().with_responses(collect_paced(responses).await)
 }
 
 /// A resource of either request.
@@ -61,7 +62,7 @@ async fn alter(
     validate_only: bool,
 ) -> Vec<ResourceResult> {
     refresh_view(cx).await;
-    let resources = distinct(resources, |resource| (resource.kind, &resource.name));
+    let resources = distinct(resources, |resource| (resource.kind, &resource.name)).await;
     let prepare = |(resource, is_repeated): &(&Resource, bool)| -> Result<TopicRequest, Refusal> {
         check_not_repeated(*is_repeated)?;
         if resource.kind != TOPIC_RESOURCE {
@@ -71,10 +72,11 @@ async fn alter(
         let topic = authorized_topic(cx, TopicKey::Name(&resource.name), Operation::ReconfigureStream)?;
         Ok(request_for(&topic, TopicChange::Alter { edits: resource.edits.clone()?, resets_others }, validate_only))
     };
-    let changes: Vec<_> = resources.iter().map(prepare).collect();
+    let changes = collect_paced(resources.iter().map(prepare)).await;
     let results = apply_changes(cx, Operation::ReconfigureStream, &changes, Deadline::without_timeout()).await;
     let results = resources.iter().zip(results);
-    results.map(|((resource, _), result)| (resource.kind, resource.name.clone(), error_fields(&result))).collect()
+    collect_paced(results.map(|((resource, _), result)| (resource.kind, resource.name.clone(), error_fields(&result))))
+        .await
 }
 
 fn parse_edit(name: &str, operation: i8, value: Option<&StrBytes>) -> Result<ConfigEdit, Refusal> {

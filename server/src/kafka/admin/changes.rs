@@ -10,6 +10,7 @@ use model::{Failure, Operation, Rejected};
 use tokio::time::{Instant, timeout_at};
 
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{extend_paced, pace};
 use crate::kafka::topics::{TopicKey, find_topic, permits_topic, unknown_topic};
 use crate::service::join_all;
 use crate::usage::Meter;
@@ -92,6 +93,7 @@ pub(super) async fn apply_changes(
     let (allowed, excess) = changes.split_at(changes.len().min(TOPICS_MAX));
     let mut submitted = Vec::new();
     for chunk in allowed.chunks(CONCURRENT_CHANGES_MAX) {
+        pace().await;
         let requests = chunk.iter().map(|change| Box::pin(submit(cx, operation, change, deadline)));
         submitted.extend(join_all(requests.collect()).await);
     }
@@ -100,6 +102,7 @@ pub(super) async fn apply_changes(
     let is_current = has_written && matches!(deadline.run(cx.services().refresh_metadata(None)).await, Ok(Ok(())));
     let mut results = Vec::new();
     for pending in submitted {
+        pace().await;
         results.push(match pending {
             Ok(Some(pending)) => await_revision(cx, pending, is_current, deadline).await,
             Ok(None) => Ok(()),
@@ -109,7 +112,7 @@ pub(super) async fn apply_changes(
     if has_written {
         cx.services().propagate_to_reachable_nodes().await;
     }
-    results.extend(excess.iter().map(|_| Err(too_many_topics())));
+    extend_paced(&mut results, excess.iter().map(|_| Err(too_many_topics()))).await;
     results
 }
 

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, text};
 use crate::kafka::brokers::Brokers;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::{coordinator_group, group_leader};
 use crate::kafka::transactions::authorize_describe;
 
@@ -51,7 +52,7 @@ pub(crate) async fn find_coordinator(cx: &RequestContext, request: FindCoordinat
     let response = FindCoordinatorResponse::default().with_error_message(None);
     if cx.version >= BATCHED_VERSION {
         let coordinators = request.coordinator_keys.into_iter().map(|key| coordinator(cx, request.key_type, key));
-        return response.with_coordinators(coordinators.collect());
+        return response.with_coordinators(collect_paced(coordinators).await);
     }
     let found = coordinator(cx, request.key_type, request.key);
     response.with_error_code(found.error_code).with_node_id(found.node_id).with_host(found.host).with_port(found.port)

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::cluster::{ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TopicChange, TopicConfig, TopicRequest};
+use coordinators::cluster::{
+    ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest,
+};
 use engine::event::{Op, Reply};
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -26,15 +28,17 @@ use super::describe_configs::topic_entries;
 use super::wire::{distinct, error_fields};
 use crate::kafka::brokers::Brokers;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, pace};
 use crate::kafka::topics::{TopicKey, find_topic};
 use crate::peers::identity::random;
 
 pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
     refresh_view(cx).await;
-    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name));
+    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name).await);
     let mut changes = Vec::new();
     for (topic, is_repeated) in &topics {
+        pace().await;
         let change = async {
             check_not_repeated(*is_repeated)?;
             let change = deadline.run(prepare_creation(cx, topic, &brokers)).await??;
@@ -43,7 +47,7 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
         changes.push(change.await);
     }
     let results = apply_changes(cx, Operation::CreateStream, &changes, deadline).await;
-    cx.wait_for_response_space().await;
+    cx.wait_for_response_space(results.iter().flatten().count() * TOPIC_SETTINGS.len()).await;
     let results = topics.iter().zip(changes).zip(results).map(|(((topic, _), change), result)| {
         let (code, message) = error_fields(&result);
         let response = match result.and(change) {
@@ -52,7 +56,7 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
         };
         response.with_name(topic.name.clone()).with_error_code(code).with_error_message(message)
     });
-    CreateTopicsResponse::default().with_topics(results.collect())
+    CreateTopicsResponse::default().with_topics(collect_paced(results).await)
 }
 
 pub(crate) async fn create_partitions(
@@ -61,17 +65,17 @@ pub(crate) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
     refresh_view(cx).await;
-    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name));
+    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name).await);
     let changes = topics.iter().map(|(topic, is_repeated)| {
         check_not_repeated(*is_repeated).and_then(|()| prepare_growth(cx, topic, &brokers, request.validate_only))
     });
-    let results = apply_changes(cx, Operation::CreateStream, &changes.collect::<Vec<_>>(), deadline).await;
+    let results = apply_changes(cx, Operation::CreateStream, &collect_paced(changes).await, deadline).await;
     let results = topics.iter().zip(results).map(|((topic, _), result)| {
         let (code, message) = error_fields(&result);
         let response = CreatePartitionsTopicResult::default().with_name(topic.name.clone());
         response.with_error_code(code).with_error_message(message)
     });
-    CreatePartitionsResponse::default().with_results(results.collect())
+    CreatePartitionsResponse::default().with_results(collect_paced(results).await)
 }
 
 /// Authorizes the creation of a topic, and returns the request for it.

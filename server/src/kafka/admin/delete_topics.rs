@@ -11,17 +11,18 @@ use uuid::Uuid;
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{distinct, error_fields, text};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::TopicKey;
 
 pub(crate) async fn delete_topics(cx: &RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
     refresh_view(cx).await;
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
-    let requested: Vec<_> = by_name.chain(request.topics).collect();
-    let topics = distinct(&requested, |topic| (&topic.name, topic.topic_id));
+    let requested = collect_paced(by_name.chain(request.topics)).await;
+    let topics = distinct(&requested, |topic| (&topic.name, topic.topic_id)).await;
     let changes =
         topics.iter().map(|(topic, is_repeated)| check_not_repeated(*is_repeated).and_then(|()| prepare(cx, topic)));
-    let changes: Vec<_> = changes.collect();
+    let changes = collect_paced(changes).await;
     let results = apply_changes(cx, Operation::DeleteStream, &changes, deadline).await;
     let results = topics.iter().zip(changes).zip(results).map(|(((topic, _), change), result)| {
         let (name, id) = match change {
@@ -35,7 +36,7 @@ pub(crate) async fn delete_topics(cx: &RequestContext, request: DeleteTopicsRequ
             .with_error_code(code)
             .with_error_message(message)
     });
-    DeleteTopicsResponse::default().with_responses(results.collect())
+    DeleteTopicsResponse::default().with_responses(collect_paced(results).await)
 }
 
 fn prepare(cx: &RequestContext, request: &DeleteTopicState) -> Result<TopicRequest, Refusal> {

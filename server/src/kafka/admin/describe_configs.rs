@@ -21,35 +21,39 @@ use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh
 use super::wire::{BROKER_RESOURCE, TOPIC_RESOURCE, distinct, error_fields, text};
 use crate::kafka::brokers::Brokers;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{extend_paced, pace};
 use crate::kafka::topics::{TopicKey, visible_topics};
 use crate::shard_client::unexpected_reply;
 
 pub(crate) async fn describe_configs(cx: &RequestContext, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     refresh_view(cx).await;
     let (brokers, deadline) = (Brokers::load(cx).await, Deadline::after(STREAM_LOOKUPS_TIME_MAX));
-    let resources = distinct(&request.resources, |resource| (resource.resource_type, &resource.resource_name));
-    // The large entries are built only after the last await, so that a worker holds one such response at a time.
+    let resources = distinct(&request.resources, |resource| (resource.resource_type, &resource.resource_name)).await;
+    // The large entries are built only at the end, so that a worker holds one such response at a time.
     let mut subjects = Vec::new();
     for (resource, _) in &resources {
+        pace().await;
         let is_allowed = subjects.len() < TOPICS_MAX;
         subjects.push(if is_allowed { find(cx, resource, &brokers, deadline).await } else { Err(too_many_topics()) });
     }
-    cx.wait_for_response_space().await;
-    let results = resources.iter().zip(subjects).map(|((resource, _), subject)| {
+    cx.wait_for_response_space(subjects.iter().flatten().count() * TOPIC_SETTINGS.len()).await;
+    let mut results = Vec::new();
+    for ((resource, _), subject) in resources.iter().zip(subjects) {
+        pace().await;
         let (code, message) = error_fields(&subject);
         let entries = match subject {
             Ok(Subject::Topic(config)) => topic_entries(&config).collect(),
             Ok(Subject::Broker(broker)) => broker_entries(cx, broker, &brokers),
             Ok(Subject::BrokerDefaults) | Err(_) => Vec::new(),
         };
-        DescribeConfigsResult::default()
+        let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone())
             .with_error_code(code)
-            .with_error_message(message)
-            .with_configs(select(entries, resource, &request))
-    });
-    DescribeConfigsResponse::default().with_results(results.collect())
+            .with_error_message(message);
+        results.push(result.with_configs(select(entries, resource, &request).await));
+    }
+    DescribeConfigsResponse::default().with_results(results)
 }
 
 pub(crate) async fn list_config_resources(
@@ -71,8 +75,9 @@ pub(crate) async fn list_config_resources(
     }
     if wants(TOPIC_RESOURCE) {
         refresh_view(cx).await;
-        cx.wait_for_response_space().await;
-        resources.extend(visible_topics(cx).iter().map(|topic| resource(TOPIC_RESOURCE, topic.name.as_str())));
+        let topics = visible_topics(cx).await;
+        cx.wait_for_response_space(topics.len()).await;
+        extend_paced(&mut resources, topics.iter().map(|topic| resource(TOPIC_RESOURCE, topic.name.as_str()))).await;
     }
     response.with_config_resources(resources)
 }
@@ -159,8 +164,13 @@ fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Ve
 }
 
 /// Keeps the entries and the details that the client requested.
-fn select(mut entries: Vec<Entry>, resource: &DescribeConfigsResource, request: &DescribeConfigsRequest) -> Vec<Entry> {
-    let keys: BTreeSet<_> = resource.configuration_keys.iter().flatten().collect();
+async fn select(
+    mut entries: Vec<Entry>,
+    resource: &DescribeConfigsResource,
+    request: &DescribeConfigsRequest,
+) -> Vec<Entry> {
+    let mut keys = BTreeSet::new();
+    extend_paced(&mut keys, resource.configuration_keys.iter().flatten()).await;
     entries.retain(|entry| keys.is_empty() || keys.contains(&entry.name));
     for entry in &mut entries {
         entry.documentation.take_if(|_| !request.include_documentation);

@@ -21,6 +21,7 @@ use super::create_topics::new_topic;
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, distinct, text, topic_name, topic_operations};
 use crate::kafka::brokers::Brokers;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, pace};
 use crate::kafka::topics::{TopicKey, find_topic, may_describe, unknown_topic, visible_topics};
 
 pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> MetadataResponse {
@@ -30,29 +31,36 @@ pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> M
         Some(topics) => find_requested(cx, topics, request.allow_auto_topic_creation).await,
         None => {
             refresh_view(cx).await;
-            visible_topics(cx).into_iter().map(Ok).collect()
+            visible_topics(cx).await.into_iter().map(Ok).collect()
         }
     };
     let brokers = Brokers::load(cx).await;
-    cx.wait_for_response_space().await;
+    cx.wait_for_response_space(found.iter().flatten().map(|topic| topic.ready_count as usize).sum()).await;
     let addresses = brokers.listed(!found.is_empty()).map(|broker| {
         let address = MetadataResponseBroker::default().with_host(text(&broker.host)).with_port(broker.port.into());
         address.with_node_id(BrokerId(broker.id)).with_rack(broker.rack.as_deref().map(text))
     });
-    let topics = found.into_iter().map(|found| match found {
-        Ok(topic) => describe(cx, &topic, &brokers, request.include_topic_authorized_operations),
-        Err((topic, code)) => {
-            let name = topic.name.clone().filter(|_| matches!(key_of(cx, topic), TopicKey::Name(_)));
-            let name = name.or_else(|| (cx.version < TOPIC_ID_VERSION).then(Default::default));
-            MetadataResponseTopic::default().with_name(name).with_topic_id(topic.topic_id).with_error_code(code.code())
-        }
-    });
+    let mut topics = Vec::with_capacity(found.len());
+    for found in found {
+        pace().await;
+        topics.push(match found {
+            Ok(topic) => describe(cx, &topic, &brokers, request.include_topic_authorized_operations).await,
+            Err((topic, code)) => {
+                let name = topic.name.clone().filter(|_| matches!(key_of(cx, topic), TopicKey::Name(_)));
+                let name = name.or_else(|| (cx.version < TOPIC_ID_VERSION).then(Default::default));
+                MetadataResponseTopic::default()
+                    .with_name(name)
+                    .with_topic_id(topic.topic_id)
+                    .with_error_code(code.code())
+            }
+        });
+    }
     let includes_operations = request.include_cluster_authorized_operations;
     MetadataResponse::default()
         .with_brokers(addresses.collect())
         .with_cluster_id(Some(cluster_id(&cx.basin)))
         .with_controller_id(brokers.controller())
-        .with_topics(topics.collect())
+        .with_topics(topics)
         .with_cluster_authorized_operations(if includes_operations {
             cluster_operations(cx)
         } else {
@@ -83,19 +91,16 @@ async fn find_requested<'a>(
     topics: &'a [MetadataRequestTopic],
     may_create: bool,
 ) -> Vec<Found<'a>> {
-    let topics = distinct(topics, |topic| key_of(cx, topic));
-    let find_all = || -> Vec<Found<'a>> {
-        topics
-            .iter()
-            .map(|(topic, _)| describable_topic(cx, key_of(cx, topic)).map_err(|code| (*topic, code)))
-            .collect()
+    let topics = distinct(topics, |topic| key_of(cx, topic)).await;
+    let find = |&(topic, _): &(&'a MetadataRequestTopic, bool)| -> Found<'a> {
+        describable_topic(cx, key_of(cx, topic)).map_err(|code| (topic, code))
     };
-    let found = find_all();
+    let found = collect_paced(topics.iter().map(find)).await;
     if found.iter().all(Result::is_ok) {
         return found;
     }
     refresh_view(cx).await;
-    let mut found = find_all();
+    let mut found = collect_paced(topics.iter().map(find)).await;
     if may_create && cx.kafka.settings.kafka_auto_create_topics {
         create_missing(cx, &mut found).await;
     }
@@ -104,11 +109,17 @@ async fn find_requested<'a>(
 
 /// Creates the missing topics with default settings, and replaces their errors.
 async fn create_missing(cx: &RequestContext, found: &mut [Found<'_>]) {
-    let missing = found.iter_mut().filter_map(|entry| {
-        let Err((topic, ErrorCode::UnknownTopicOrPartition)) = *entry else { return None };
-        Some((creation(cx, topic.name.as_ref()?)?, (topic, entry)))
-    });
-    let (changes, entries): (Vec<_>, Vec<_>) = missing.take(CREATIONS_MAX).unzip();
+    let (mut changes, mut entries) = (Vec::new(), Vec::new());
+    for entry in found {
+        pace().await;
+        if changes.len() < CREATIONS_MAX
+            && let Err((topic, ErrorCode::UnknownTopicOrPartition)) = *entry
+            && let Some(change) = topic.name.as_ref().and_then(|name| creation(cx, name))
+        {
+            changes.push(change);
+            entries.push((topic, entry));
+        }
+    }
     let results = apply_changes(cx, Operation::CreateStream, &changes, Deadline::after(CREATION_WAIT_MAX)).await;
     for ((topic, entry), result) in entries.into_iter().zip(results) {
         let code = match result.map_err(|refusal| refusal.code) {
@@ -137,7 +148,12 @@ fn key_of<'a>(cx: &RequestContext, topic: &'a MetadataRequestTopic) -> TopicKey<
     }
 }
 
-fn describe(cx: &RequestContext, topic: &Topic, brokers: &Brokers, includes_operations: bool) -> MetadataResponseTopic {
+async fn describe(
+    cx: &RequestContext,
+    topic: &Topic,
+    brokers: &Brokers,
+    includes_operations: bool,
+) -> MetadataResponseTopic {
     let partitions = (0..topic.ready_count).map(|partition| {
         let replicas = brokers.replicas(cx, topic, partition);
         MetadataResponsePartition::default()
@@ -153,7 +169,7 @@ fn describe(cx: &RequestContext, topic: &Topic, brokers: &Brokers, includes_oper
     MetadataResponseTopic::default()
         .with_name(Some(topic_name(topic)))
         .with_topic_id(Uuid::from_u128(topic.id.0))
-        .with_partitions(partitions.collect())
+        .with_partitions(collect_paced(partitions).await)
         .with_topic_authorized_operations(operations)
 }
 

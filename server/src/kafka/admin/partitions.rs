@@ -1,6 +1,6 @@
 //! DeleteRecords and DescribeLogDirs, which concern the partitions that this node leads.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use model::kafka::ErrorCode;
 use super::changes::Deadline;
 use super::wire::{text, topic_name};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
 use crate::kafka::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic, visible_topics};
 use crate::service::join_all;
 use crate::shard_client::unexpected_reply;
@@ -29,22 +30,23 @@ pub(crate) async fn delete_records(cx: &RequestContext, request: DeleteRecordsRe
     let trims = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(move |partition| trim(cx, topic.name.as_str(), partition, deadline))
     });
-    let mut results = run_bounded(trims).await.into_iter();
-    let topics = request.topics.iter().map(|topic| {
+    let (mut results, mut topics) = (run_bounded(trims).await.into_iter(), Vec::new());
+    for topic in &request.topics {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(partition.partition_index)
                 .with_low_watermark(result.map_or(-1, u64::cast_signed))
                 .with_error_code(result.err().map_or(0, ErrorCode::code))
         });
-        DeleteRecordsTopicResult::default().with_name(topic.name.clone()).with_partitions(partitions.collect())
-    });
-    DeleteRecordsResponse::default().with_topics(topics.collect())
+        let partitions = collect_paced(partitions).await;
+        topics.push(DeleteRecordsTopicResult::default().with_name(topic.name.clone()).with_partitions(partitions));
+    }
+    DeleteRecordsResponse::default().with_topics(topics)
 }
 
 /// Reports one directory with the metered size of each partition that this node leads and the client may measure.
 pub(crate) async fn describe_log_dirs(cx: &RequestContext, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let (deadline, partitions) = (Deadline::after(MEASURE_TIME_MAX), requested_partitions(cx, &request));
+    let (deadline, partitions) = (Deadline::after(MEASURE_TIME_MAX), requested_partitions(cx, &request).await);
     let sizes = run_bounded(partitions.iter().map(|(topic, partition)| measure(cx, topic, *partition, deadline))).await;
     let measured: Vec<_> =
         partitions.iter().zip(sizes).filter_map(|(partition, size)| Some((partition, size?))).collect();
@@ -59,7 +61,7 @@ pub(crate) async fn describe_log_dirs(cx: &RequestContext, request: DescribeLogD
     });
     // The path of the data directory is not disclosed to clients.
     let directory = DescribeLogDirsResult::default().with_log_dir(text(&format!("/{}", cx.basin.name)));
-    DescribeLogDirsResponse::default().with_results(vec![directory.with_topics(topics.collect())])
+    DescribeLogDirsResponse::default().with_results(vec![directory.with_topics(collect_paced(topics).await)])
 }
 
 /// Trims one partition, and returns its new start offset.
@@ -93,22 +95,27 @@ async fn measure(cx: &RequestContext, topic: &Topic, partition: i32, deadline: D
 }
 
 /// Returns the requested partitions without duplicates, ordered by topic. A null list requests all.
-fn requested_partitions(cx: &RequestContext, request: &DescribeLogDirsRequest) -> Vec<(Arc<Topic>, i32)> {
+async fn requested_partitions(cx: &RequestContext, request: &DescribeLogDirsRequest) -> Vec<(Arc<Topic>, i32)> {
     let Some(topics) = &request.topics else {
         let all =
             |topic: Arc<Topic>| (0..topic.ready_count.cast_signed()).map(move |index| (Arc::clone(&topic), index));
-        return visible_topics(cx).into_iter().flat_map(all).collect();
+        return collect_paced(visible_topics(cx).await.into_iter().flat_map(all)).await;
     };
-    let named =
-        topics.iter().flat_map(|topic| topic.partitions.iter().map(move |index| (topic.topic.as_str(), *index)));
-    let named = named.collect::<BTreeSet<_>>().into_iter();
-    named.filter_map(|(name, index)| Some((resolve_topic(cx, TopicKey::Name(name)).ok()?, index))).collect()
+    let mut named = BTreeMap::new();
+    for requested in topics {
+        pace().await;
+        let Ok(topic) = resolve_topic(cx, TopicKey::Name(&requested.topic)) else { continue };
+        let entry = |index: &i32| ((requested.topic.as_str(), *index), Arc::clone(&topic));
+        extend_paced(&mut named, requested.partitions.iter().map(entry)).await;
+    }
+    collect_paced(named.into_iter().map(|((_, index), topic)| (topic, index))).await
 }
 
 /// Runs futures with bounded concurrency, and returns their outputs in order.
 pub(super) async fn run_bounded<F: Future>(mut futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut outputs = Vec::new();
     loop {
+        pace().await;
         let chunk: Vec<_> = futures.by_ref().take(CONCURRENT_REQUESTS_MAX).map(Box::pin).collect();
         if chunk.is_empty() {
             return outputs;

@@ -14,6 +14,7 @@ use model::kafka::{ErrorCode, TopicId};
 use super::changes::Deadline;
 use super::partitions::run_bounded;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 use crate::shard_client::unexpected_reply;
 
@@ -29,12 +30,12 @@ pub(crate) async fn describe_producers(
         })
     });
     let mut responses = run_bounded(partitions).await.into_iter();
-    cx.wait_for_response_space().await;
+    cx.wait_for_response_space(RESPONSE_PRODUCERS_MAX - remaining.get()).await;
     let topics = request.topics.iter().map(|topic| {
         let partitions = responses.by_ref().take(topic.partition_indexes.len()).collect();
         TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
     });
-    DescribeProducersResponse::default().with_topics(topics.collect())
+    DescribeProducersResponse::default().with_topics(collect_paced(topics).await)
 }
 
 /// Returns the producers of a partition that this node leads.

@@ -1,5 +1,6 @@
 //! DescribeTopicPartitions, the paginated form of Metadata (KIP-966).
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use super::metadata::describable_topic;
 use super::wire::{topic_name, topic_operations};
 use crate::kafka::brokers::Brokers;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
 use crate::kafka::topics::{TopicKey, visible_topics};
 
 pub(crate) async fn describe_topic_partitions(
@@ -23,12 +25,14 @@ pub(crate) async fn describe_topic_partitions(
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     refresh_view(cx).await;
-    let brokers = Brokers::load(cx).await;
-    cx.wait_for_response_space().await;
+    let (topics, brokers) = (remaining_topics(cx, &request).await, Brokers::load(cx).await);
+    let partitions_count = topics.iter().flat_map(|(_, found)| found).map(|topic| topic.ready_count as usize).sum();
+    cx.wait_for_response_space(partitions_count).await;
     let cursor = request.cursor.as_ref();
     let mut remaining = u32::try_from(request.response_partition_limit).unwrap_or(0).clamp(1, PAGE_PARTITIONS_MAX);
     let mut response = DescribeTopicPartitionsResponse::default();
-    for (name, found) in remaining_topics(cx, &request) {
+    for (name, found) in topics {
+        pace().await;
         let entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(name.clone()));
         let topic = match found {
             Ok(topic) => topic,
@@ -54,21 +58,20 @@ pub(crate) async fn describe_topic_partitions(
 }
 
 /// Returns the requested topics from the cursor on, in the order of their names. An empty list requests all.
-fn remaining_topics(
+async fn remaining_topics(
     cx: &RequestContext,
     request: &DescribeTopicPartitionsRequest,
 ) -> Vec<(TopicName, Result<Arc<Topic>, ErrorCode>)> {
     let first = request.cursor.as_ref().map_or("", |cursor| cursor.topic_name.as_str());
     if request.topics.is_empty() {
-        let topics = visible_topics(cx).into_iter().filter(|topic| topic.name.as_str() >= first);
+        let topics = visible_topics(cx).await.into_iter().filter(|topic| topic.name.as_str() >= first);
         // Each topic has a partition, and the one after the page supplies the cursor.
         return topics.take(PAGE_PARTITIONS_MAX as usize + 2).map(|topic| (topic_name(&topic), Ok(topic))).collect();
     }
-    let mut names: Vec<_> =
-        request.topics.iter().map(|topic| &topic.name).filter(|name| name.as_str() >= first).collect();
-    names.sort_unstable();
-    names.dedup();
-    names.into_iter().map(|name| (name.clone(), describable_topic(cx, TopicKey::Name(name)))).collect()
+    let mut names = BTreeSet::new();
+    extend_paced(&mut names, request.topics.iter().map(|topic| &topic.name)).await;
+    let names = names.into_iter().skip_while(|name| name.as_str() < first);
+    collect_paced(names.map(|name| (name.clone(), describable_topic(cx, TopicKey::Name(name))))).await
 }
 
 fn describe(

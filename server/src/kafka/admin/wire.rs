@@ -8,6 +8,7 @@ use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::pace;
 use crate::kafka::topics::permits_topic;
 
 /// The types of resource that have a configuration.
@@ -31,9 +32,10 @@ pub(super) fn error_fields<T>(result: &Result<T, Refusal>) -> (i16, Option<StrBy
 }
 
 /// Returns the first item with each key, in order, and whether a later item has the same key.
-pub(super) fn distinct<'a, T, K: Ord>(items: &'a [T], key: impl Fn(&'a T) -> K) -> Vec<(&'a T, bool)> {
+pub(super) async fn distinct<'a, T, K: Ord>(items: &'a [T], key: impl Fn(&'a T) -> K) -> Vec<(&'a T, bool)> {
     let (mut positions, mut firsts) = (BTreeMap::new(), Vec::<(&T, bool)>::new());
     for item in items {
+        pace().await;
         let position = *positions.entry(key(item)).or_insert(firsts.len());
         match firsts.get_mut(position) {
             Some((_, is_repeated)) => *is_repeated = true,

@@ -8,6 +8,8 @@ use std::rc::Rc;
 
 use model::kafka::{ErrorCode, TopicId};
 
+use crate::kafka::time_slice::{extend_paced, pace};
+
 /// A topic as a request names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TopicRef {
@@ -80,7 +82,7 @@ impl SessionSlot {
     ///
     /// # Errors
     /// The error for the whole response, if an incremental request does not continue the session.
-    pub(super) fn begin(
+    pub(super) async fn begin(
         &mut self,
         request: SessionRequest,
         reserve: impl FnOnce(usize) -> bool,
@@ -89,7 +91,7 @@ impl SessionSlot {
         if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
             self.session.take_if(|session| epoch == INITIAL_EPOCH || session.id == id);
             let mut session = FetchSession { id: 0, next_epoch: 1, uses_topic_ids, partitions: Vec::new() };
-            session.update(changed, &BTreeSet::new());
+            session.update(changed, &BTreeSet::new()).await;
             if epoch == INITIAL_EPOCH && reserve(session.partitions.len()) {
                 self.last_id = successor(self.last_id);
                 session.id = self.last_id;
@@ -97,7 +99,7 @@ impl SessionSlot {
             return Ok(session);
         }
         let mut session = self.take_continued(id, epoch, uses_topic_ids)?;
-        session.update(changed, &forgotten);
+        session.update(changed, &forgotten).await;
         session.next_epoch = successor(epoch);
         if session.partitions.is_empty() {
             session.id = 0;
@@ -134,18 +136,23 @@ impl FetchSession {
     }
 
     /// Changes, adds and removes partitions. If one is listed twice, it gets its first place and its last parameters.
-    fn update(&mut self, changed: Vec<(PartitionKey, PartitionDemand)>, forgotten: &BTreeSet<PartitionKey>) {
-        let mut demands: BTreeMap<_, _> = changed.iter().map(|(key, demand)| (key, *demand)).collect();
-        for partition in &mut self.partitions {
-            partition.demand = demands.remove(&partition.key).unwrap_or(partition.demand);
+    async fn update(&mut self, changed: Vec<(PartitionKey, PartitionDemand)>, forgotten: &BTreeSet<PartitionKey>) {
+        let mut demands = BTreeMap::new();
+        extend_paced(&mut demands, changed.iter().map(|(key, demand)| (key, *demand))).await;
+        for partition in std::mem::take(&mut self.partitions) {
+            pace().await;
+            let demand = demands.remove(&partition.key).unwrap_or(partition.demand);
+            if !forgotten.contains(&partition.key) {
+                self.partitions.push(SessionPartition { demand, ..partition });
+            }
         }
         for (key, _) in &changed {
-            let added = demands.remove(key).map(|demand| (key.clone(), demand));
-            let added =
-                added.map(|(key, demand)| SessionPartition { key, demand, reported: None, has_sent_records: false });
-            self.partitions.extend(added);
+            pace().await;
+            if let Some(demand) = demands.remove(key).filter(|_| !forgotten.contains(key)) {
+                let key = key.clone();
+                self.partitions.push(SessionPartition { key, demand, reported: None, has_sent_records: false });
+            }
         }
-        self.partitions.retain(|partition| !forgotten.contains(&partition.key));
     }
 }
 
@@ -166,7 +173,7 @@ const fn successor(number: i32) -> i32 {
 /// The epoch of a full request that creates a session.
 const INITIAL_EPOCH: i32 = 0;
 /// The epoch of a full request that needs no session, and ends the one that it names.
-pub(super) const FINAL_EPOCH: i32 = -1;
+const FINAL_EPOCH: i32 = -1;
 
 #[cfg(test)]
 mod tests {
@@ -182,6 +189,14 @@ mod tests {
         SessionRequest { id, epoch, changed, ..SessionRequest::default() }
     }
 
+    fn begin(
+        slot: &mut SessionSlot,
+        request: SessionRequest,
+        reserve: impl FnOnce(usize) -> bool,
+    ) -> Result<FetchSession, ErrorCode> {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(slot.begin(request, reserve))
+    }
+
     /// Runs a fetch in which `with_records` get records. Returns the session ID, the partitions with their offsets, and
     /// the partitions in the response.
     fn fetch(
@@ -189,7 +204,7 @@ mod tests {
         request: SessionRequest,
         with_records: &[i32],
     ) -> (i32, Vec<(i32, i64)>, Vec<i32>) {
-        let mut session = slot.begin(request, |_| true).unwrap();
+        let mut session = begin(slot, request, |_| true).unwrap();
         let fetched = session.partitions.iter().map(|partition| (partition.key.1, partition.demand.offset)).collect();
         let listed = session.partitions.iter_mut().filter_map(|partition| {
             let number = partition.key.1;
@@ -214,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_partition_is_listed_with_every_error_and_once_after_it() {
-        let mut session = SessionSlot::default().begin(request(0, 0, &[(0, 0)]), |_| true).unwrap();
+        let mut session = begin(&mut SessionSlot::default(), request(0, 0, &[(0, 0)]), |_| true).unwrap();
         let watermarks = Some(Watermarks { log_start: 0, last_stable: 9, high: 9 });
         let outcomes = [watermarks, watermarks, None, None, watermarks, watermarks];
         assert_eq!(
@@ -229,7 +244,7 @@ mod tests {
         fetch(slot, request(0, 0, &[(0, 0)]), &[]);
         let with_ids = SessionRequest { uses_topic_ids: true, ..request(1, 1, &[]) };
         let errors =
-            [request(2, 1, &[]), request(1, 2, &[]), with_ids].map(|request| slot.begin(request, |_| true).err());
+            [request(2, 1, &[]), request(1, 2, &[]), with_ids].map(|request| begin(slot, request, |_| true).err());
         let expected = [
             ErrorCode::FetchSessionIdNotFound,
             ErrorCode::InvalidFetchSessionEpoch,
@@ -245,9 +260,9 @@ mod tests {
     #[test]
     fn a_session_that_does_not_fit_is_refused_or_ended() {
         let slot = &mut SessionSlot::default();
-        assert_eq!(slot.begin(request(0, 0, &[(0, 0)]), |_| false).unwrap().id(), 0);
+        assert_eq!(begin(slot, request(0, 0, &[(0, 0)]), |_| false).unwrap().id(), 0);
         let (id, ..) = fetch(slot, request(0, 0, &[(0, 0)]), &[]);
-        let grown = slot.begin(request(id, 1, &[(1, 0)]), |count| count < 2);
+        let grown = begin(slot, request(id, 1, &[(1, 0)]), |count| count < 2);
         assert!(grown.err() == Some(ErrorCode::FetchSessionIdNotFound) && slot.is_empty());
     }
 }

@@ -1,8 +1,9 @@
 //! Translation between the Fetch messages and the types of this module.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kafka_protocol::messages::fetch_request::FetchTopic;
 use kafka_protocol::messages::fetch_response::{
     AbortedTransaction, FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
 };
@@ -12,38 +13,44 @@ use model::kafka::{ErrorCode, TopicId};
 use uuid::Uuid;
 
 use super::reader::{PartitionReader, TakenRecords};
-use super::session::{FINAL_EPOCH, PartitionDemand, PartitionKey, SessionRequest, TopicRef};
+use super::session::{PartitionDemand, PartitionKey, SessionRequest, TopicRef};
 use crate::kafka::context::RequestContext;
 use crate::kafka::isolation::Isolation;
 use crate::kafka::outcome::FetchOutcome;
 use crate::kafka::partition_status::kafka_offset;
+use crate::kafka::time_slice::{collect_paced, extend_paced};
 use crate::kafka::topics::{TopicKey, current_leader, resolve_topic};
 use crate::memory::Charge;
 
+/// Removes and returns the topics whose names are too long to exist. A session must not compare or retain such names.
+pub(super) fn take_overlong_topics(request: &mut FetchRequest) -> Vec<FetchTopic> {
+    let is_overlong = |name: &TopicName| name.len() > model::kafka::TopicName::BYTES_MAX;
+    request.forgotten_topics_data.retain(|topic| !is_overlong(&topic.topic));
+    request.topics.extract_if(.., |topic| is_overlong(&topic.topic)).collect()
+}
+
 /// Returns the session fields and the partitions of a request. The result shares no memory with it.
-pub(super) fn session_request(version: i16, request: &FetchRequest) -> SessionRequest {
+pub(super) async fn session_request(version: i16, request: &FetchRequest) -> SessionRequest {
     let uses_topic_ids = version >= 13;
     let topic_ref = |name: &TopicName, id: Uuid| match uses_topic_ids {
         true => TopicRef::Id(TopicId(id.as_u128())),
         false => TopicRef::Name(name.as_str().into()),
     };
-    let changed = request.topics.iter().flat_map(|topic| {
+    let (mut changed, mut forgotten) = (Vec::new(), BTreeSet::new());
+    for topic in &request.topics {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
-        topic.partitions.iter().map(move |wanted| {
+        let demands = topic.partitions.iter().map(|wanted| {
             let (offset, bytes_max) = (wanted.fetch_offset, wanted.partition_max_bytes);
             let demand = PartitionDemand { offset, bytes_max, leader_epoch: wanted.current_leader_epoch };
             ((topic_ref.clone(), wanted.partition), demand)
-        })
-    });
-    let forgotten = request.forgotten_topics_data.iter().flat_map(|topic| {
+        });
+        extend_paced(&mut changed, demands).await;
+    }
+    for topic in &request.forgotten_topics_data {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
-        topic.partitions.iter().map(move |partition| (topic_ref.clone(), *partition))
-    });
-    // No topic has a longer name, and a session must not retain names of any size.
-    let has_long_name = request.topics.iter().any(|topic| topic.topic.len() > model::kafka::TopicName::BYTES_MAX);
-    let epoch = if has_long_name { FINAL_EPOCH } else { request.session_epoch };
-    let (changed, forgotten) = (changed.collect(), forgotten.collect());
-    SessionRequest { id: request.session_id, epoch, uses_topic_ids, changed, forgotten }
+        extend_paced(&mut forgotten, topic.partitions.iter().map(|partition| (topic_ref.clone(), *partition))).await;
+    }
+    SessionRequest { id: request.session_id, epoch: request.session_epoch, uses_topic_ids, changed, forgotten }
 }
 
 /// Returns the key with which to look up a topic.
@@ -114,6 +121,19 @@ impl ResponseBuilder {
             });
         }
         self.push(key, partition, Vec::new());
+    }
+
+    /// Adds a topic that does not exist, with an error for each of its partitions.
+    pub(super) async fn add_unknown_topic(&mut self, topic: FetchTopic) {
+        let code = ErrorCode::UnknownTopicOrPartition.code();
+        let failed = PartitionData::default().with_error_code(code).with_high_watermark(-1);
+        let partitions = topic.partitions.iter().map(|wanted| failed.clone().with_partition_index(wanted.partition));
+        let partitions = collect_paced(partitions).await;
+        self.records.resize(self.records.len() + partitions.len(), Vec::new());
+        self.last_topic = None;
+        self.response
+            .responses
+            .push(FetchableTopicResponse::default().with_topic(topic.topic).with_partitions(partitions));
     }
 
     pub(super) fn finish(self, session_id: i32, throttle_time_ms: i32) -> FetchOutcome {

@@ -19,6 +19,7 @@ use super::coordinator::{Coordinator, Group, ResponseMemory, authorize, code_of,
 use super::stored_offsets::may_use;
 use crate::auth::Access;
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::pace;
 use crate::kafka::topics::led_groups;
 
 /// The bits of Kafka's ACL operations READ, DELETE and DESCRIBE. A client has all of them or none.
@@ -29,14 +30,14 @@ pub(in crate::kafka) async fn list_groups(cx: &RequestContext, request: ListGrou
     if authorize(cx).is_err() {
         return ListGroupsResponse::default();
     }
-    let mut states = Vec::from(GroupState::ALL);
-    states.retain(|state| *state != GroupState::Dead && passes(&request.states_filter, state.name()));
-    let mut types = vec![GroupType::Classic, GroupType::Consumer];
-    types.retain(|group_type| passes(&request.types_filter, group_type.name()));
+    let states = select(&GroupState::ALL, GroupState::name, &request.states_filter).await;
+    let types = select(&[GroupType::Classic, GroupType::Consumer], GroupType::name, &request.types_filter).await;
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for (shard, data_group) in led_groups(cx.services()) {
         let keep = |mut page: Vec<GroupListing>| {
-            page.retain(|group| states.contains(&group.state) && types.contains(&group.group_type));
+            page.retain(|group| {
+                group.state != GroupState::Dead && states.contains(&group.state) && types.contains(&group.group_type)
+            });
             memory.add(page.iter().map(|group| group.key.id().len() + group.protocol_type.len()))?;
             groups.extend(page.into_iter().map(listed));
             Ok(())
@@ -59,6 +60,7 @@ pub(in crate::kafka) async fn describe_groups(
 ) -> DescribeGroupsResponse {
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.groups {
+        pace().await;
         let mut group = match describe(cx, &id, &mut memory).await {
             Ok(description) => described(description),
             Err(ErrorCode::GroupIdNotFound) => not_found(cx.version, &id),
@@ -75,16 +77,26 @@ pub(in crate::kafka) async fn describe_groups(
 /// Handles DeleteGroups. A group that the request names several times has one result.
 pub(in crate::kafka) async fn delete_groups(cx: &RequestContext, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let (mut seen, mut results) = (BTreeSet::new(), Vec::new());
-    for id in request.groups_names.iter().filter(|id| seen.insert(id.as_str())) {
+    for id in &request.groups_names {
+        pace().await;
+        if !seen.insert(id.as_str()) {
+            continue;
+        }
         let code = code_of(&delete(cx, id).await);
         results.push(DeletableGroupResult::default().with_group_id(id.clone()).with_error_code(code));
     }
     DeleteGroupsResponse::default().with_results(results)
 }
 
-/// Returns true if a filter is empty or contains `name`, in any case.
-fn passes(filter: &[StrBytes], name: &str) -> bool {
-    filter.is_empty() || filter.iter().any(|wanted| wanted.trim().eq_ignore_ascii_case(name))
+/// Returns the values whose names a filter contains, in any case. An empty filter selects all.
+async fn select<T: Copy + PartialEq>(all: &[T], name: fn(T) -> &'static str, filter: &[StrBytes]) -> Vec<T> {
+    let mut selected = if filter.is_empty() { all.to_vec() } else { Vec::new() };
+    for wanted in filter.iter().map(|wanted| wanted.trim()) {
+        pace().await;
+        let found = all.iter().copied().find(|value| wanted.eq_ignore_ascii_case(name(*value)));
+        selected.extend(found.filter(|value| !selected.contains(value)));
+    }
+    selected
 }
 
 fn listed(group: GroupListing) -> ListedGroup {

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::admin::AUTHORIZED_OPERATIONS;
 use super::coordinator::{Group, ResponseMemory, authorize, text};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, pace};
 use crate::kafka::topics::{TopicKey, find_topic, may_describe};
 
 /// Handles ConsumerGroupDescribe. A classic group gets `GROUP_ID_NOT_FOUND`, on which clients send DescribeGroups.
@@ -20,6 +21,7 @@ pub(in crate::kafka) async fn consumer_group_describe(
 ) -> ConsumerGroupDescribeResponse {
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.group_ids {
+        pace().await;
         let group = match describe(cx, &id, &mut memory).await {
             Ok(group) if request.include_authorized_operations => {
                 group.with_authorized_operations(AUTHORIZED_OPERATIONS)
@@ -45,6 +47,7 @@ async fn describe(cx: &RequestContext, id: &str, memory: &mut ResponseMemory) ->
         return Err(ErrorCode::GroupIdNotFound);
     };
     let members = group.members.into_iter().map(|member| describe_member(cx, member, memory));
+    let members = collect_paced(members).await.into_iter();
     Ok(DescribedGroup::default()
         .with_group_state(text(group.state.name()))
         .with_group_epoch(group.epoch)

@@ -1,9 +1,9 @@
 //! ConsumerGroupHeartbeat (KIP-848), and the topic metadata that the coordinator requests for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use coordinators::cluster::Topic;
+use coordinators::groups::limits::GROUP_PARTITIONS_MAX;
 use coordinators::groups::{
     Assignor, ConsumerHeartbeat, GroupOp, GroupResponse, JOIN_EPOCH, PartitionId, Reconciled, ResolvedTopics,
     TopicInfo, TopicMatcher, TopicQuery, check_subscription_size, indexes_by_topic,
@@ -19,11 +19,9 @@ use super::coordinator::{Group, ResponseMemory, authorize, membership, random_bi
 use super::stored_offsets::stream_of;
 use crate::auth::Access;
 use crate::kafka::context::RequestContext;
-use crate::kafka::topics::{may_describe, permits_topic, visible_topics};
+use crate::kafka::time_slice::{extend_paced, pace};
+use crate::kafka::topics::{TopicKey, may_describe, permits_topic, resolve_topic, visible_topics};
 use crate::kafka::transactions::require_feature_level;
-
-/// The time after which matching a regular expression lets the worker's other tasks run.
-const MATCHING_SLICE: Duration = Duration::from_micros(200);
 
 /// Handles ConsumerGroupHeartbeat.
 pub(in crate::kafka) async fn consumer_group_heartbeat(
@@ -47,7 +45,7 @@ async fn heartbeat(
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Result<(String, Reconciled), ErrorCode> {
     authorize(cx)?;
-    let mut heartbeat = parse(cx, request)?;
+    let mut heartbeat = parse(cx, request).await?;
     let group = Group::resolve(cx, &request.group_id)?;
     let mut response = group.call(GroupOp::ConsumerHeartbeat(Box::new(heartbeat.clone()))).await?;
     let member_id = heartbeat.member.identity.member_id.clone();
@@ -69,7 +67,7 @@ async fn heartbeat(
     Ok((member_id, reconciled))
 }
 
-fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> Result<ConsumerHeartbeat, ErrorCode> {
+async fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> Result<ConsumerHeartbeat, ErrorCode> {
     let names = request.subscribed_topic_names.as_ref();
     check_subscription_size(names.into_iter().flatten().map(|name| name.as_str()))?;
     // No topic has an invalid name, so subscribing to one has no effect.
@@ -94,19 +92,26 @@ fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> Result
         topic_names,
         regex: request.subscribed_topic_regex.as_deref().map(str::to_owned),
         assignor: assignor.map(|known| known.ok_or(ErrorCode::UnsupportedAssignor)).transpose()?,
-        owned: owned_partitions(request),
+        owned: owned_partitions(request).await?,
         token_hash: token_hash(&cx.access),
         topics_version: topics_version(cx),
         topics: None,
     })
 }
 
-fn owned_partitions(request: &ConsumerGroupHeartbeatRequest) -> Option<BTreeSet<PartitionId>> {
-    let partitions = request.topic_partitions.as_ref()?.iter().flat_map(|topic| {
+async fn owned_partitions(request: &ConsumerGroupHeartbeatRequest) -> Result<Option<BTreeSet<PartitionId>>, ErrorCode> {
+    let Some(topics) = &request.topic_partitions else { return Ok(None) };
+    // A member can still own the partitions of its previous subscription.
+    if topics.iter().map(|topic| topic.partitions.len()).sum::<usize>() > 2 * GROUP_PARTITIONS_MAX {
+        return Err(ErrorCode::GroupMaxSizeReached);
+    }
+    let mut owned = BTreeSet::new();
+    for topic in topics {
         let topic_id = TopicId(topic.topic_id.as_u128());
-        topic.partitions.iter().map(move |index| PartitionId { topic_id, index: index.cast_unsigned() })
-    });
-    Some(partitions.collect())
+        let partitions = topic.partitions.iter().map(|index| PartitionId { topic_id, index: index.cast_unsigned() });
+        extend_paced(&mut owned, partitions).await;
+    }
+    Ok(Some(owned))
 }
 
 async fn resolve(
@@ -121,23 +126,22 @@ async fn resolve(
     let matches: BTreeSet<_> = topics.keys().cloned().collect();
     // This charges only the fixed size of an item for each topic, and nothing for its name.
     memory.add(query.names.iter().chain(&matches).map(|_| 0))?;
-    let view = cx.services().router.cluster_view();
-    let named = query.names.iter().filter_map(|name| view.topic(cx.basin.id, name.as_str()));
-    topics.extend(named.filter(|topic| topic.is_visible()).map(|topic| entry(topic)));
+    for name in &query.names {
+        pace().await;
+        let topic = resolve_topic(cx, TopicKey::Name(name.as_str()));
+        topics.extend(topic.map(|topic| entry(&topic)));
+    }
     Ok(ResolvedTopics { query, topics, matches })
 }
 
 /// Returns the topics that match, among those that the client may read.
 async fn match_topics(cx: &RequestContext, matcher: &TopicMatcher) -> BTreeMap<TopicName, TopicInfo> {
-    let (mut topics, mut slice_start) = (BTreeMap::new(), Instant::now());
-    for topic in visible_topics(cx) {
+    let mut topics = BTreeMap::new();
+    for topic in visible_topics(cx).await {
         if permits_topic(cx, Operation::Read, &topic) && matcher.matches(&topic.name) {
             topics.extend([entry(&topic)]);
         }
-        if slice_start.elapsed() >= MATCHING_SLICE {
-            tokio::task::yield_now().await;
-            slice_start = Instant::now();
-        }
+        pace().await;
     }
     topics
 }

@@ -1,6 +1,7 @@
 //! JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
 use bytes::Bytes;
+use coordinators::groups::limits::{MEMBERS_MAX, PROTOCOLS_MAX};
 use coordinators::groups::{GroupOp, GroupResponse, JoinRequest, Joined, Protocol, SyncRequest, Synced};
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
@@ -12,6 +13,7 @@ use model::kafka::ErrorCode;
 
 use super::coordinator::{Group, code_of, identity, membership, random_bits, text, unexpected};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 
 /// Handles JoinGroup.
 pub(in crate::kafka) async fn join_group(cx: &RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
@@ -53,7 +55,9 @@ pub(in crate::kafka) async fn heartbeat(cx: &RequestContext, request: HeartbeatR
 pub(in crate::kafka) async fn leave_group(cx: &RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {
     let is_batch = cx.version >= 3;
     let members = if is_batch {
-        request.members.iter().map(|member| identity(&member.member_id, member.group_instance_id.as_deref())).collect()
+        // One member beyond the limit is enough for the coordinator to refuse the request.
+        let members = request.members.iter().take(MEMBERS_MAX + 1);
+        collect_paced(members.map(|member| identity(&member.member_id, member.group_instance_id.as_deref()))).await
     } else {
         vec![identity(&request.member_id, None)]
     };
@@ -74,7 +78,8 @@ pub(in crate::kafka) async fn leave_group(cx: &RequestContext, request: LeaveGro
 
 fn join_request(cx: &RequestContext, request: &JoinGroupRequest) -> Result<JoinRequest, ErrorCode> {
     let session_timeout_ms = request.session_timeout_ms.try_into().map_err(|_| ErrorCode::InvalidSessionTimeout)?;
-    let protocols = request.protocols.iter();
+    // One protocol beyond the limit is enough for the coordinator to refuse the request.
+    let protocols = request.protocols.iter().take(PROTOCOLS_MAX + 1);
     let protocols = protocols.map(|it| Protocol { name: it.name.to_string(), metadata: copy(&it.metadata) });
     Ok(JoinRequest {
         identity: identity(&request.member_id, request.group_instance_id.as_deref()),
@@ -113,11 +118,15 @@ async fn sync(cx: &RequestContext, request: &SyncGroupRequest) -> Result<Synced,
         return Err(ErrorCode::InconsistentGroupProtocol);
     }
     let group = Group::resolve(cx, &request.group_id)?;
+    if request.assignments.len() > MEMBERS_MAX {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    let assignments = request.assignments.iter().map(|it| (it.member_id.to_string(), copy(&it.assignment)));
     let sync = SyncRequest {
         member: membership(&request.member_id, request.group_instance_id.as_deref(), request.generation_id),
         protocol_type: request.protocol_type.as_deref().map(str::to_owned),
         protocol_name: request.protocol_name.as_deref().map(str::to_owned),
-        assignments: request.assignments.iter().map(|it| (it.member_id.to_string(), copy(&it.assignment))).collect(),
+        assignments: collect_paced(assignments).await,
     };
     let response = group.call_and_wait(cx, GroupOp::Sync(sync)).await?;
     let GroupResponse::Synced(synced) = response else { unexpected(&response) };

@@ -26,6 +26,7 @@ use model::kafka::ErrorCode;
 use super::coordinator::{Group, OffsetsPage, ResponseMemory, code_of, membership, text};
 use super::stored_offsets::{may_use, topic_of};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::{collect_paced, pace};
 
 /// The requested partitions of one topic.
 type Wanted = (TopicName, Vec<i32>);
@@ -38,10 +39,11 @@ pub(in crate::kafka) async fn offset_fetch(cx: &RequestContext, request: OffsetF
         let wanted = request.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)));
         let wanted: Option<Vec<Wanted>> = wanted.map(Iterator::collect);
         let result = fetch(cx, &request.group_id, wanted.as_deref(), request.require_stable, memory).await;
-        return single_group_response(cx.version, wanted.as_deref().unwrap_or_default(), result);
+        return single_group_response(cx.version, wanted.as_deref().unwrap_or_default(), result).await;
     }
     let mut groups = Vec::new();
     for group in request.groups {
+        pace().await;
         let checked = check_member(cx, &group).await;
         let wanted = group.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)));
         let wanted: Option<Vec<Wanted>> = wanted.map(Iterator::collect);
@@ -92,14 +94,15 @@ async fn fetch(
                 .with_name(TopicName(text(offsets[0].partition.topic.as_str())))
                 .with_partitions(offsets.iter().map(|it| respond(&it.partition, Some(it))).collect())
         });
-        return Ok(topics.collect());
+        return Ok(collect_paced(topics).await);
     };
     let offsets: BTreeMap<_, _> = offsets.iter().map(|offset| (&offset.partition, offset)).collect();
     let topics = respond_to_each(wanted, |name, index| match partition_of(name, index) {
         Some(partition) if !may_use(cx, &partition) => absent(index, ErrorCode::TopicAuthorizationFailed),
         Some(partition) => respond(&partition, offsets.get(&partition).copied()),
         None => absent(index, ErrorCode::None),
-    });
+    })
+    .await;
     // The metadata is encoded once for each time that the request names its partition.
     let partitions = topics.iter().flat_map(|topic| &topic.partitions);
     let sizes = partitions.filter_map(|it| it.metadata.as_deref()).map(str::len).filter(|bytes| *bytes > 0);
@@ -122,8 +125,15 @@ async fn load(
         Ok(())
     };
     if let Some(wanted) = wanted {
-        let partitions = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(|it| partition_of(name, *it)));
-        let partitions = Vec::from_iter(partitions.flatten().collect::<BTreeSet<_>>());
+        let mut partitions = BTreeSet::new();
+        for (name, indexes) in wanted {
+            pace().await;
+            for index in indexes {
+                pace().await;
+                partitions.extend(partition_of(name, *index));
+            }
+        }
+        let partitions = collect_paced(partitions.into_iter()).await;
         for part in partitions.chunks(PAGE_ITEMS_MAX) {
             let page = match group.call_for_offsets(GroupOp::FetchOffsets(part.to_vec())).await {
                 Err(ErrorCode::NotCoordinator) => group.read_replica(cx, part.to_vec()).await,
@@ -141,27 +151,38 @@ async fn load(
 ///
 /// A consumer that gets no offset restarts from the beginning or the end. A topic therefore counts as deleted only
 /// after this node has caught up with the metadata group.
-async fn applicable(cx: &RequestContext, mut offsets: Vec<CommittedOffset>) -> Result<Vec<CommittedOffset>, ErrorCode> {
+async fn applicable(cx: &RequestContext, offsets: Vec<CommittedOffset>) -> Result<Vec<CommittedOffset>, ErrorCode> {
     let has_topic = |offset: &CommittedOffset| topic_of(&cx.services().router, cx.basin.id, offset).is_some();
-    if !offsets.iter().all(has_topic) {
+    if collect_paced(offsets.iter().map(has_topic)).await.contains(&false) {
         cx.services().refresh_metadata(None).await.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
     }
-    offsets.retain(|offset| has_topic(offset) && may_use(cx, &offset.partition));
-    Ok(offsets)
+    let mut kept = Vec::new();
+    for offset in offsets {
+        pace().await;
+        if has_topic(&offset) && may_use(cx, &offset.partition) {
+            kept.push(offset);
+        }
+    }
+    Ok(kept)
 }
 
 fn to_retried(error: ErrorCode) -> ErrorCode {
     if error == ErrorCode::CoordinatorNotAvailable { ErrorCode::CoordinatorLoadInProgress } else { error }
 }
 
-fn single_group_response(version: i16, wanted: &[Wanted], result: Result<Topics, ErrorCode>) -> OffsetFetchResponse {
+async fn single_group_response(
+    version: i16,
+    wanted: &[Wanted],
+    result: Result<Topics, ErrorCode>,
+) -> OffsetFetchResponse {
     let topics = match result {
         Ok(topics) => topics,
         // Version 1 has no error code for the group.
-        Err(error) if version < 2 => respond_to_each(wanted, |_, index| absent(index, error)),
+        Err(error) if version < 2 => respond_to_each(wanted, |_, index| absent(index, error)).await,
         Err(error) => return OffsetFetchResponse::default().with_error_code(error.code()),
     };
-    let topics = topics.into_iter().map(|topic| {
+    let mut converted = Vec::new();
+    for topic in topics {
         let partitions = topic.partitions.into_iter().map(|partition| {
             OffsetFetchResponsePartition::default()
                 .with_partition_index(partition.partition_index)
@@ -170,17 +191,19 @@ fn single_group_response(version: i16, wanted: &[Wanted], result: Result<Topics,
                 .with_metadata(partition.metadata)
                 .with_error_code(partition.error_code)
         });
-        OffsetFetchResponseTopic::default().with_name(topic.name).with_partitions(partitions.collect())
-    });
-    OffsetFetchResponse::default().with_topics(topics.collect())
+        let partitions = collect_paced(partitions).await;
+        converted.push(OffsetFetchResponseTopic::default().with_name(topic.name).with_partitions(partitions));
+    }
+    OffsetFetchResponse::default().with_topics(converted)
 }
 
-fn respond_to_each(wanted: &[Wanted], respond: impl Fn(&str, i32) -> OffsetFetchResponsePartitions) -> Topics {
-    let topics = wanted.iter().map(|(name, indexes)| {
-        let partitions = indexes.iter().map(|index| respond(name, *index));
-        OffsetFetchResponseTopics::default().with_name(name.clone()).with_partitions(partitions.collect())
-    });
-    topics.collect()
+async fn respond_to_each(wanted: &[Wanted], respond: impl Fn(&str, i32) -> OffsetFetchResponsePartitions) -> Topics {
+    let mut topics = Vec::new();
+    for (name, indexes) in wanted {
+        let partitions = collect_paced(indexes.iter().map(|index| respond(name, *index))).await;
+        topics.push(OffsetFetchResponseTopics::default().with_name(name.clone()).with_partitions(partitions));
+    }
+    topics
 }
 
 /// Returns `None` for a partition that cannot exist.

@@ -13,6 +13,7 @@ use model::kafka::{ErrorCode, TopicId};
 
 use super::coordinator::{Group, authorize, membership};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::{TopicKey, authorize_partition, resolve_topic};
 
 /// Handles OffsetCommit.
@@ -21,7 +22,8 @@ pub(in crate::kafka) async fn offset_commit(cx: &RequestContext, request: Offset
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
         let position = (it.committed_offset, it.committed_leader_epoch);
         to_offset(cx, &topic.name, it.partition_index, position, it.committed_metadata.as_deref())
-    }));
+    }))
+    .await;
     let mut codes = merge(checks, commit(cx, &request, offsets).await);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut codes).map(|(partition, code)| {
@@ -31,14 +33,14 @@ pub(in crate::kafka) async fn offset_commit(cx: &RequestContext, request: Offset
         });
         OffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
-    OffsetCommitResponse::default().with_topics(topics.collect())
+    OffsetCommitResponse::default().with_topics(collect_paced(topics).await)
 }
 
 /// Handles OffsetDelete.
 pub(in crate::kafka) async fn offset_delete(cx: &RequestContext, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let resolved = partitions.map(|(topic, it)| resolve(cx, &topic.name, it.partition_index).map(|(it, _)| it));
-    let (partitions, checks) = separate(resolved);
+    let (partitions, checks) = separate(resolved).await;
     let mut codes = match delete(cx, &request.group_id, &partitions).await {
         Ok(results) => merge(checks, results),
         Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
@@ -51,7 +53,7 @@ pub(in crate::kafka) async fn offset_delete(cx: &RequestContext, request: Offset
         });
         OffsetDeleteResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
-    OffsetDeleteResponse::default().with_topics(topics.collect())
+    OffsetDeleteResponse::default().with_topics(collect_paced(topics).await)
 }
 
 /// Commits offsets, and returns the result for each. After a part has failed, the later parts fail with it.
@@ -113,9 +115,11 @@ fn resolve(cx: &RequestContext, topic: &str, index: i32) -> Result<(TopicPartiti
 }
 
 /// Returns the items that passed their check, and the error of every item.
-pub(super) fn separate<T>(checked: impl Iterator<Item = Result<T, ErrorCode>>) -> (Vec<T>, Vec<Option<ErrorCode>>) {
+pub(super) async fn separate<T>(
+    checked: impl Iterator<Item = Result<T, ErrorCode>>,
+) -> (Vec<T>, Vec<Option<ErrorCode>>) {
     let mut valid = Vec::new();
-    let errors = checked.map(|item| item.map(|item| valid.push(item)).err()).collect();
+    let errors = collect_paced(checked.map(|item| item.map(|item| valid.push(item)).err())).await;
     (valid, errors)
 }
 

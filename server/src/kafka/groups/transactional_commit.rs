@@ -16,6 +16,7 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 use super::coordinator::{Group, membership, unexpected};
 use super::offset_writes::{merge, separate, to_offset};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::collect_paced;
 use crate::kafka::transactions::{WriteApi, authorize, confirm_participants};
 
 /// The number of times that a commit is sent. A third time is needed only if a marker or a failover has intervened.
@@ -31,7 +32,8 @@ pub(in crate::kafka) async fn txn_offset_commit(
         authorize(cx)?;
         let position = (it.committed_offset, it.committed_leader_epoch);
         to_offset(cx, &topic.name, it.partition_index, position, it.committed_metadata.as_deref())
-    }));
+    }))
+    .await;
     let mut codes = merge(checks, commit(cx, &request, offsets).await);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut codes).map(|(partition, code)| {
@@ -41,7 +43,7 @@ pub(in crate::kafka) async fn txn_offset_commit(
         });
         TxnOffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
-    TxnOffsetCommitResponse::default().with_topics(topics.collect())
+    TxnOffsetCommitResponse::default().with_topics(collect_paced(topics).await)
 }
 
 /// Commits offsets, and returns the result for each. After a part has failed, the later parts fail with it.

@@ -1,7 +1,7 @@
 //! The scheduling of batch validation.
 //!
 //! A worker shares its thread with other connections and usually with a shard, so it validates only cheap batches
-//! itself and yields between them. A batch that needs much decompression goes to a helper thread. Its connection waits
+//! itself. A batch that needs much decompression goes to a helper thread. Its connection waits
 //! meanwhile, which keeps the order.
 
 use std::sync::Arc;
@@ -15,51 +15,30 @@ use tokio::sync::Mutex;
 
 use crate::kafka::context::RequestContext;
 
-/// The validator of the batches of one request.
-#[derive(Default)]
-pub(super) struct Validator {
-    /// The work since the task last yielded, in the units of `records::validate_within`.
-    work: usize,
-}
-
 /// The lock that limits a worker to one helper thread, and so bounds the memory for decompression.
 #[derive(Default)]
 struct HelperThread(Arc<Mutex<()>>);
 
-impl Validator {
-    /// Lets other tasks run if this request has used its share of the thread.
-    pub(super) async fn yield_if_due(&mut self) {
-        self.work += PARTITION_WORK;
-        if self.work > INLINE_WORK_MAX {
-            self.work = 0;
-            tokio::task::yield_now().await;
-        }
+/// Validates the records of one partition against the configuration of its topic.
+pub(super) async fn validate_batch(
+    cx: &RequestContext,
+    config: &TopicConfig,
+    bytes: Bytes,
+) -> Result<KafkaBatch, InvalidBatch> {
+    let rules = rules(config, cx.version, cluster_clock::now_ms().cast_signed());
+    let mut budget = INLINE_WORK_MAX;
+    if !is_probably_expensive(&bytes)
+        && let Some(result) = validate_within(&bytes, &rules, &mut budget)
+    {
+        return result;
     }
-
-    /// Validates the records of one partition against the configuration of its topic.
-    pub(super) async fn validate(
-        &mut self,
-        cx: &RequestContext,
-        config: &TopicConfig,
-        bytes: Bytes,
-    ) -> Result<KafkaBatch, InvalidBatch> {
-        let rules = rules(config, cx.version, cluster_clock::now_ms().cast_signed());
-        if !is_probably_expensive(&bytes) {
-            let mut budget = INLINE_WORK_MAX;
-            let result = validate_within(&bytes, &rules, &mut budget);
-            self.work += INLINE_WORK_MAX - budget;
-            if let Some(result) = result {
-                return result;
-            }
-        }
-        // The helper holds the lock, because it keeps running if this future is dropped.
-        let lock = Arc::clone(&cx.worker_state::<HelperThread>().0).lock_owned().await;
-        let helper = tokio::task::spawn_blocking(move || {
-            let _lock = lock;
-            validate(bytes, &rules)
-        });
-        helper.await.expect("validation does not panic, and the runtime outlives its connections")
-    }
+    // The helper holds the lock, because it keeps running if this future is dropped.
+    let lock = Arc::clone(&cx.worker_state::<HelperThread>().0).lock_owned().await;
+    let helper = tokio::task::spawn_blocking(move || {
+        let _lock = lock;
+        validate(bytes, &rules)
+    });
+    helper.await.expect("validation does not panic, and the runtime outlives its connections")
 }
 
 fn rules(config: &TopicConfig, version: i16, now_ms: i64) -> Rules {
@@ -86,9 +65,8 @@ fn is_probably_expensive(batch: &[u8]) -> bool {
         && BatchHeader::parse(batch).is_ok_and(|header| header.compression != Compression::None)
 }
 
-/// The work that a worker does for one batch, and between two yields. It takes up to about a millisecond.
+/// The work that a worker does for one batch, in the units of `records::validate_within`.
+/// It takes up to about a millisecond.
 const INLINE_WORK_MAX: usize = 256 << 10;
-/// The work of routing and submitting a batch.
-const PARTITION_WORK: usize = 256;
 /// The first version of the request that allows Zstandard.
 const ZSTD_VERSION: i16 = 7;

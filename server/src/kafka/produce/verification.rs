@@ -17,6 +17,7 @@ use records::InvalidBatch;
 use super::response::{TRANSACTION_VERSION_2, failed, refused};
 use super::{NOT_SUBMITTED, requested_topic, submit_when_ready};
 use crate::kafka::context::RequestContext;
+use crate::kafka::time_slice::pace;
 use crate::kafka::topics::{PartitionRoute, resolve_partition};
 use crate::kafka::transactions::{WriteApi, confirm_participants};
 use crate::shard_client::unexpected_reply;
@@ -44,7 +45,7 @@ impl Verification {
     /// Verifies the transactional batches of a request. If the future is dropped, the results so far stay valid.
     pub(super) async fn run(&mut self, cx: &RequestContext, transactional_id: &str, request: &ProduceRequest) {
         self.has_transactional_id = true;
-        let candidates = self.collect_candidates(cx, request);
+        let candidates = self.collect_candidates(cx, request).await;
         let Some(producer) = self.producer else { return };
         let mut candidates = self.check(cx, producer, candidates).await;
         for _ in 0..CONFIRMATIONS_MAX {
@@ -72,11 +73,13 @@ impl Verification {
         self.results.get(&partition).cloned().unwrap_or_else(timed_out)
     }
 
-    fn collect_candidates(&mut self, cx: &RequestContext, request: &ProduceRequest) -> Vec<Candidate> {
+    async fn collect_candidates(&mut self, cx: &RequestContext, request: &ProduceRequest) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for data in &request.topic_data {
+            pace().await;
             let Ok(topic) = requested_topic(cx, request.acks, data) else { continue };
             for data in &data.partition_data {
+                pace().await;
                 let header = data.records.as_ref().and_then(|batch| BatchHeader::parse(batch).ok());
                 let Some(producer) = header.as_ref().and_then(transactional_producer) else { continue };
                 if *self.producer.get_or_insert(producer) != producer {
@@ -96,6 +99,7 @@ impl Verification {
     async fn check(&mut self, cx: &RequestContext, producer: ProducerEpoch, all: Vec<Candidate>) -> Vec<Candidate> {
         let mut submitted = Vec::with_capacity(all.len());
         for candidate in all {
+            pace().await;
             let Candidate { partition: (topic_id, _), ref route, guard } = candidate;
             let op = Op::producers(route.target.clone(), topic_id, ProducersAction::Check { producer, guard });
             match submit_when_ready(cx, route.shard, op).await {
@@ -105,6 +109,7 @@ impl Verification {
         }
         let mut unconfirmed = Vec::new();
         for (candidate, reply) in submitted {
+            pace().await;
             #[expect(clippy::wildcard_enum_match_arm, reason = "a check has no other replies")]
             let result = match reply.await {
                 Reply::Tail(tail) => {
@@ -137,6 +142,7 @@ impl Verification {
         let confirmation = confirm_participants(cx, WriteApi::Produce, transactional_id, producer, participants).await;
         let mut confirmed = Vec::new();
         for (candidate, result) in candidates.into_iter().zip(confirmation.results) {
+            pace().await;
             match result {
                 Ok(()) => confirmed.push(candidate),
                 Err(code) => drop(self.results.insert(candidate.partition, Err(refused(code)))),

@@ -1,5 +1,7 @@
 //! DescribeTransactions and ListTransactions (KIP-664).
 
+use std::collections::BTreeSet;
+
 use coordinators::transactions::{
     ListFilter, Participant, TransactionDescription, TransactionOp, TransactionRequest, TransactionResponse,
     TransactionState,
@@ -17,6 +19,7 @@ use super::coordinator::{Coordinator, authorize, call_here, unexpected};
 use crate::clock::now_ms;
 use crate::kafka::context::RequestContext;
 use crate::kafka::response_parts::{ResponseMemory, code_of, text};
+use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
 use crate::kafka::topics::{TopicKey, led_groups, may_describe, resolve_topic};
 
 /// The states that Kafka accepts in a filter, and that no ID has here.
@@ -29,6 +32,7 @@ pub(in crate::kafka) async fn describe_transactions(
 ) -> DescribeTransactionsResponse {
     let (mut states, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.transactional_ids {
+        pace().await;
         let result = describe(cx, &id, &mut memory).await;
         let code = code_of(&result);
         states.push(result.unwrap_or_default().with_error_code(code).with_transactional_id(id));
@@ -42,8 +46,13 @@ pub(in crate::kafka) async fn list_transactions(
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let result = list(cx, &request).await;
-    let mut unknown_states = request.state_filters;
-    unknown_states.retain(|name| state_named(name).is_none() && !UNUSED_STATES.contains(&name.as_str()));
+    let mut unknown_states = Vec::new();
+    for name in request.state_filters {
+        pace().await;
+        if state_named(&name).is_none() && !UNUSED_STATES.contains(&name.as_str()) {
+            unknown_states.push(name);
+        }
+    }
     ListTransactionsResponse::default()
         .with_error_code(code_of(&result))
         .with_unknown_state_filters(unknown_states)
@@ -95,12 +104,16 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
     if authorize_describe(cx).is_err() {
         return Ok(Vec::new());
     }
-    let (filter, mut listed, mut memory) = (filter_of(request)?, Vec::new(), ResponseMemory::new(cx));
+    let (filter, mut listed, mut memory) = (filter_of(request).await?, Vec::new(), ResponseMemory::new(cx));
     for (_, data_group) in led_groups(cx.services()) {
-        let keep = |mut page: Vec<TransactionDescription>| {
-            page.retain(|item| filter.accepts(item));
-            memory.add(page.iter().map(|item| item.key.id().len()))?;
-            listed.extend(page.iter().map(listed_transaction));
+        let keep = async |page: Vec<TransactionDescription>| {
+            for item in page {
+                pace().await;
+                if filter.accepts(&item) {
+                    memory.add([item.key.id().len()].into_iter())?;
+                    listed.push(listed_transaction(&item));
+                }
+            }
             Ok(())
         };
         let coordinator = Coordinator::new(cx.services(), &cx.access, data_group);
@@ -113,12 +126,15 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
     Ok(listed)
 }
 
-fn filter_of(request: &ListTransactionsRequest) -> Result<ListFilter, ErrorCode> {
+async fn filter_of(request: &ListTransactionsRequest) -> Result<ListFilter, ErrorCode> {
     let mut filter = ListFilter::matching(request.transactional_id_pattern.as_deref().unwrap_or_default())?;
     let (names, ids) = (&request.state_filters, &request.producer_id_filters);
-    let states = TransactionState::ALL.into_iter().filter(|state| names.iter().any(|name| **name == *state.name()));
+    let states = collect_paced(names.iter().map(|name| state_named(name))).await;
+    let states = TransactionState::ALL.into_iter().filter(|state| states.contains(&Some(*state)));
     filter.states = (!names.is_empty()).then(|| states.collect());
-    filter.producer_ids = (!ids.is_empty()).then(|| ids.iter().map(|id| id.0).collect());
+    if !ids.is_empty() {
+        extend_paced(filter.producer_ids.insert(BTreeSet::new()), ids.iter().map(|id| id.0)).await;
+    }
     filter.started_before_ms = u64::try_from(request.duration_filter).ok().map(|ms| now_ms().saturating_sub(ms));
     Ok(filter)
 }

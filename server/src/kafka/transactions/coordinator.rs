@@ -59,13 +59,13 @@ impl<'a> Coordinator<'a> {
         request: fn(ListRequest) -> TransactionRequest,
         basin: BasinId,
         only_unfinished: bool,
-        mut visit: impl FnMut(Vec<TransactionDescription>) -> Result<(), ErrorCode>,
+        mut visit: impl AsyncFnMut(Vec<TransactionDescription>) -> Result<(), ErrorCode>,
     ) -> Result<(), ErrorCode> {
         let mut after = None;
         loop {
             let response = self.call(request(ListRequest { basin, after, only_unfinished })).await?;
             let TransactionResponse::Listed { items, resume_after } = response else { unexpected(&response) };
-            visit(items)?;
+            visit(items).await?;
             if resume_after.is_none() {
                 return Ok(());
             }
@@ -113,7 +113,7 @@ pub(in crate::kafka) async fn find_unfinished(
     let is_wanted = |item: &TransactionDescription| item.may_end(producer) && item.participants.contains(partition);
     let mut found = None;
     for data_group in services.router.data_groups() {
-        let visit = |page: Vec<_>| {
+        let visit = async |page: Vec<_>| {
             found = found.take().or_else(|| page.into_iter().find(is_wanted));
             Ok(())
         };

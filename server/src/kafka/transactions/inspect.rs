@@ -29,7 +29,7 @@ pub(crate) async fn list_transactions(
     services.read_barrier(services.router.data_groups()).await?;
     let (mut page, limit, mut has_more) = (BTreeMap::new(), query.limit.min(PAGE_TRANSACTIONS_MAX), false);
     // The IDs are spread over all groups, so this keeps the lowest ones of a complete scan.
-    let mut keep_lowest = |items: Vec<TransactionDescription>| {
+    let mut keep_lowest = async |items: Vec<TransactionDescription>| {
         let matching = items.iter().filter(|item| is_in_page(query, item.key.id()));
         for transaction in matching.filter_map(|item| summarize(inspector, item)) {
             page.insert(transaction.id.clone(), transaction);

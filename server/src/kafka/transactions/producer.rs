@@ -1,6 +1,9 @@
 //! The requests of a producer to its coordinator: InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
 
+use std::collections::BTreeSet;
+
 use coordinators::groups::GroupKey;
+use coordinators::transactions::limits::{PARTICIPANT_BYTES, PARTICIPANTS_BYTES_MAX};
 use coordinators::transactions::{Participant, TransactionOp, TransactionResponse, TransactionVersion};
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::add_partitions_to_txn_response::{
@@ -16,6 +19,7 @@ use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 use super::coordinator::{allocate_producer_id, authorize, call_here, require_feature_level, unexpected};
 use crate::kafka::context::RequestContext;
 use crate::kafka::response_parts::code_of;
+use crate::kafka::time_slice::{collect_paced, extend_paced};
 use crate::kafka::topics::{TopicKey, authorize_partition, resolve_topic};
 
 /// The first version of InitProducerId whose clients know `PRODUCER_FENCED`.
@@ -45,13 +49,19 @@ pub(in crate::kafka) async fn add_partitions_to_txn(
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     let topics = &request.v3_and_below_topics;
-    let checked: Vec<_> = topics.iter().flat_map(|topic| check_partitions(cx, topic)).collect();
-    let code = match checked.iter().cloned().collect() {
-        Ok(participants) => {
-            let producer = producer_of(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
-            code_of(&add(cx, &request.v3_and_below_transactional_id, producer, participants).await)
-        }
-        Err(_) => ErrorCode::OperationNotAttempted.code(),
+    let mut checked = Vec::new();
+    for topic in topics {
+        extend_paced(&mut checked, check_partitions(cx, topic)).await;
+    }
+    let code = if checked.iter().all(Result::is_ok) {
+        let mut participants = BTreeSet::new();
+        extend_paced(&mut participants, checked.iter().flatten().cloned()).await;
+        // One participant beyond the limit is enough for the coordinator to refuse the request.
+        let participants = participants.into_iter().take(PARTICIPANTS_BYTES_MAX / PARTICIPANT_BYTES + 1).collect();
+        let producer = producer_of(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+        code_of(&add(cx, &request.v3_and_below_transactional_id, producer, participants).await)
+    } else {
+        ErrorCode::OperationNotAttempted.code()
     };
     let mut codes = checked.into_iter().map(|checked| checked.map_or_else(ErrorCode::code, |_| code));
     let results = topics.iter().map(|topic| {
@@ -62,7 +72,7 @@ pub(in crate::kafka) async fn add_partitions_to_txn(
             .with_name(topic.name.clone())
             .with_results_by_partition(partitions.collect())
     });
-    AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(results.collect())
+    AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(collect_paced(results).await)
 }
 
 /// Handles AddOffsetsToTxn.
@@ -97,14 +107,17 @@ pub(in crate::kafka) async fn end_txn(cx: &RequestContext, request: EndTxnReques
 }
 
 /// Returns each requested partition of a topic, if it exists and the client may write to it in a transaction.
-fn check_partitions(cx: &RequestContext, request: &AddPartitionsToTxnTopic) -> Vec<Result<Participant, ErrorCode>> {
+fn check_partitions(
+    cx: &RequestContext,
+    request: &AddPartitionsToTxnTopic,
+) -> impl Iterator<Item = Result<Participant, ErrorCode>> {
     let topic = authorize(cx).and_then(|()| resolve_topic(cx, TopicKey::Name(&request.name)));
-    let check = |index: &i32| {
+    let check = move |index: &i32| {
         let topic = topic.as_ref().map_err(|code| *code)?;
         authorize_partition(cx, topic, *index, Operation::Append)?;
         Ok(Participant::Partition { topic_id: topic.id, index: index.cast_unsigned() })
     };
-    request.partitions.iter().map(check).collect()
+    request.partitions.iter().map(check)
 }
 
 async fn add(

@@ -105,6 +105,9 @@ catalog! {
     KAFKA_REQUEST_SECONDS: Histogram "millrace_kafka_request_seconds" ["api"]
         "Time from the last byte of a Kafka request until its response is ready, in seconds, by API. Fetch, \
          JoinGroup and SyncGroup include their waits.";
+    KAFKA_LONGEST_POLL_CPU_SECONDS: Gauge "millrace_kafka_longest_poll_cpu_seconds" []
+        "Longest CPU time for which a Kafka connection has held its worker since start-up, in seconds. This is the \
+         maximum over all workers.";
     KAFKA_ERRORS_TOTAL: Counter "millrace_kafka_errors_total" ["api", "error"]
         "Error codes in Kafka responses, by API and error. A response may have one for each partition.";
     KAFKA_INVALID_REQUESTS_TOTAL: Counter "millrace_kafka_invalid_requests_total" []

@@ -9,7 +9,7 @@ use kafka_protocol::messages::ApiKey;
 use model::kafka::ErrorCode;
 
 use super::consumer_groups::{self, LatestSample};
-use super::page::{MetricsPage, Sample};
+use super::page::{MetricsPage, Sample, seconds};
 use super::{Counter, Histogram, catalog};
 
 /// The Kafka metrics of one worker.
@@ -21,6 +21,8 @@ pub(crate) struct KafkaMetrics {
     errors: Mutex<BTreeMap<(i16, i16), u64>>,
     /// Open connections, which the worker also counts among its own.
     pub(crate) connections: Counter,
+    /// The most CPU time that a connection has used without yielding, in microseconds.
+    longest_poll_us: Counter,
     /// Connections closed because of a request that was malformed, too large or not supported.
     pub(crate) invalid_requests_total: Counter,
     /// Connections closed because the client failed to authenticate, or did not try.
@@ -38,6 +40,7 @@ impl Default for KafkaMetrics {
             request_times: (0..=key_max).map(|_| Histogram::default()).collect(),
             errors: Mutex::default(),
             connections: Counter::default(),
+            longest_poll_us: Counter::default(),
             invalid_requests_total: Counter::default(),
             authentication_failures_total: Counter::default(),
             transaction_timeouts_total: Counter::default(),
@@ -56,6 +59,12 @@ impl KafkaMetrics {
     /// Records a completed request.
     pub(crate) fn record_request(&self, api: ApiKey, latency: Duration) {
         self.request_times[api as usize].record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
+    }
+
+    /// Records the CPU time that a connection has used without yielding.
+    pub(crate) fn record_poll(&self, cpu_time: Duration) {
+        let us = u64::try_from(cpu_time.as_micros()).unwrap_or(u64::MAX);
+        self.longest_poll_us.add(us.saturating_sub(self.longest_poll_us.get()));
     }
 
     /// Returns the number of completed requests.
@@ -84,6 +93,8 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, workers: &[&KafkaMetrics]) -> 
     page.single(&catalog::KAFKA_INVALID_REQUESTS_TOTAL, sum(|worker| &worker.invalid_requests_total))?;
     page.single(&catalog::KAFKA_AUTHENTICATION_FAILURES_TOTAL, sum(|worker| &worker.authentication_failures_total))?;
     page.single(&catalog::KAFKA_TRANSACTION_TIMEOUTS_TOTAL, sum(|worker| &worker.transaction_timeouts_total))?;
+    let longest_poll_us = workers.iter().map(|worker| worker.longest_poll_us.get()).max().unwrap_or(0);
+    page.single(&catalog::KAFKA_LONGEST_POLL_CPU_SECONDS, seconds(longest_poll_us))?;
     let (mut counts, mut latencies) = (Vec::new(), Vec::new());
     for api in ApiKey::iter() {
         let histograms = || workers.iter().map(|worker| worker.request_times[api as usize].get());
