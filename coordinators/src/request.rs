@@ -95,7 +95,7 @@ impl CoordinatorRequest {
             Self::Cluster(_) => true,
             Self::Groups(request) => !matches!(request, GroupRequest::WriteMarker(..)),
             Self::Transactions(request) => {
-                matches!(request, TransactionRequest::Transaction(_, TransactionOp::End { .. }))
+                matches!(request.op(), Some(TransactionOp::End { .. }))
             }
         }
     }

@@ -54,19 +54,20 @@ def test_the_next_transaction_waits_for_the_markers_instead_of_failing(node):
     assert codes.count(Code.NONE) >= 5, codes
 
 
-def test_transactions_need_the_append_permission(start_node):
+def test_transactions_need_the_append_permission_on_all_partitions(start_node):
     node = start_node(root_token=ROOT)
     root = node.client_settings = {"sasl.username": "root", "sasl.password": ROOT}
     mine, other = (node.create_topic(name="mine"), 0), (node.create_topic(name="other"), 0)
     owner = TransactionClient(node).start()
-    owner.succeed(owner.add_partitions(mine, other))
+    owner.succeed(owner.add_partitions(mine, other)).write("mine", [b"half"])
 
-    def client_with(operation):
-        scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": [operation]}
+    def client_with(*operations):
+        scope = {"basins": {"prefix": ""}, "streams": {"prefix": "mine/"}, "ops": operations}
+        name = "-".join(operations)
         node.client_settings = root
-        token = node.basin().send("POST", "/access-tokens", {"id": operation, "scope": scope}).json()["access_token"]
-        node.client_settings = {"sasl.username": operation, "sasl.password": token}
-        client = owner.copy(coordinator=Route(node, lambda: node.bootstrap))
+        token = node.basin().send("POST", "/access-tokens", {"id": name, "scope": scope}).json()["access_token"]
+        node.client_settings = {"sasl.username": name, "sasl.password": token}
+        client = owner.copy(coordinator=Route(node, lambda: node.bootstrap), routes={})
         client.coordinator.connect()
         return client
 
@@ -76,14 +77,25 @@ def test_transactions_need_the_append_permission(start_node):
     reader, writer, trimmer = client_with("read"), client_with("append"), client_with("trim")
     codes = [reader.init_producer_id(), reader.add_partitions(mine), reader.add_offsets("g"), reader.end_txn(False)]
     assert codes + [trimmer.describe().error_code] == [Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED] * 5
-    assert (listing(reader), listing(trimmer)) == ([owner.transactional_id], [])
-    assert [topic.topic for topic in reader.describe().topics] == ["mine"]
+    assert (listing(owner), listing(reader), listing(trimmer)) == ([owner.transactional_id], [], [])
 
     writer.add_partitions(mine, other)
     refusals = list(filter(None, error_codes_in(writer.response)))
     assert refusals == [Code.OPERATION_NOT_ATTEMPTED, Code.TOPIC_AUTHORIZATION_FAILED]
     assert writer.add_offsets("g") == Code.GROUP_AUTHORIZATION_FAILED
-    assert writer.commit().settled_state() == "CompleteCommit"
+
+    operator, successor = client_with("append", "read", "reconfigure-basin"), writer.copy(producer_id=-1, epoch=-1)
+    codes = [writer.end_txn(True), writer.end_txn(False), writer.init_producer_id(), successor.init_producer_id()]
+    codes += [writer.describe().error_code, operator.write_txn_marker("mine")]
+    assert codes == [Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED] * 6
+    console = node.basin(token=node.client_settings["sasl.password"])
+    assert console.send("GET", "/admin/kafka/transactions").json()["transactions"] == []
+    assert owner.describe().transaction_state == "Ongoing"
+    owner.commit()
+
+    successor.start().succeed(successor.add_partitions(mine))
+    assert listing(reader) == [owner.transactional_id] and [each.topic for each in reader.describe().topics] == ["mine"]
+    assert successor.commit().settled_state() == "CompleteCommit"
 
 
 def test_a_timeout_is_logged_and_counted(start_node):

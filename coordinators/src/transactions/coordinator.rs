@@ -3,7 +3,7 @@
 //! A producer starts its next transaction as soon as the previous one is decided, which is before the markers are
 //! written. Clients back off for at least 20 ms after `CONCURRENT_TRANSACTIONS`, so such a request waits here instead.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use model::BasinId;
 use model::kafka::ErrorCode;
@@ -43,6 +43,8 @@ struct Operation<W> {
     waiter: W,
     key: TransactionKey,
     op: TransactionOp,
+    /// The participants that the client may use, or `None` for all.
+    permitted: Option<BTreeSet<Participant>>,
     /// The monotonic time at which the request stops waiting.
     deadline_ms: u64,
 }
@@ -77,9 +79,13 @@ impl<W: Copy> TransactionCoordinator<W> {
         request: TransactionRequest,
         out: &mut Responses<W>,
     ) {
+        let deadline_ms = now.mono_ms + WAIT_MS_MAX;
         match request {
             TransactionRequest::Transaction(key, op) => {
-                self.attempt(store, now, Operation { waiter, key, op, deadline_ms: now.mono_ms + WAIT_MS_MAX }, out);
+                self.attempt(store, now, Operation { waiter, key, op, permitted: None, deadline_ms }, out);
+            }
+            TransactionRequest::Restricted(key, op, permitted) => {
+                self.attempt(store, now, Operation { waiter, key, op, permitted: Some(permitted), deadline_ms }, out);
             }
             TransactionRequest::List(list) | TransactionRequest::ReadReplica(list) => {
                 out.push((waiter, listing::page(store, &list, |key| self.active.load(store, now, key))));
@@ -135,6 +141,13 @@ impl<W: Copy> TransactionCoordinator<W> {
 
     /// Performs an operation, or lets it wait.
     fn attempt(&mut self, store: &mut dyn RowStore, now: Time, operation: Operation<W>, out: &mut Responses<W>) {
+        // A waiting operation is checked again, because another one may have started a transaction before its turn.
+        if let Some(permitted) = &operation.permitted
+            && let Ok(Some(transaction)) = self.active.load(store, now, &operation.key)
+            && !transaction.participants.is_subset(permitted)
+        {
+            return out.push((operation.waiter, TransactionResponse::NeedsPermission(transaction.participants)));
+        }
         match self.execute(store, now, &operation.key, &operation.op) {
             Ok(response) => out.push((operation.waiter, response)),
             Err(Obstacle::Refused(code)) => out.push(operation.fail(code)),

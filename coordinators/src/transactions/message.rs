@@ -3,6 +3,8 @@
 //! Nodes forward `Add`, `Verify` and `TimeOut` in postcard encoding, which numbers variants and fields by position. The
 //! forwarded variants must therefore precede the skipped ones, and must not change.
 
+use std::collections::BTreeSet;
+
 use model::BasinId;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TransactionOutcome};
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,10 @@ use crate::serde_remote::{ProducerEpochDef, TopicIdDef, error_code};
 pub enum TransactionRequest {
     /// Operates on one transactional ID.
     Transaction(TransactionKey, TransactionOp),
+    /// Like `Transaction`, for a client that may use only some participants. The response is `NeedsPermission` if the
+    /// unfinished transaction has one outside this set.
+    #[serde(skip)]
+    Restricted(TransactionKey, TransactionOp, BTreeSet<Participant>),
     /// Returns a page of transactional IDs, in `Listed`.
     #[serde(skip)]
     List(ListRequest),
@@ -108,6 +114,9 @@ pub enum TransactionResponse {
     /// The caller must allocate a producer ID, and repeat the request with it.
     #[serde(skip)]
     NeedsProducerId,
+    /// The caller must authorize its client for these participants, and repeat the request with them.
+    #[serde(skip)]
+    NeedsPermission(BTreeSet<Participant>),
     /// The state of one transactional ID.
     #[serde(skip)]
     Described(TransactionDescription),
@@ -228,9 +237,18 @@ impl TransactionRequest {
     #[must_use]
     pub const fn basin(&self) -> Option<BasinId> {
         match self {
-            Self::Transaction(key, _) => Some(key.basin()),
+            Self::Transaction(key, _) | Self::Restricted(key, ..) => Some(key.basin()),
             Self::List(list) | Self::ReadReplica(list) => Some(list.basin),
             Self::TakeMarkers | Self::ReportMarker { .. } => None,
+        }
+    }
+
+    /// Returns the operation, if the request concerns one transactional ID.
+    #[must_use]
+    pub const fn op(&self) -> Option<&TransactionOp> {
+        match self {
+            Self::Transaction(_, op) | Self::Restricted(_, op, _) => Some(op),
+            Self::List(_) | Self::ReadReplica(_) | Self::TakeMarkers | Self::ReportMarker { .. } => None,
         }
     }
 
@@ -239,7 +257,7 @@ impl TransactionRequest {
     #[must_use]
     pub const fn may_start_work(&self) -> bool {
         use TransactionOp::{Add, End, Init};
-        matches!(self, Self::Transaction(_, Init { .. } | Add { .. } | End { outcome: TransactionOutcome::Abort, .. }))
+        matches!(self.op(), Some(Init { .. } | Add { .. } | End { outcome: TransactionOutcome::Abort, .. }))
     }
 
     /// Returns true if the request may resume waiting ones, for which [`Self::may_start_work`] can be true.

@@ -5,16 +5,19 @@
 //! Only the requests of a participant's leader are forwarded to it.
 //!
 //! Using a transactional ID needs the `append` permission in the basin. Adding a partition also needs it for the
-//! partition's stream, and adding a consumer group needs `read`.
+//! partition's stream, and adding a consumer group needs `read`. Ending a transaction needs these permissions for all
+//! of its participants.
 
 mod admin;
 pub(super) mod coordinator;
 pub(crate) mod inspect;
 pub(crate) mod markers;
 mod participants;
+mod permissions;
 mod producer;
 
 pub(super) use admin::{authorize_describe, describe_transactions, list_transactions};
 pub(super) use coordinator::{allocate_producer_id, authorize, require_feature_level};
 pub(super) use participants::{WriteApi, confirm_participants};
+pub(super) use permissions::authorize_end;
 pub(super) use producer::{add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_producer};

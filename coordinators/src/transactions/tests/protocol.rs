@@ -132,3 +132,20 @@ fn verification_is_forwardable_and_reports_each_participant() {
         assert_eq!(CoordinatorResponse::decode(&response.encode()), Some(response));
     }
 }
+
+#[test]
+fn a_restricted_client_ends_a_transaction_only_with_permission_for_all_participants() {
+    let (mut host, producer) = Host::with_open_transaction();
+    let send = |host: &mut Host, op, permitted| {
+        let waiter = host.send(TransactionRequest::Restricted(host.key.clone(), op, permitted));
+        host.response(waiter).unwrap()
+    };
+    let commit = TransactionOp::End { producer, outcome: Commit, version: V1, new_producer_id: None };
+    let init = TransactionOp::Init { timeout_ms: 1_000, current: None, new_producer_id: None };
+    let TransactionResponse::NeedsPermission(first) = send(&mut host, init, [].into()) else { panic!() };
+    host.add(producer, [1]).unwrap();
+    let TransactionResponse::NeedsPermission(both) = send(&mut host, commit.clone(), first) else { panic!() };
+    assert_eq!((both.len(), host.deliver_markers().len()), (2, 0));
+    assert_eq!(send(&mut host, commit, both), TransactionResponse::Producer(producer));
+    assert_eq!(host.deliver_markers().len(), 2);
+}

@@ -21,6 +21,7 @@ use super::producers::producers_of;
 use crate::kafka::context::RequestContext;
 use crate::kafka::time_slice::pace;
 use crate::kafka::topics::{TopicKey, resolve_partition, resolve_topic};
+use crate::kafka::transactions::authorize_end;
 use crate::kafka::transactions::coordinator::{call_leader, find_unfinished};
 
 pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
@@ -87,8 +88,11 @@ async fn abort_at_coordinator(
             Ok(Some(found)) if found.state == TransactionState::PrepareCommit => {
                 return Err(ErrorCode::InvalidTxnState);
             }
-            // The next search shows the result.
-            Ok(Some(found)) => drop(call_leader(cx, found.key.id(), TransactionOp::TimeOut { producer }).await),
+            Ok(Some(found)) => {
+                authorize_end(cx, found.participants.iter()).await?;
+                // The next search shows the result.
+                drop(call_leader(cx, found.key.id(), TransactionOp::TimeOut { producer }).await);
+            }
             Err(_) => {}
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

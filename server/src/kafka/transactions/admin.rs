@@ -16,11 +16,12 @@ use model::Operation;
 use model::kafka::ErrorCode;
 
 use super::coordinator::{Coordinator, authorize, call_here, unexpected};
+use super::permissions::authorize_view;
 use crate::clock::now_ms;
 use crate::kafka::context::RequestContext;
 use crate::kafka::response_parts::{ResponseMemory, code_of, text};
 use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
-use crate::kafka::topics::{TopicKey, led_groups, may_describe, resolve_topic};
+use crate::kafka::topics::{TopicKey, led_groups, resolve_topic};
 
 /// The states that Kafka accepts in a filter, and that no ID has here.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
@@ -72,7 +73,8 @@ async fn describe(
     authorize_describe(cx)?;
     let response = call_here(cx, id, TransactionOp::Describe).await?;
     let TransactionResponse::Described(description) = response else { unexpected(&response) };
-    let topics = visible_topics(cx, &description.participants);
+    authorize_view(cx, &description.participants).await?;
+    let topics = topics_of(cx, &description.participants);
     memory.add(topics.iter().map(|topic| topic.topic.len() + size_of_val(&topic.partitions[..])))?;
     let (producer_id, epoch) = description.producer.to_wire();
     Ok(DescribedTransaction::default()
@@ -84,16 +86,15 @@ async fn describe(
         .with_topics(topics))
 }
 
-/// Groups the partitions among sorted participants by topic. Leaves out deleted topics and those hidden to the client.
-fn visible_topics(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData> {
+/// Groups the partitions among sorted participants by topic. Leaves out deleted topics.
+fn topics_of(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData> {
     let partitions = participants.iter().filter_map(|participant| match participant {
         Participant::Partition { topic_id, index } => Some((*topic_id, index.cast_signed())),
         Participant::Group(_) => None,
     });
     let partitions: Vec<_> = partitions.collect();
     let topics = partitions.chunk_by(|a, b| a.0 == b.0).filter_map(|partitions| {
-        let topic =
-            resolve_topic(cx, TopicKey::Id(partitions[0].0)).ok().filter(|it| may_describe(cx, &it.stream(0)))?;
+        let topic = resolve_topic(cx, TopicKey::Id(partitions[0].0)).ok()?;
         let indexes = partitions.iter().map(|(_, index)| *index).collect();
         Some(TopicData::default().with_topic(TopicName(text(topic.name.as_str()))).with_partitions(indexes))
     });
@@ -109,10 +110,15 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
         let keep = async |page: Vec<TransactionDescription>| {
             for item in page {
                 pace().await;
-                if filter.accepts(&item) {
-                    memory.add([item.key.id().len()].into_iter())?;
-                    listed.push(listed_transaction(&item));
+                if !filter.accepts(&item) {
+                    continue;
                 }
+                match authorize_view(cx, &item.participants).await {
+                    Err(ErrorCode::TransactionalIdAuthorizationFailed) => continue,
+                    result => result?,
+                }
+                memory.add([item.key.id().len()].into_iter())?;
+                listed.push(listed_transaction(&item));
             }
             Ok(())
         };

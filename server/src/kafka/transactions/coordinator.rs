@@ -1,5 +1,6 @@
 //! A worker's client for the transaction coordinators.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
@@ -12,6 +13,7 @@ use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch};
 use model::{BasinId, Failure, GroupId, Operation, Rejected, ShardId};
 
+use super::permissions::{authorize_end, may_end_all};
 use crate::auth::Access;
 use crate::kafka::context::RequestContext;
 use crate::kafka::topics::{coordinator_group, resolve_coordinator};
@@ -21,6 +23,8 @@ use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 /// The time after which a request fails with `COORDINATOR_NOT_AVAILABLE`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of requests after which the end of a transaction that keeps growing fails with a retriable error.
+const END_ATTEMPTS_MAX: usize = 3;
 
 /// The transaction coordinator of one data group.
 #[derive(Clone, Copy)]
@@ -83,6 +87,30 @@ pub(super) async fn call_here(
     let request = TransactionRequest::Transaction(TransactionKey::new(cx.basin.id, id)?, op);
     let (_, data_group) = resolve_coordinator(cx, id)?;
     Coordinator::new(cx.services(), &cx.access, data_group).call(request).await
+}
+
+/// Like [`call_here`], for an operation that can end a transaction. The client must be allowed to use its participants.
+///
+/// Only the coordinator knows the participants, and only the worker knows the permissions. The coordinator therefore
+/// returns the participants, and performs the repeated request unless there are further ones by then.
+pub(super) async fn call_to_end(
+    cx: &RequestContext,
+    id: &str,
+    op: TransactionOp,
+) -> Result<TransactionResponse, ErrorCode> {
+    if may_end_all(cx) {
+        return call_here(cx, id, op).await;
+    }
+    let (key, (_, data_group)) = (TransactionKey::new(cx.basin.id, id)?, resolve_coordinator(cx, id)?);
+    let mut permitted = BTreeSet::new();
+    for _ in 0..END_ATTEMPTS_MAX {
+        let request = TransactionRequest::Restricted(key.clone(), op.clone(), permitted);
+        let response = Coordinator::new(cx.services(), &cx.access, data_group).call(request).await?;
+        let TransactionResponse::NeedsPermission(participants) = response else { return Ok(response) };
+        authorize_end(cx, participants.iter()).await?;
+        permitted = participants;
+    }
+    Err(ErrorCode::ConcurrentTransactions)
 }
 
 /// Like [`call_here`], on whichever node coordinates the ID.

@@ -1,6 +1,6 @@
 //! Open transactions for the admin API. Any node serves them from its own replicas, after a read barrier.
 //!
-//! A token that is limited to some streams sees only their partitions, and only the transactions that have one.
+//! A token that is limited to some streams sees only the transactions that have partitions, all within its scope.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ pub(crate) async fn list_transactions(
     Ok(TransactionList { transactions: page.into_values().collect(), has_more })
 }
 
-/// Returns the part of a transaction that the client may see, or `None` if the transaction is hidden.
+/// Returns the summary of a transaction, or `None` if it is hidden from the client.
 fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
     let view = inspector.services.router.cluster_view();
     let (mut topics, mut groups, mut partitions_count) = (BTreeSet::new(), Vec::new(), 0);
@@ -54,7 +54,8 @@ fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> 
         match participant {
             Participant::Partition { topic_id, index } => {
                 let topic = view.topic_by_id(inspector.basin.id, *topic_id);
-                if let Some(topic) = topic.filter(|topic| inspector.sees_partition(topic, *index)) {
+                if let Some(topic) = topic {
+                    inspector.sees_partition(topic, *index).then_some(())?;
                     topics.insert(topic.name.as_str());
                     partitions_count += 1;
                 }

@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
 use model::Operation;
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 
-use super::coordinator::{allocate_producer_id, authorize, call_here, require_feature_level, unexpected};
+use super::coordinator::{allocate_producer_id, authorize, call_here, call_to_end, require_feature_level, unexpected};
 use crate::kafka::context::RequestContext;
 use crate::kafka::response_parts::code_of;
 use crate::kafka::time_slice::{collect_paced, extend_paced};
@@ -137,9 +137,9 @@ async fn call_for_producer(
     id: &str,
     op: impl Fn(Option<u64>) -> TransactionOp,
 ) -> Result<ProducerEpoch, ErrorCode> {
-    let mut response = call_here(cx, id, op(None)).await?;
+    let mut response = call_to_end(cx, id, op(None)).await?;
     if response == TransactionResponse::NeedsProducerId {
-        response = call_here(cx, id, op(Some(allocate_producer_id(cx).await?))).await?;
+        response = call_to_end(cx, id, op(Some(allocate_producer_id(cx).await?))).await?;
     }
     let TransactionResponse::Producer(producer) = response else { unexpected(&response) };
     Ok(producer)
