@@ -93,7 +93,9 @@ impl CoordinatorRequest {
     pub const fn counts_as_load(&self) -> bool {
         match self {
             Self::Cluster(_) => true,
-            Self::Groups(request) => !matches!(request, GroupRequest::WriteMarker(..)),
+            Self::Groups(request) => {
+                !matches!(request, GroupRequest::WriteMarker(..) | GroupRequest::ListTokens { .. })
+            }
             Self::Transactions(request) => {
                 matches!(request.op(), Some(TransactionOp::End { .. }))
             }

@@ -37,7 +37,7 @@ use crate::http::admin_state::AdminState;
 use crate::http::origin::OriginPolicy;
 use crate::http::session::SessionRegistry;
 use crate::kafka::context::KafkaWorker;
-use crate::kafka::groups::lag;
+use crate::kafka::groups::{lag, revocation};
 use crate::kafka::transactions::markers;
 use crate::kafka::{brokers, reconciler};
 use crate::memory::WorkerMemoryBudget;
@@ -300,6 +300,7 @@ fn start_kafka(
     }
     if is_first {
         tracing::info!(advertised = %kafka.advertised, "accepting Kafka clients");
+        spawn_essential("group member revocation", revocation::remove_revoked_members(Rc::clone(worker)));
         spawn_essential("broker registration", async move { brokers::run_registration(&kafka).await });
     }
     Ok(())

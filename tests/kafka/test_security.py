@@ -20,6 +20,8 @@ from apache_kafka import run_tool
 from kafka_clients import poll
 from kafka_servers import KafkaNode
 from millrace_process import wait_until
+from raw_consumer_members import ConsumerMember
+from raw_groups import GroupClient
 from raw_http import unique
 from raw_kafka import record_batch
 
@@ -262,6 +264,38 @@ def test_revocation_ends_a_long_poll(secured):
         assert connection.receive(poll).responses[0].partitions[0].error_code == TOPIC_AUTHORIZATION_FAILED
     assert connection.is_closed_by_broker()
     assert secured.connect().authenticate(user, secret).error_code == FAILED
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_revocation_removes_the_members_of_groups(start_node, restarts):
+    node = start_node("--kafka-consumer-session-timeout-ms", "600000", root_token=ROOT)
+    node.client_settings = credentials("PLAIN", "root", ROOT)
+    topic = node.create_topic()
+
+    def join(user, secret):
+        """Joins a new group of each protocol, and returns their IDs."""
+        connection = node.connect()
+        assert connection.authenticate(user, secret).error_code == 0
+        classic = GroupClient(node, connection=connection).form(session_timeout_ms=600_000)
+        return classic.group, ConsumerMember(
+            with_settings(node, credentials("PLAIN", user, secret)), [topic]
+        ).start().group
+
+    def members_counts(classic, consumer):
+        described = [
+            node.call("DescribeGroups", 5, groups=[classic]),
+            node.call("ConsumerGroupDescribe", 1, group_ids=[consumer]),
+        ]
+        return [each.groups[0].error_code or len(each.groups[0].members) for each in described]
+
+    user, secret = issue(node)
+    revoked, kept = join(user, secret), join(*issue(node))
+    if restarts:
+        node.restart()
+    wait_until(lambda: members_counts(*revoked) == [1, 1], "the groups have their members")
+    assert node.basin().send("DELETE", f"/access-tokens/{user}").status == 204
+    wait_until(lambda: members_counts(*revoked) == [0, 0], "the members are removed")
+    assert members_counts(*kept) == [1, 1]
 
 
 def test_open_server_accepts_sasl_clients_with_the_password_any(node):

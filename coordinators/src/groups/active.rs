@@ -4,6 +4,7 @@
 //! without members is then dropped, so dormant groups cost nothing here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use model::BasinId;
 use model::kafka::ErrorCode;
@@ -11,8 +12,8 @@ use model::kafka::ErrorCode;
 use super::context::Context;
 use super::group::Group;
 use super::key::GroupKey;
-use super::limits::ACTIVE_GROUPS_MAX;
-use super::response::GroupState;
+use super::limits::{ACTIVE_GROUPS_MAX, PAGE_ITEMS_MAX};
+use super::response::{GroupState, MemberTokens, Page};
 use crate::share::BasinUsage;
 
 /// The groups that have members or pending members.
@@ -55,6 +56,20 @@ impl<W: Copy> ActiveGroups<W> {
 
     pub(super) fn get(&self, key: &GroupKey) -> Option<&Group<W>> {
         self.groups.get(key).map(|entry| &*entry.group)
+    }
+
+    /// Returns the access tokens of the members, for a page of the groups after `after`.
+    pub(super) fn member_tokens(&self, cx: &mut Context<'_, W>, after: Option<&GroupKey>) -> Page<MemberTokens> {
+        let mut groups = self.groups.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let (mut items, mut cost) = (Vec::new(), 0);
+        while cost < PAGE_ITEMS_MAX
+            && let Some((_, entry)) = groups.next()
+        {
+            cost += 1 + entry.group.size();
+            items.push(entry.group.member_tokens());
+        }
+        cx.work += cost;
+        Page { items, has_more: groups.next().is_some() }
     }
 
     /// Takes a group out of the set, or loads it. Loading ignores the bounds, which the group has met before.

@@ -79,6 +79,9 @@ impl<W: Copy> GroupCoordinator<W> {
                 transaction::apply_marker(cx.store, now.term, &key, marker).map(|()| Some(GroupResponse::Done))
             }
             GroupRequest::ReadReplica(read) => Ok(Some(replica::read_replica(cx.store, read))),
+            GroupRequest::ListTokens { after } => {
+                Ok(Some(GroupResponse::MemberTokens(self.active.member_tokens(cx, after.as_ref()))))
+            }
             GroupRequest::List { basin, after } => {
                 self.list(cx.store, basin, after.as_ref()).map(|page| Some(GroupResponse::Groups(page)))
             }

@@ -10,7 +10,7 @@ use super::consumer::ConsumerGroup;
 use super::context::Context;
 use super::key::GroupKey;
 use super::request::{CommitRequest, CommittedOffset, Membership};
-use super::response::{GroupListing, GroupResponse, GroupState};
+use super::response::{GroupListing, GroupResponse, GroupState, MemberTokens};
 use super::rows::{self, GroupRow, StoredState};
 use crate::store::RowStore;
 
@@ -121,6 +121,10 @@ impl<W: Copy> Group<W> {
 
     pub(super) fn listing(&self) -> GroupListing {
         either!(self, group => group.listing())
+    }
+
+    pub(super) fn member_tokens(&self) -> MemberTokens {
+        MemberTokens { key: self.key().clone(), members: either!(self, group => group.member_tokens()) }
     }
 
     /// Returns the monotonic time of the next timeout.

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use model::BasinId;
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TopicName};
+use model::{BasinId, SecretHash};
 
 use super::assignors::Assignor;
 use super::key::{GroupKey, TopicPartition};
@@ -35,6 +35,11 @@ pub enum GroupRequest {
     List {
         /// The basin whose groups are listed, or `None` for all basins.
         basin: Option<BasinId>,
+        /// The last group of the previous page.
+        after: Option<GroupKey>,
+    },
+    /// Lists the access tokens of the members, for a page of the groups in memory. The response is `MemberTokens`.
+    ListTokens {
         /// The last group of the previous page.
         after: Option<GroupKey>,
     },
@@ -147,6 +152,8 @@ pub struct JoinRequest {
     pub supports_member_id_required: bool,
     /// True if the client, as leader, can skip the assignment (KIP-814).
     pub supports_skip_assignment: bool,
+    /// The client's access token, unless it has none that can be revoked.
+    pub token: Option<SecretHash>,
 }
 
 /// A request for the member's assignment. The leader's request carries the assignments of all members.
@@ -185,6 +192,8 @@ pub struct ConsumerHeartbeat {
     pub owned: Option<BTreeSet<PartitionId>>,
     /// Identifies the sender's permissions. Members with equal values share the matches of a regular expression.
     pub token_hash: u64,
+    /// The client's access token, unless it has none that can be revoked.
+    pub token: Option<SecretHash>,
     /// A number that increases whenever a topic changes. It has no meaning on another node.
     pub topics_version: u64,
     /// `None` in the first attempt. After `TopicsRequired`, the result of that query, as of `topics_version` or later.
@@ -242,6 +251,7 @@ impl GroupRequest {
             ) => Some(key.basin()),
             Self::ReadReplica(ReplicaRead::List { basin, .. }) => Some(*basin),
             Self::List { basin, .. } => *basin,
+            Self::ListTokens { .. } => None,
         }
     }
 }

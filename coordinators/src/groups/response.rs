@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use model::SecretHash;
 use model::kafka::{ErrorCode, TopicName};
 
 use super::assignors::Assignor;
@@ -45,6 +46,17 @@ pub enum GroupResponse {
     DescribedConsumerGroup(ConsumerGroupDescription),
     /// A listing of groups.
     Groups(Page<GroupListing>),
+    /// The access tokens of the members of groups.
+    MemberTokens(Page<MemberTokens>),
+}
+
+/// The members of one group that use an access token which can be revoked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberTokens {
+    /// The group.
+    pub key: GroupKey,
+    /// The ID and the token of each such member.
+    pub members: Vec<(String, SecretHash)>,
 }
 
 /// A part of a result that may be too large for one response.

@@ -3,6 +3,7 @@
 //! See docs/reference/formats.md.
 
 use bytes::Bytes;
+use model::SecretHash;
 use model::kafka::ErrorCode;
 use prost::Message;
 
@@ -71,6 +72,16 @@ pub(super) struct MemberRow {
     /// Present if a group of the `consumer` protocol wrote the row.
     #[prost(message, optional, tag = "10")]
     pub(super) consumer: Option<ConsumerRow>,
+    /// The hash of the secret of the member's access token. Absent in the rows of version 0.4.0.
+    #[prost(bytes = "vec", optional, tag = "11")]
+    pub(super) token_secret_hash: Option<Vec<u8>>,
+}
+
+impl MemberRow {
+    /// Returns the member's access token, if it has one that can be revoked.
+    pub(super) fn token(&self) -> Option<SecretHash> {
+        self.token_secret_hash.as_deref()?.try_into().ok().map(SecretHash)
+    }
 }
 
 /// An assignment protocol of a classic member.

@@ -15,6 +15,7 @@ pub(crate) mod lag;
 mod membership;
 mod offset_fetch;
 mod offset_writes;
+pub(crate) mod revocation;
 mod stored_offsets;
 mod transactional_commit;
 mod wait_permits;

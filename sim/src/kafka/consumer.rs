@@ -170,6 +170,7 @@ impl Consumer {
             | GroupResponse::DescribedConsumerGroup(_)
             | GroupResponse::Reconciled(_)
             | GroupResponse::TopicsRequired(_)
+            | GroupResponse::MemberTokens(_)
             | GroupResponse::Groups(_) => {}
         }
     }
@@ -186,6 +187,7 @@ impl Consumer {
             random: rng.below(u64::MAX).into(),
             supports_member_id_required: rng.one_in(2),
             supports_skip_assignment: true,
+            token: None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! A member of a classic group.
 
 use bytes::Bytes;
+use model::SecretHash;
 
 use crate::groups::limits::truncate_name;
 use crate::groups::request::{JoinRequest, MemberIdentity, Protocol};
@@ -18,6 +19,8 @@ pub(super) struct Member<W> {
     pub(super) instance_id: Option<String>,
     client_id: String,
     client_host: String,
+    /// The access token of the latest join.
+    pub(super) token: Option<SecretHash>,
     session_timeout_ms: u32,
     pub(super) rebalance_timeout_ms: u32,
     pub(super) protocols: Vec<Protocol>,
@@ -37,6 +40,7 @@ impl<W> Member<W> {
     pub(super) fn new(request: JoinRequest, now_ms: u64) -> Self {
         Self {
             instance_id: request.identity.instance_id,
+            token: request.token,
             client_id: truncate_name(&request.client_id).to_owned(),
             client_host: truncate_name(&request.client_host).to_owned(),
             session_timeout_ms: request.session_timeout_ms,
@@ -53,6 +57,7 @@ impl<W> Member<W> {
 
     /// Restores a member after a failover, with a whole session ahead of it.
     pub(super) fn from_row(row: MemberRow, now_ms: u64) -> Self {
+        let token = row.token();
         let protocols = if row.protocols.is_empty() {
             vec![Protocol { name: row.protocol_name, metadata: row.metadata }]
         } else {
@@ -60,6 +65,7 @@ impl<W> Member<W> {
         };
         Self {
             instance_id: row.instance_id,
+            token,
             client_id: row.client_id,
             client_host: row.client_host,
             session_timeout_ms: row.session_timeout_ms,
@@ -84,6 +90,7 @@ impl<W> Member<W> {
             protocol_name: protocol.to_owned(),
             metadata: self.metadata(protocol).cloned().unwrap_or_default(),
             assignment: self.assignment.clone(),
+            token_secret_hash: self.token.map(|token| token.0.to_vec()),
             ..MemberRow::default()
         }
     }
@@ -95,6 +102,7 @@ impl<W> Member<W> {
         self.session_timeout_ms = request.session_timeout_ms;
         self.rebalance_timeout_ms = request.rebalance_timeout_ms;
         self.protocols = request.protocols;
+        self.token = request.token;
     }
 
     pub(super) fn renew_session(&mut self, now_ms: u64) {

@@ -1,5 +1,6 @@
 //! Sessions of members: heartbeats and commits extend them, and LeaveGroup and timeouts end them.
 
+use model::SecretHash;
 use model::kafka::ErrorCode;
 use model::planted_bugs::Mutation;
 
@@ -60,6 +61,11 @@ impl<W: Copy> ClassicGroup<W> {
             self.rebalance(cx);
         }
         Ok(results)
+    }
+
+    /// Returns the ID and the access token of each member that has one.
+    pub(in crate::groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+        self.members.iter().filter_map(|(id, member)| member.token.map(|token| (id.clone(), token))).collect()
     }
 
     /// Returns the monotonic time of the next timeout.

@@ -164,6 +164,7 @@ fn settings_of(request: JoinRequest) -> Result<Settings, ErrorCode> {
     Ok(Settings {
         instance_id: request.identity.instance_id,
         rack_id: None,
+        token: request.token,
         client_id: truncate_name(&request.client_id).to_owned(),
         client_host: truncate_name(&request.client_host).to_owned(),
         rebalance_timeout_ms: request.rebalance_timeout_ms,

@@ -185,7 +185,7 @@ fn changed_settings(old: Option<&Settings>, request: &ConsumerHeartbeat) -> Opti
         || request.topic_names.is_some()
         || request.rack_id.is_some()
         || request.assignor.is_some();
-    if !has_fields && pattern == base.subscription.pattern {
+    if !has_fields && pattern == base.subscription.pattern && request.token == base.token {
         return None;
     }
     let is_join = request.member.generation == JOIN_EPOCH;
@@ -199,6 +199,7 @@ fn changed_settings(old: Option<&Settings>, request: &ConsumerHeartbeat) -> Opti
         rebalance_timeout_ms: request.rebalance_timeout_ms.unwrap_or(base.rebalance_timeout_ms),
         assignor: request.assignor.or(base.assignor),
         subscription: Subscription { names, pattern },
+        token: request.token,
         classic: None,
     };
     (old != Some(&settings)).then_some(settings)

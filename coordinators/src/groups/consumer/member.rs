@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::SecretHash;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 
 use super::topic_table::{Pattern, Subscription};
@@ -43,6 +44,8 @@ pub(super) struct Settings {
     pub(super) rack_id: Option<String>,
     pub(super) client_id: String,
     pub(super) client_host: String,
+    /// The access token of the latest heartbeat, or of the latest join of a classic member.
+    pub(super) token: Option<SecretHash>,
     pub(super) rebalance_timeout_ms: u32,
     pub(super) assignor: Option<Assignor>,
     pub(super) subscription: Subscription,
@@ -102,6 +105,7 @@ impl Member {
             rebalance_timeout_ms: self.settings.rebalance_timeout_ms,
             protocols: classic.iter().flat_map(|classic| &classic.protocols).map(Into::into).collect(),
             consumer: Some(consumer),
+            token_secret_hash: self.settings.token.map(|token| token.0.to_vec()),
             ..MemberRow::default()
         }
     }
@@ -149,12 +153,14 @@ impl Member {
 impl Settings {
     /// Returns the settings that the rows of both kinds of group have.
     pub(super) fn from_row(row: MemberRow) -> Self {
+        let token = row.token();
         let protocols: Vec<_> = row.protocols.into_iter().map(Protocol::from).collect();
         let classic = ClassicSettings { session_timeout_ms: row.session_timeout_ms, protocols };
         Self {
             instance_id: row.instance_id,
             client_id: row.client_id,
             client_host: row.client_host,
+            token,
             rebalance_timeout_ms: row.rebalance_timeout_ms,
             classic: Some(classic).filter(|classic| !classic.protocols.is_empty()),
             ..Self::default()

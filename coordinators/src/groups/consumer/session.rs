@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use model::SecretHash;
 use model::kafka::ErrorCode;
 
 use super::ConsumerGroup;
@@ -51,6 +52,11 @@ impl ConsumerGroup {
             self.finish_removals(cx);
         }
         Ok(results)
+    }
+
+    /// Returns the ID and the access token of each member that has one.
+    pub(in crate::groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+        self.members.iter().filter_map(|(id, member)| member.settings.token.map(|token| (id.clone(), token))).collect()
     }
 
     /// Returns the monotonic time of the next timeout.

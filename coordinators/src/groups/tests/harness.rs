@@ -263,6 +263,7 @@ pub(super) fn consumer() -> JoinRequest {
         random: 0,
         supports_member_id_required: false,
         supports_skip_assignment: true,
+        token: None,
     }
 }
 

@@ -62,6 +62,7 @@ pub(super) fn join_op(name: &str, metadata_bytes: usize) -> Op {
         random: 1,
         supports_member_id_required: false,
         supports_skip_assignment: false,
+        token: None,
     };
     group_op(name, GroupOp::Join(request))
 }

@@ -15,7 +15,9 @@ use model::kafka::{ErrorCode, TopicId, TopicName};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::coordinator::{Group, ResponseMemory, authorize, membership, random_bits, text, unexpected};
+use super::coordinator::{
+    Group, ResponseMemory, authorize, membership, random_bits, revocable_token, text, unexpected,
+};
 use super::stored_offsets::stream_of;
 use crate::auth::Access;
 use crate::kafka::context::RequestContext;
@@ -94,6 +96,7 @@ async fn parse(cx: &RequestContext, request: &ConsumerGroupHeartbeatRequest) -> 
         assignor: assignor.map(|known| known.ok_or(ErrorCode::UnsupportedAssignor)).transpose()?,
         owned: owned_partitions(request).await?,
         token_hash: token_hash(&cx.access),
+        token: revocable_token(cx),
         topics_version: topics_version(cx),
         topics: None,
     })

@@ -9,7 +9,7 @@ use coordinators::groups::{
 };
 use engine::event::{Op, Reply};
 use model::kafka::ErrorCode;
-use model::{BasinId, GroupId, Operation, ShardId};
+use model::{BasinId, GroupId, Operation, SecretHash, ShardId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::wait_permits::WaitPermits;
@@ -62,7 +62,8 @@ impl Coordinator<'_> {
         self.call(GroupRequest::ReadReplica(read)).await
     }
 
-    async fn call(self, request: GroupRequest) -> Result<GroupResponse, ErrorCode> {
+    /// Sends a request, within a timeout.
+    pub(super) async fn call(self, request: GroupRequest) -> Result<GroupResponse, ErrorCode> {
         let reply = tokio::time::timeout(REQUEST_TIMEOUT, self.submit(request)?).await;
         response_of(reply.map_err(|_| ErrorCode::CoordinatorNotAvailable)?)
     }
@@ -153,6 +154,11 @@ impl<'a> Group<'a> {
 /// Checks that the client may use the consumer groups of its basin.
 pub(super) fn authorize(cx: &RequestContext) -> Result<(), ErrorCode> {
     cx.permits(Operation::Read, None).then_some(()).ok_or(ErrorCode::GroupAuthorizationFailed)
+}
+
+/// Returns the client's access token, unless it has none that can be revoked.
+pub(super) fn revocable_token(cx: &RequestContext) -> Option<SecretHash> {
+    cx.services().authenticator.issuer(&cx.access).map(|token| token.secret)
 }
 
 /// Copies the IDs of a member out of a request.

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 };
 use model::kafka::ErrorCode;
 
-use super::coordinator::{Group, code_of, identity, membership, random_bits, text, unexpected};
+use super::coordinator::{Group, code_of, identity, membership, random_bits, revocable_token, text, unexpected};
 use crate::kafka::context::RequestContext;
 use crate::kafka::time_slice::collect_paced;
 
@@ -93,6 +93,7 @@ fn join_request(cx: &RequestContext, request: &JoinGroupRequest) -> Result<JoinR
         random: random_bits()?,
         supports_member_id_required: cx.version >= 4,
         supports_skip_assignment: cx.version >= 9,
+        token: revocable_token(cx),
     })
 }
 

@@ -78,6 +78,7 @@ fn join_request(member: &Membership, rng: &mut Rng) -> JoinRequest {
         random: rng.below(u64::MAX).into(),
         supports_member_id_required: true,
         supports_skip_assignment: true,
+        token: None,
     }
 }
 

@@ -50,6 +50,7 @@ impl Heartbeats {
             assignor: is_full.then_some(self.assignor),
             owned: Some(owned).filter(|owned| reported.as_ref() != Some(owned)),
             token_hash: 0,
+            token: None,
             topics_version: topics.version,
             topics: self.query.take().map(|query| topics.resolve(query)),
         }))
