@@ -198,7 +198,10 @@ class Millrace:
 
     def metric(self, name):
         """Returns the sum of all samples whose line starts with `name`, which may include a label prefix."""
-        page = raw_http.request(self.target, "GET", "/metrics").body.decode()
+        flagged = dict(zip(self.arguments, self.arguments[1:])).get("--root-token")
+        token = flagged or self.environment.get("MILLRACE_ROOT_TOKEN")
+        headers = {"authorization": f"Bearer {token}"} if token else {}
+        page = raw_http.request(self.target, "GET", "/metrics", headers).body.decode()
         values = [line.rsplit(" ", 1)[1] for line in page.splitlines() if line.startswith(name)]
         assert values, f"no metric {name}"
         return sum(map(float, values))

@@ -82,8 +82,7 @@ fn redact_words(mut text: &str) -> String {
     while let Some(start) = text.find(is_word) {
         let (before, after) = text.split_at(start);
         let (word, rest) = after.split_at(after.find(|c| !is_word(c)).unwrap_or(after.len()));
-        let is_secret =
-            has_millrace_format(word.as_bytes()) || (rest.starts_with('@') && word.parse::<JoinCode>().is_ok());
+        let is_secret = has_millrace_format(word.as_bytes()) || is_join_code(before, word, rest);
         output.extend([before, if is_secret { MASK } else { word }]);
         text = rest;
         if let Some((separator, rest)) = skip_secret_value(word, rest) {
@@ -92,6 +91,15 @@ fn redact_words(mut text: &str) -> String {
         }
     }
     output + text
+}
+
+/// Returns whether `word` is a join code, given the text around it.
+fn is_join_code(before: &str, word: &str, after: &str) -> bool {
+    // A leading `-` is printed as `+`, which is not part of the word.
+    let is_valid = |code: &str| code.parse::<JoinCode>().is_ok();
+    let has_form = is_valid(word) || (before.ends_with('+') && is_valid(&format!("+{word}")));
+    // The names of some metrics are valid codes, but a random code practically always has a capital letter.
+    has_form && (after.starts_with('@') || word.contains(|c: char| c.is_ascii_uppercase()))
 }
 
 /// If `name` introduces a secret at the start of `text`, returns the text before and after that secret.
@@ -155,6 +163,8 @@ mod tests {
             ("sent Bearer abc", "sent Bearer ***"),
             (&format!("use {token}."), "use ***."),
             (&format!("init {code}@10.0.0.1:7070"), "init ***@10.0.0.1:7070"),
+            (&format!("init +{}@10.0.0.1:7070", &code[1..]), "init +***@10.0.0.1:7070"),
+            (&format!("the code is `{code}`"), "the code is `***`"),
             ("a -----BEGIN EC PRIVATE KEY-----\nabc\n-----END EC PRIVATE KEY----- b", "a -----BEGIN EC *** b"),
             ("abc\n-----END PRIVATE KEY----- b", "*** b"),
         ] {

@@ -174,7 +174,7 @@ settings! {
     /// Comma-separated addresses or CIDR ranges of TCP proxies that name the client in a PROXY protocol header, for
     /// network policies. Every connection from them to the HTTP or Kafka port must start with that header
     proxy_protocol_from: ProxyRanges = ProxyRanges::default(), "proxy-protocol-from", "MILLRACE_PROXY_PROTOCOL_FROM";
-    /// Serve /metrics without an access token even on an address other than loopback
+    /// Serve /metrics without an access token even if tokens are required
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH",
         formerly "open-metrics", "MILLRACE_OPEN_METRICS";
@@ -650,7 +650,7 @@ impl Settings {
     /// Returns whether `/metrics` is served without an access token.
     #[must_use]
     pub(crate) fn serves_metrics_without_auth(&self) -> bool {
-        self.metrics_no_auth || !self.requires_tokens() || self.listen.ip().is_loopback()
+        self.metrics_no_auth || !self.requires_tokens()
     }
 }
 

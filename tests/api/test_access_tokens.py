@@ -114,8 +114,9 @@ def test_every_route_except_health_requires_a_known_token(server, root):
         ):
             response = raw_http.request(server.target, method, "/v1" + path, {"s2-basin": root.name, **headers}, b"")
             assert_error(response, 401, "authn")
-    for path in ("/health", "/ping", "/metrics"):
+    for path in ("/health", "/ping"):
         assert raw_http.request(server.target, "GET", path).status == 200
+    assert_error(raw_http.request(server.target, "GET", "/metrics"), 401, "authn")
 
 
 # Each entry is a method, a path, a body, and the operations that permit the request (any one suffices). The names are
@@ -634,8 +635,8 @@ def test_no_secret_is_in_the_log_or_the_metrics(tmp_path):
         client.send("GET", "/basins")
         wrong = TokenClient(server.target, root.name, "mr_" + "x" * 43)
         assert_error(wrong.send("GET", "/streams"), 401, "authn")
-        metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
+        metrics = raw_http.request(server.target, "GET", "/metrics", {"authorization": f"Bearer {ROOT}"}).body.decode()
         log = server.log_path.read_text()
-        assert "request handled" in log
+        assert "request handled" in log and "millrace_build_info" in metrics
         for secret in (ROOT, client.secret, wrong.secret):
             assert secret not in metrics and secret not in log

@@ -138,6 +138,12 @@ def test_configured_origins_restrict_cors_when_authentication_is_required(serve)
     assert allowed("https://app.example") == "https://app.example" and allowed(FOREIGN) is None
 
 
+def test_metrics_without_a_token_are_hidden_from_web_pages(serve):
+    server = serve("--root-token", ROOT, "--metrics-no-auth")
+    response = raw_http.request(server.target, "GET", "/metrics", {"origin": FOREIGN})
+    assert response.status == 200 and "access-control-allow-origin" not in response.headers
+
+
 def test_invalid_origin_prevents_startup(serve):
     with pytest.raises(RuntimeError, match="(?s)exited with 2.*invalid origin"):
         serve("--cors-origin", "app.example")

@@ -76,4 +76,5 @@ def test_bundle_without_a_token_has_the_public_parts(tmp_path, driver):
     with Millrace(tmp_path / "data", driver, [*SMALL, "--root-token", ROOT_TOKEN]) as server:
         result = millrace("debug", "bundle", "--endpoint", server.target, "-o", "bundle.tar.gz", cwd=tmp_path)
     assert result.returncode == 0 and "`server/status.json` could not be collected" in result.stderr, result
-    assert {"server/readyz.txt", "server/metrics.txt"} <= set(unpack(tmp_path / "bundle.tar.gz"))
+    files = unpack(tmp_path / "bundle.tar.gz")
+    assert "server/readyz.txt" in files and "millrace_build_info" not in files.get("server/metrics.txt", "")

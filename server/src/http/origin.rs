@@ -96,6 +96,9 @@ impl OriginPolicy {
         let origin = parts.headers.get(ORIGIN).filter(|_| self.is_cors_enabled)?;
         let may_read = if self.checks_origin {
             self.allows_origin(origin, host_of(parts, parts.headers.get(HOST)))
+        } else if parts.uri.path() == "/metrics" {
+            // With `metrics-no-auth`, no token protects this page.
+            self.listed.has(origin)
         } else {
             self.listed.0.is_empty() || self.listed.has(origin)
         };

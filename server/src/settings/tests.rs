@@ -179,7 +179,7 @@ fn token_requirement_follows_the_address_and_auth_mode() {
         assert_eq!(load(args).expect("valid").settings.requires_tokens(), expected, "{args:?}");
     }
     for (args, expected) in [
-        (&["--auth", "required"][..], true),
+        (&["--auth", "required"][..], false),
         (&["--listen", "0.0.0.0:80", "--insecure"], true),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], false),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required", "--metrics-no-auth"], true),
