@@ -31,10 +31,13 @@ pub use self::transactions::OpenTransaction;
 use self::transactions::Transactions;
 
 /// The producers of one partition.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, Eq)]
 pub struct Producers {
     /// Ordered by ID.
-    producers: Vec<Producer>,
+    #[expect(clippy::vec_box, reason = "an insertion moves all later elements, of which there can be thousands")]
+    producers: Vec<Box<Producer>>,
+    /// No evictable producer was last active before this time, in Unix seconds. It avoids scans, and is not stored.
+    active_since_s: u32,
     /// Producers with lower IDs may have been evicted.
     evicted_below: u64,
     /// Present from the first transactional batch or marker on.
@@ -56,12 +59,16 @@ pub struct ProducerStatus {
     pub open_offset: Option<u64>,
 }
 
+impl PartialEq for Producers {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { producers, active_since_s: _, evicted_below, transactions } = self;
+        (producers, evicted_below, transactions) == (&other.producers, &other.evicted_below, &other.transactions)
+    }
+}
+
 impl Producers {
     /// The state of a partition to which no idempotent producer has written.
-    pub const NONE: &Self = &Self { producers: Vec::new(), evicted_below: 0, transactions: None };
-    /// The maximum number of producers of a partition. At the limit, the least recently active eighth is evicted. A
-    /// producer with an open transaction is never evicted.
-    pub const COUNT_MAX: usize = 4096;
+    pub const NONE: &Self = &Self { producers: Vec::new(), active_since_s: 0, evicted_below: 0, transactions: None };
     /// The time for which a producer may still retry its last batches, in seconds.
     pub const RETRY_WINDOW_S: u32 = 15 * 60;
 
@@ -69,9 +76,9 @@ impl Producers {
     pub fn record(&mut self, event: &ProducerEvent, arrived_s: u32) {
         let id = event.producer_id();
         let at = self.position(id).unwrap_or_else(|_| {
-            self.make_space(arrived_s);
+            self.evict_before(arrived_s.saturating_sub(EXPIRY_S));
             let at = self.producers.partition_point(|producer| producer.id < id);
-            self.producers.insert(at, Producer::new(id));
+            self.producers.insert(at, Box::new(Producer::new(id)));
             at
         });
         let producer = &mut self.producers[at];
@@ -85,6 +92,7 @@ impl Producers {
         }
         producer.record(event);
         producer.active_s = arrived_s;
+        self.active_since_s = self.active_since_s.min(arrived_s);
     }
 
     /// Records a committed marker of a producer that has no state here, and creates none for it.
@@ -100,8 +108,13 @@ impl Producers {
 
     /// Evicts the producers that have been idle for longer than [`Self::RETRY_WINDOW_S`] at `now_s` (Unix seconds).
     pub fn evict_idle(&mut self, now_s: u32) {
-        self.evict(|producer| producer.active_s.saturating_add(Self::RETRY_WINDOW_S) < now_s);
-        self.producers.shrink_to(2 * self.count());
+        self.evict_before(now_s.saturating_sub(Self::RETRY_WINDOW_S));
+    }
+
+    /// Returns the time before which [`Self::evict_idle`] has no effect, in Unix seconds. Each call advances it.
+    #[must_use]
+    pub const fn next_eviction_s(&self) -> u32 {
+        self.active_since_s.saturating_add(Self::RETRY_WINDOW_S + 1)
     }
 
     /// Forgets the aborted transactions that end below `offset`, because their records are gone.
@@ -167,7 +180,7 @@ impl Producers {
     /// Describes the producers, in the order of their IDs.
     #[must_use]
     pub fn describe(&self) -> Vec<ProducerStatus> {
-        self.producers.iter().map(status_of).collect()
+        self.producers.iter().map(Box::as_ref).map(status_of).collect()
     }
 
     fn transactions(&self) -> &Transactions {
@@ -178,33 +191,20 @@ impl Producers {
         self.producers.binary_search_by_key(&id, |producer| producer.id)
     }
 
-    /// Prepares for one more producer. Scans are rare, so that their cost per new producer is constant.
-    fn make_space(&mut self, now_s: u32) {
-        if self.count().is_power_of_two() {
-            self.evict(|producer| producer.active_s.saturating_add(EXPIRY_S) < now_s);
+    /// Evicts the producers that were last active before `cutoff_s` (Unix seconds) and have no open transaction.
+    fn evict_before(&mut self, cutoff_s: u32) {
+        if cutoff_s <= self.active_since_s {
+            return;
         }
-        if self.count() >= Self::COUNT_MAX {
-            let evictable = self.producers.iter().filter(|producer| producer.open_offset.is_none());
-            let mut activity: Vec<_> = evictable.map(Producer::activity).collect();
-            let evicted_count = self.count() / 8;
-            let oldest_kept = (evicted_count < activity.len()).then(|| *activity.select_nth_unstable(evicted_count).1);
-            self.evict(|producer| oldest_kept.is_none_or(|oldest_kept| producer.activity() < oldest_kept));
-        }
-        // Most partitions have one producer, and a vector would allocate space for four.
-        self.producers.shrink_to(2 * self.count());
-        if self.count() == self.producers.capacity() {
-            self.producers.reserve_exact(self.count().max(1));
-        }
-    }
-
-    fn evict(&mut self, is_evicted: impl Fn(&Producer) -> bool) {
-        for evicted in self.producers.extract_if(.., |producer| producer.open_offset.is_none() && is_evicted(producer))
-        {
+        for evicted in self.producers.extract_if(.., |it| it.open_offset.is_none() && it.active_s < cutoff_s) {
             self.evicted_below = self.evicted_below.max(evicted.id.saturating_add(1));
             if let Some((transactions, marker)) = self.transactions.as_mut().zip(evicted.last_marker) {
                 transactions.evicted_markers_end = transactions.evicted_markers_end.max(marker.offset + 1);
             }
         }
+        self.producers.shrink_to(2 * self.count());
+        let evictable = self.producers.iter().filter(|producer| producer.open_offset.is_none());
+        self.active_since_s = evictable.map(|producer| producer.active_s).min().unwrap_or(u32::MAX);
     }
 }
 
@@ -221,7 +221,7 @@ fn status_of(producer: &Producer) -> ProducerStatus {
     }
 }
 
-/// The idle time after which a producer may be evicted to make space for a new one, in seconds.
+/// The idle time after which a producer is evicted when a new one writes to the partition, in seconds.
 const EXPIRY_S: u32 = 24 * 60 * 60;
 
 #[cfg(test)]

@@ -82,16 +82,10 @@ fn an_unknown_producer_starts_at_zero_unless_its_state_may_have_been_dropped() {
 }
 
 #[test]
-fn the_least_recently_active_producers_are_evicted_at_the_limit() {
-    let mut producers = Producers::default();
-    for n in 0..5000 {
-        producers.record(&written(u64::from(n) + 1, 0, 0, u64::from(4 * n)), 0);
-        producers.record(&written(0, 0, 2 * n, u64::from(4 * n + 2)), 0);
-        assert!(producers.count() <= Producers::COUNT_MAX);
-    }
-    assert!(producers.count() > Producers::COUNT_MAX * 3 / 4);
-    assert!(matches!(check(&producers, 0, 0, 9990), SequenceCheck::Duplicate(_)), "the active producer is kept");
-    assert_eq!(check(&producers, 1, 0, 0), SequenceCheck::Append);
+fn new_producers_evict_no_producer_that_can_still_retry() {
+    let mut producers = six_batches();
+    (8..5000).for_each(|id| producers.record(&written(id, 0, 0, 100 + 2 * id), Producers::RETRY_WINDOW_S));
+    assert_eq!(check(&producers, 7, 1, 10), SequenceCheck::Duplicate(batch(7, 1, 10, 110)));
 }
 
 #[test]

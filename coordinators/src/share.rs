@@ -14,7 +14,7 @@ pub const fn share_left(held: usize, free: usize) -> usize {
 }
 
 /// The amounts of one resource that the basins hold.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct BasinUsage {
     /// No amount is 0.
     held: BTreeMap<BasinId, usize>,

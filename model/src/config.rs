@@ -114,7 +114,7 @@ pub struct PartitionBinding {
     pub topic_id: TopicId,
     /// The revision of the topic that the stream's configuration reflects. Revisions increase across all topics.
     pub revision: u64,
-    /// Producers with a lower ID may have written to a deleted topic of the same name, and lost their state with it.
+    /// Producers with a lower ID may have lost their state with a deleted topic or an earlier data directory.
     pub new_producer_id_min: i64,
     /// True if the topic did not create the stream.
     pub is_adopted: bool,

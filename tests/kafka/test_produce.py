@@ -191,3 +191,18 @@ def test_a_follower_names_the_leader_and_a_new_leader_recognizes_a_retry(start_c
     connection = serving_connection(cluster, topic)
     assert [outcome(connection.produce(topic, numbered(producer, n))) for n in range(3)] == [(0, 0), (0, 1), (0, 2)]
     assert [record.value for record in stored(connection, topic)] == [b"0", b"1", b"2"]
+
+
+def test_a_producer_that_predates_the_data_directory_continues_in_order(broker):
+    topic, connection = new_topic(broker)
+    old_producer = 1_000
+    corrupt = numbered(old_producer, 57)[:-1] + b"?"
+    assert connection.produce(topic, corrupt).error_code != 0
+    assert connection.produce(topic, numbered(old_producer, 58)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER
+    outcomes = [outcome(connection.produce(topic, numbered(old_producer, sequence))) for sequence in (57, 58)]
+    assert outcomes == [(0, 0), (0, 1)]
+
+
+def test_a_new_producer_must_start_at_zero(broker):
+    topic, connection = new_topic(broker)
+    assert connection.produce(topic, numbered(producer_id(connection), 1)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER

@@ -92,7 +92,16 @@ pub(super) fn next_counter(store: &mut dyn RowStore, wall_ms: u64) -> Result<u64
     let last = read::<u64>(store, &key)?.unwrap_or(0);
     let next = (last + 1).max(wall_ms.saturating_mul(1000).min(COUNTER_FROM_CLOCK_MAX));
     store.put(key, next.encode_to_vec().into());
+    if last == 0 {
+        store.put(history_key(NO_BASIN), next.encode_to_vec().into());
+    }
     Ok(next)
+}
+
+/// Returns the key of the counter's value at a basin's last topic deletion, or for [`NO_BASIN`], of its first value.
+/// A producer with a lower ID may have written to a topic that no longer exists.
+pub(super) fn history_key(basin: BasinId) -> Bytes {
+    key(RowKind::TopicHistory, basin, &[])
 }
 
 /// Producer IDs must be positive as an `i64`, even after an absurd clock reading.

@@ -8,10 +8,10 @@ use prost::Message as _;
 use super::config::{ConfigEdit, TopicConfig};
 use super::message::{ClusterResponse, TopicChange, TopicRequest};
 use super::refusal::Refusal;
-use super::rows::{key, next_counter, read};
+use super::rows::{history_key, key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
 use super::topic::{PARTITIONS_MAX, Topic, topic_of_partition};
-use crate::store::{RowKind, RowStore};
+use crate::store::{NO_BASIN, RowKind, RowStore};
 
 /// Returns true if the request changes a topic so that it keeps fewer records. That must work in a full log.
 #[must_use]
@@ -58,6 +58,11 @@ pub(super) fn handle(
     }
     if is_resync || before.as_ref().is_none_or(|before| affects_partitions(before, &after)) {
         start_revision(&mut after, before.as_ref(), next_counter(store, wall_ms)?);
+    }
+    if before.is_none() {
+        // Only now is the counter certain to have a first value.
+        let first_producer_id: i64 = read(store, &history_key(NO_BASIN))?.unwrap_or(0);
+        after.new_producer_id_min = after.new_producer_id_min.max(first_producer_id);
     }
     let revision = after.revision;
     save(store, wall_ms, after)?;
@@ -216,10 +221,6 @@ fn topic_key(basin: BasinId, name: &TopicName) -> Bytes {
 fn exposed_key(basin: BasinId, stream: &StreamName) -> Bytes {
     let marker = if topic_of_partition(stream).is_some() { EXPOSED_PARTITION } else { EXPOSED_OTHER };
     key(RowKind::Topic, basin, format!("{marker}{stream}").as_bytes())
-}
-
-fn history_key(basin: BasinId) -> Bytes {
-    key(RowKind::TopicHistory, basin, &[])
 }
 
 fn unknown_topic(name: &TopicName) -> Refusal {

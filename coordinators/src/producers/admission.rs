@@ -36,13 +36,13 @@ pub enum MarkerCheck {
 
 impl Producers {
     /// The number of open transactions in a partition from which new ones are refused.
-    pub const OPEN_MAX: usize = Self::COUNT_MAX * 3 / 4;
+    pub const OPEN_MAX: usize = 3072;
 
     /// Decides about `batch`.
     ///
     /// An unknown producer must start at sequence number 0, so that its second batch cannot overtake a first one that
     /// failed. The exception is a producer whose state may have been dropped: by eviction, or with an earlier topic of
-    /// the same name if its ID is below `new_producer_id_min`.
+    /// the same name or an earlier data directory, if its ID is below `new_producer_id_min`.
     #[must_use]
     pub fn check<'a>(
         &self,
@@ -146,7 +146,7 @@ impl Producers {
 
     /// Returns the state that a producer will have once the pending events are recorded.
     fn pending_state<'a>(&self, pending: impl Iterator<Item = &'a ProducerEvent>, id: u64) -> Option<Producer> {
-        let mut producer = self.position(id).ok().map(|at| self.producers[at]);
+        let mut producer = self.position(id).ok().map(|at| *self.producers[at]);
         for event in pending.filter(|event| event.producer_id() == id) {
             producer.get_or_insert_with(|| Producer::new(id)).record(event);
         }

@@ -14,7 +14,7 @@ impl Producers {
     /// Encodes the state.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(8 + size_of_val(&self.producers[..]));
+        let mut out = Vec::with_capacity(8 + self.count() * size_of::<Producer>());
         out.put_u64_le(self.evicted_below);
         self.producers.iter().for_each(|producer| put_producer(&mut out, producer));
         if let Some(transactions) = &self.transactions {
@@ -30,7 +30,7 @@ impl Producers {
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut state = Self { evicted_below: bytes.try_get_u64_le().ok()?, ..Self::default() };
         while !bytes.is_empty() && !bytes.starts_with(TRANSACTIONS) {
-            state.producers.push(get_producer(&mut bytes)?);
+            state.producers.push(Box::new(get_producer(&mut bytes)?));
         }
         state.producers.shrink_to_fit();
         if let Some(bytes) = bytes.strip_prefix(TRANSACTIONS) {

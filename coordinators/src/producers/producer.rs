@@ -70,11 +70,6 @@ impl Producer {
         &self.batches[..self.batches_count.into()]
     }
 
-    /// Returns a key that orders producers from the least to the most recently active.
-    pub(super) fn activity(&self) -> (u64, u64) {
-        (self.batches[0].base_offset.max(self.last_marker.map_or(0, |marker| marker.offset)), self.id)
-    }
-
     /// Checks the epoch and the sequence number of a batch.
     pub(super) fn check(&self, batch: &ProducedBatch) -> SequenceCheck {
         let ProducerSequence { epoch, sequence, .. } = batch.producer;

@@ -16,13 +16,14 @@ impl Producers {
     /// Retries of those batches are appended again. A transaction that has lost its abort marker is open again.
     pub fn truncate(&mut self, offset: u64) {
         self.producers.iter_mut().for_each(|producer| producer.truncate(offset));
+        self.active_since_s = 0;
         let Some(transactions) = &mut self.transactions else { return };
         transactions.evicted_markers_end = transactions.evicted_markers_end.min(offset);
         transactions.open.retain(|open| open.first_offset < offset);
         for AbortedRange { producer_id, first_offset, .. } in transactions.aborted.truncate(offset) {
             let at = self.producers.partition_point(|producer| producer.id < producer_id);
             if self.producers.get(at).is_none_or(|producer| producer.id != producer_id) {
-                self.producers.insert(at, Producer::new(producer_id));
+                self.producers.insert(at, Box::new(Producer::new(producer_id)));
             }
             self.producers[at].open_offset = Some(first_offset);
             transactions.open.push(OpenTransaction { producer_id, first_offset, started_s: 0 });
@@ -43,7 +44,7 @@ impl Producers {
             // Only the coordinator assigns new numbers.
             transaction_number: producer.last_marker.map_or(0, |last| last.number),
         };
-        open.map(marker_of).collect()
+        open.map(Box::as_ref).map(marker_of).collect()
     }
 }
 

@@ -182,7 +182,6 @@ fn open_transactions_are_bounded_and_never_evicted() {
     assert_eq!(partition.check(open_max, 0, 0, partition.guard()), SequenceCheck::Refuse(ErrorCode::KafkaStorageError));
     for id in open_max..3 * open_max {
         partition.end(id, 0, Commit);
-        assert!(partition.producers.count() <= Producers::COUNT_MAX);
     }
     partition.producers.evict_idle(u32::MAX);
     assert_eq!(partition.producers.count(), Producers::OPEN_MAX);

@@ -559,6 +559,8 @@ pub struct Produce {
     pub leader_epoch: i32,
     /// The guard, which a batch needs to open a transaction. See [`ProducersAction::Check`].
     pub guard: Option<Guard>,
+    /// True if the connection has carried an earlier batch of the producer for this partition that is not acknowledged.
+    pub follows_unacknowledged: bool,
 }
 
 /// An action on the producers of a partition.

@@ -38,8 +38,6 @@ pub struct Catalog {
     generation: u32,
     count: usize,
     producer_totals: ProducerTotals,
-    /// The slot at which the sweep for idle producers continues.
-    sweep_slot: usize,
     /// Storage usage by basin. Invariant: it equals the sum over the streams' indexes.
     pub(crate) usage: BasinUsage,
 }

@@ -5,10 +5,12 @@
 //! the batches are durable on a quorum. Transactional batches are verified first, which also keeps the order.
 
 mod response;
+mod unacknowledged;
 mod validation;
 mod verification;
 
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,12 +19,13 @@ use coordinators::cluster::Topic;
 use engine::event::{Op, Produce, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use model::kafka::{ErrorCode, TopicId};
+use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, ShardId, StreamName};
 use records::InvalidBatch;
 use tokio::time::{Instant, timeout_at};
 
 use self::response::{Place, ResponseBuilder, failed, refused};
+use self::unacknowledged::{Received, Unacknowledged, hash_of};
 use self::validation::validate_batch;
 use self::verification::Verification;
 use super::context::RequestContext;
@@ -40,6 +43,7 @@ pub(crate) async fn produce(
     let timeout = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0)).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
     let mut progress = Progress {
         response: ResponseBuilder::new(cx.version, request.topic_data.len()),
+        unacknowledged: cx.connection_state(),
         cx,
         acks: request.acks,
         deadline: Instant::now() + timeout,
@@ -63,6 +67,7 @@ struct Progress {
     acks: i16,
     deadline: Instant,
     verification: Verification,
+    unacknowledged: Rc<Unacknowledged>,
     response: ResponseBuilder,
     in_flight: Vec<(Place, Arc<Topic>, Submitted)>,
 }
@@ -70,6 +75,8 @@ struct Progress {
 /// A batch that a shard has received.
 struct Submitted {
     reply: PendingReply,
+    /// Present if the producer is idempotent.
+    received: Option<Received>,
     metered_bytes: u64,
     /// The timestamp of all records, if the topic has `LogAppendTime`.
     append_time_ms: Option<i64>,
@@ -79,8 +86,11 @@ impl Progress {
     async fn submit_topic(&mut self, data: TopicProduceData) {
         let topic = requested_topic(&self.cx, self.acks, &data);
         self.response.add_topic(&data);
+        let topic_hash = hash_of((data.name.as_bytes(), data.topic_id.as_u128()));
         for partition in data.partition_data {
             pace().await;
+            let producer = partition.records.as_deref().and_then(|batch| BatchHeader::parse(batch).ok()?.producer);
+            let received = producer.map(|producer| self.unacknowledged.receive(topic_hash, partition.index, producer));
             let place = self.response.add_partition(partition.index);
             let topic = match &topic {
                 Ok(topic) => topic,
@@ -89,7 +99,7 @@ impl Progress {
                     continue;
                 }
             };
-            let submitted = timeout_at(self.deadline, self.submit_partition(topic, partition)).await;
+            let submitted = timeout_at(self.deadline, self.submit_partition(topic, partition, received)).await;
             match submitted.unwrap_or_else(|_| Err(InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_SUBMITTED))) {
                 Ok(submitted) => self.in_flight.push((place, Arc::clone(topic), submitted)),
                 Err(refusal) => self.response.fail_with_hint(&self.cx, place, topic, refusal),
@@ -98,7 +108,12 @@ impl Progress {
     }
 
     /// Validates and submits one batch. Nothing is written if the future is dropped.
-    async fn submit_partition(&mut self, topic: &Topic, data: PartitionProduceData) -> Result<Submitted, InvalidBatch> {
+    async fn submit_partition(
+        &mut self,
+        topic: &Topic,
+        data: PartitionProduceData,
+        received: Option<Received>,
+    ) -> Result<Submitted, InvalidBatch> {
         let route = resolve_partition(&self.cx, topic, data.index, Operation::Append).map_err(refused)?;
         let PartitionRoute { shard, target, leader_epoch } = route;
         let batch = validate_batch(&self.cx, &topic.config, data.records.unwrap_or_default()).await?;
@@ -106,8 +121,16 @@ impl Progress {
         let metered_bytes = batch.metered_bytes().into();
         let append_time_ms = topic.config.is_log_append_time.then(|| batch.max_timestamp());
         self.wait_for_rate_limit(&target.stream, metered_bytes).await?;
-        let op = Op::Produce(Box::new(Produce { target, topic_id: topic.id, batch, leader_epoch, guard }));
-        Ok(Submitted { reply: submit_when_ready(&self.cx, shard, op).await?, metered_bytes, append_time_ms })
+        let follows_unacknowledged = received.is_some_and(|received| received.follows_unacknowledged);
+        let op = Op::Produce(Box::new(Produce {
+            target,
+            topic_id: topic.id,
+            batch,
+            leader_epoch,
+            guard,
+            follows_unacknowledged,
+        }));
+        Ok(Submitted { reply: submit_when_ready(&self.cx, shard, op).await?, received, metered_bytes, append_time_ms })
     }
 
     async fn wait_for_rate_limit(&mut self, stream: &StreamName, metered_bytes: u64) -> Result<(), InvalidBatch> {
@@ -130,8 +153,8 @@ impl Progress {
 
     /// Waits for the shards' replies. It does so for `acks=0` too, so that such requests cannot pile up.
     async fn finish(self) -> ProduceOutcome {
-        let Self { cx, acks, deadline, mut response, in_flight, .. } = self;
-        for (place, topic, Submitted { reply, metered_bytes, append_time_ms }) in in_flight {
+        let Self { cx, acks, deadline, mut response, in_flight, unacknowledged, .. } = self;
+        for (place, topic, Submitted { reply, received, metered_bytes, append_time_ms }) in in_flight {
             pace().await;
             match timeout_at(deadline, reply).await {
                 Ok(Reply::Appended(appended)) => {
@@ -139,6 +162,9 @@ impl Progress {
                     cx.worker().metrics.record_append(&appended, services.shard_client.now_us());
                     services.meters.record_append(basin, cx.metered_minutes(), &appended, metered_bytes);
                     response.succeed(place, &appended, append_time_ms);
+                    if let Some(received) = received {
+                        unacknowledged.acknowledge(received);
+                    }
                 }
                 Ok(Reply::Failed(failure)) => response.fail_with_hint(&cx, place, &topic, failed(&failure)),
                 Ok(reply) => unexpected_reply("a produce request", &reply),

@@ -312,6 +312,7 @@ impl CompactedHistory {
             batch,
             leader_epoch: 0,
             guard: None,
+            follows_unacknowledged: false,
         }))
     }
 }

@@ -111,7 +111,14 @@ impl PartitionHistory {
             .collect();
         let compression = rng.pick(&[Compression::None, Compression::None, Compression::Snappy]);
         let batch = validate(build(&records, compression, producer), &Rules::default()).expect("valid");
-        let produce = Produce { target: self.target.clone(), topic_id: TOPIC_ID, batch, leader_epoch: 0, guard: None };
+        let produce = Produce {
+            target: self.target.clone(),
+            topic_id: TOPIC_ID,
+            batch,
+            leader_epoch: 0,
+            guard: None,
+            follows_unacknowledged: false,
+        };
         (numbers, Op::Produce(Box::new(produce)))
     }
 

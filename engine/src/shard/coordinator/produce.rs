@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use model::{Position, Rejected, Unavailable};
+use model::kafka::{ErrorCode, ProducerSequence};
+use model::{Failure, Position, Rejected, Unavailable};
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Produce, Reply, ReplyTo};
 use crate::shard::Shard;
@@ -45,13 +46,38 @@ impl Shard {
         if self.tier.is_write_through_blocked(&self.cx.config, &self.groups, stream_ref) {
             return Err((Unavailable::TierBehind.into(), apply_point));
         }
-        if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..)))
-            && !self.groups[stream_ref.0].applied.catalog.admit_producer(stream_ref.1, producer.id, now_s(now))
-        {
-            return Err((Unavailable::Busy { retry_after_ms: PRODUCER_RETRY_MS }.into(), apply_point));
+        if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {
+            self.admit_producer(now, stream_ref, producer, produce.follows_unacknowledged)
+                .map_err(|failure| (failure, apply_point))?;
         }
         self.groups.remember_basin_name(&self.cx.config, stream_ref, &produce.target);
         Ok((stream_ref, admission))
+    }
+
+    /// Checks that the partition knows a producer, or may add it with this batch.
+    fn admit_producer(
+        &mut self,
+        now: Now,
+        stream_ref: StreamRef,
+        producer: ProducerSequence,
+        follows_unacknowledged: bool,
+    ) -> Result<(), Failure> {
+        let stream = self.groups.stream(stream_ref);
+        if stream.applied.producers().contains(producer.id)
+            || stream.pending_events().any(|event| event.producer_id() == producer.id)
+        {
+            return Ok(());
+        }
+        // The producer would be known if its earlier batch had been accepted.
+        if follows_unacknowledged {
+            return Err(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber).into());
+        }
+        let pending_count = stream.pending_events().count();
+        if self.groups[stream_ref.0].applied.catalog.admit_new_producer(stream_ref.1, pending_count, now_s(now)) {
+            Ok(())
+        } else {
+            Err(Unavailable::Busy { retry_after_ms: PRODUCER_RETRY_MS }.into())
+        }
     }
 
     /// Acknowledges a retry once its first attempt is as durable as any acknowledged batch.
@@ -80,5 +106,5 @@ impl Shard {
     }
 }
 
-/// The suggested delay for a new producer whose group has too many.
+/// The suggested delay for a new producer whose basin or partition has too many.
 const PRODUCER_RETRY_MS: u32 = 1000;

@@ -87,7 +87,14 @@ fn produce_as(rig: &mut Rig, producer: Option<ProducerSequence>, entries: &[Entr
         })
         .collect();
     let batch = validate(build_batch(&records, Compression::Lz4, producer), &Rules::default()).unwrap();
-    let produce = Produce { target: target("s"), topic_id: TopicId(77), batch, leader_epoch: 1, guard: None };
+    let produce = Produce {
+        target: target("s"),
+        topic_id: TopicId(77),
+        batch,
+        leader_epoch: 1,
+        guard: None,
+        follows_unacknowledged: false,
+    };
     appended(rig.request(Op::Produce(Box::new(produce)))).start.seq_num
 }
 

@@ -20,7 +20,14 @@ fn batch(sequence: u32, tail: u64) -> Op {
     let bytes = build_transactional_batch(&[NewRecord::default()], Compression::None, producer);
     let batch = validate(bytes, &Rules::default()).expect("valid");
     let guard = Some(Guard { tail, is_version_2: false });
-    Op::Produce(Box::new(Produce { target: target("p"), topic_id: TOPIC, batch, leader_epoch: 1, guard }))
+    Op::Produce(Box::new(Produce {
+        target: target("p"),
+        topic_id: TOPIC,
+        batch,
+        leader_epoch: 1,
+        guard,
+        follows_unacknowledged: false,
+    }))
 }
 
 fn marker(outcome: TransactionOutcome, transaction_number: u64) -> Op {

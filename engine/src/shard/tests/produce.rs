@@ -57,7 +57,14 @@ pub(super) fn producers_of(rig: &Rig, stream: &str) -> Option<Box<Producers>> {
 
 fn produce_records(stream: &str, producer: Option<ProducerSequence>, records: &[NewRecord<'_>]) -> Produce {
     let batch = validate(build_batch(records, Compression::None, producer), &Rules::default()).expect("valid");
-    Produce { target: target(stream), topic_id: TOPIC, batch, leader_epoch: 9, guard: None }
+    Produce {
+        target: target(stream),
+        topic_id: TOPIC,
+        batch,
+        leader_epoch: 9,
+        guard: None,
+        follows_unacknowledged: false,
+    }
 }
 
 pub(super) fn produce_op(stream: &str, producer: Option<ProducerSequence>, values: &[&[u8]]) -> Op {

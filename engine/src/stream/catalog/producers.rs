@@ -1,54 +1,62 @@
-//! The bound on the idempotent producers of a group, and the totals of their open transactions.
+//! The bound on the idempotent producers of a group, and the totals of their open transactions (ADR 0054).
 //!
-//! Once the group has many producers, each new one advances a sweep over all streams, which evicts the producers that
-//! can no longer retry. If the group still reaches its limit, the leader refuses new producers.
+//! A producer is never evicted while it can still retry. Once the group has many producers, each new one evicts idle
+//! ones. If its basin has still used up its share of the group's memory, the leader refuses the new producer.
 //!
-//! Replicas may evict at different times, because the sweep's position is volatile and checkpoints are fuzzy. That is
+//! Replicas may evict at different times, because the order of eviction is volatile and checkpoints are fuzzy. That is
 //! safe: a partition records that it has evicted, and then accepts the producer's next batch, as do the other replicas.
 //!
 //! A marker is never refused, so at a second, higher limit it creates no state for an unknown producer. The partition
 //! then cannot recognize a delayed copy of that marker, which could end the producer's next transaction. The distance
-//! between the limits guards against that: the producer is refused until the group is below the first limit again.
+//! between the limits guards against that: the producer is refused until its basin is below the first limit again.
 
 use std::collections::BTreeSet;
 
 use coordinators::producers::{ProducerEvent, Producers};
-use model::StreamId;
+use coordinators::share::BasinUsage;
+use model::{BasinId, StreamId};
 
 use super::{Catalog, slot_of};
 use crate::stream::state::Stream;
 
 impl Catalog {
-    /// Returns whether the leader may stage a batch of `producer_id` for a stream at `now_s` (Unix seconds). At the
-    /// limit, it first looks for idle producers to evict, because no applied batch may do so.
-    pub(crate) fn admit_producer(&mut self, id: StreamId, producer_id: u64, now_s: u32) -> bool {
-        self.find_producer_space(id, producer_id, now_s, PRODUCERS_MAX)
+    /// Returns whether the leader may stage a batch of a producer that a stream does not know, at `now_s` (Unix
+    /// seconds). Each of the stream's `pending_count` pending frames may add a producer too.
+    ///
+    /// At the limit, it first looks for idle producers to evict, because no applied batch may do so.
+    pub(crate) fn admit_new_producer(&mut self, id: StreamId, pending_count: usize, now_s: u32) -> bool {
+        self.find_producer_space(id, pending_count, now_s, BATCH_LIMITS)
     }
 
-    /// Returns whether a stream may have state for `producer_id`, if the group's limit is `count_max`.
-    fn find_producer_space(&mut self, id: StreamId, producer_id: u64, now_s: u32, count_max: usize) -> bool {
-        if self.producer_totals.count < count_max {
+    /// Returns whether a stream may have state for one more producer.
+    fn find_producer_space(&mut self, id: StreamId, pending_count: usize, now_s: u32, limits: Limits) -> bool {
+        let has_space = |catalog: &Self| {
+            catalog.get(id).is_none_or(|stream| {
+                let count = stream.producers().count();
+                count < PARTITION_PRODUCERS_GUARANTEED
+                    || (count + pending_count < limits.partition_max
+                        && catalog.producer_totals.shared.may_take(stream.basin, limits.shared_max))
+            })
+        };
+        if has_space(self) {
             return true;
         }
-        let producers = self.get(id).map_or(Producers::NONE, Stream::producers);
-        if producers.count() < PARTITION_PRODUCERS_GUARANTEED || producers.contains(producer_id) {
-            return true;
-        }
-        self.sweep_producers(now_s);
-        self.producer_totals.count < count_max
+        self.evict_idle_producers(now_s);
+        has_space(self)
     }
 
     /// Records a committed batch of an idempotent producer or a marker, which arrived at `arrived_s` (Unix seconds).
     pub(crate) fn record_produced(&mut self, id: StreamId, event: &ProducerEvent, arrived_s: u32) {
         if let ProducerEvent::Marker(written) = event
-            && !self.find_producer_space(id, event.producer_id(), arrived_s, MARKER_PRODUCERS_MAX)
+            && self.get(id).is_some_and(|stream| !stream.producers().contains(event.producer_id()))
+            && !self.find_producer_space(id, 0, arrived_s, MARKER_LIMITS)
         {
             return self.change_producers(id, |it| it.get_or_insert_default().record_without_producer(written));
         }
         let before = self.producer_totals.count;
         self.change_producers(id, |producers| producers.get_or_insert_default().record(event, arrived_s));
-        if self.producer_totals.count > before.max(SWEEP_PRODUCERS_MIN) {
-            self.sweep_producers(arrived_s);
+        if self.producer_totals.count > before.max(EVICTION_PRODUCERS_MIN) {
+            self.evict_idle_producers(arrived_s);
         }
     }
 
@@ -76,27 +84,22 @@ impl Catalog {
     fn change_producers(&mut self, id: StreamId, change: impl FnOnce(&mut Option<Box<Producers>>)) {
         let slot = self.slots.get_mut(slot_of(id) as usize).and_then(Option::as_deref_mut);
         let Some(stream) = slot.filter(|stream| stream.id == id) else { return };
-        self.producer_totals.subtract(stream);
+        let before = Summary::of(stream);
         change(&mut stream.producers);
-        self.producer_totals.add(stream);
+        if Summary::of(stream) != before {
+            self.producer_totals.subtract_summary(before);
+            self.producer_totals.add(stream);
+        }
     }
 
-    /// Evicts the idle producers of the next few streams.
-    fn sweep_producers(&mut self, now_s: u32) {
+    /// Evicts the idle producers of the next few streams that may have some.
+    fn evict_idle_producers(&mut self, now_s: u32) {
         let mut visited = 0;
-        for _ in 0..self.slots.len() {
-            let slot = self.sweep_slot % self.slots.len();
-            self.sweep_slot = slot + 1;
-            if let Some(producers) = self.slots[slot].as_mut().and_then(|stream| stream.producers.as_mut()) {
-                let before = producers.count();
-                producers.evict_idle(now_s);
-                self.producer_totals.count -= before - producers.count();
-                visited += before;
-            }
-            visited += 1;
-            if visited >= SWEEP_STEP {
-                return;
-            }
+        while visited < EVICTION_STEP
+            && let Some(&(_, id)) = self.producer_totals.evictions.first().filter(|(due_s, _)| *due_s <= now_s)
+        {
+            visited += 1 + self.get(id).map_or(0, |stream| stream.producers().count());
+            self.change_producers(id, |it| it.iter_mut().for_each(|producers| producers.evict_idle(now_s)));
         }
     }
 }
@@ -105,6 +108,10 @@ impl Catalog {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ProducerTotals {
     count: usize,
+    /// The producers beyond those that each partition is guaranteed.
+    shared: BasinUsage,
+    /// The streams with producers, each with the time from which one of them may be idle, in Unix seconds.
+    evictions: BTreeSet<(u32, StreamId)>,
     open_count: usize,
     /// The streams with open transactions, each with the start of its oldest one in Unix seconds.
     oldest_open: BTreeSet<(u32, StreamId)>,
@@ -112,42 +119,86 @@ pub(super) struct ProducerTotals {
 
 impl ProducerTotals {
     pub(super) fn add(&mut self, stream: &Stream) {
-        let open = stream.producers().open_transactions();
-        self.count += stream.producers().count();
-        self.open_count += open.len();
-        if let Some(oldest) = open.first() {
-            self.oldest_open.insert((oldest.started_s, stream.id));
-        }
+        let Some(summary) = Summary::of(stream) else { return };
+        self.count += summary.count;
+        self.shared.take(summary.basin, summary.shared_count());
+        self.evictions.insert((summary.next_eviction_s, summary.id));
+        self.open_count += summary.open_count;
+        self.oldest_open.extend(summary.oldest_open_s.map(|started_s| (started_s, summary.id)));
     }
 
     pub(super) fn subtract(&mut self, stream: &Stream) {
-        let open = stream.producers().open_transactions();
-        self.count -= stream.producers().count();
-        self.open_count -= open.len();
-        if let Some(oldest) = open.first() {
-            self.oldest_open.remove(&(oldest.started_s, stream.id));
+        self.subtract_summary(Summary::of(stream));
+    }
+
+    fn subtract_summary(&mut self, summary: Option<Summary>) {
+        let Some(summary) = summary else { return };
+        self.count -= summary.count;
+        self.shared.release(summary.basin, summary.shared_count());
+        self.evictions.remove(&(summary.next_eviction_s, summary.id));
+        self.open_count -= summary.open_count;
+        if let Some(started_s) = summary.oldest_open_s {
+            self.oldest_open.remove(&(started_s, summary.id));
         }
     }
 }
 
-/// The number of producers in a group above which idle ones are evicted.
-const SWEEP_PRODUCERS_MIN: usize = 1 << 16;
-/// The number of slots and producers after which one step of the sweep ends.
-const SWEEP_STEP: usize = 512;
-/// The number of producers in a group from which new ones are refused.
-const PRODUCERS_MAX: usize = 1 << 18;
-/// The number of producers in a group from which markers add no new ones.
-const MARKER_PRODUCERS_MAX: usize = PRODUCERS_MAX * 3 / 2;
-/// The number of producers that a partition may have even if its group is at the limit.
+/// The part of the totals that belongs to one stream with producers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Summary {
+    id: StreamId,
+    basin: BasinId,
+    count: usize,
+    next_eviction_s: u32,
+    open_count: usize,
+    oldest_open_s: Option<u32>,
+}
+
+impl Summary {
+    fn of(stream: &Stream) -> Option<Self> {
+        let producers = stream.producers.as_deref().filter(|producers| producers.count() > 0)?;
+        Some(Self {
+            id: stream.id,
+            basin: stream.basin,
+            count: producers.count(),
+            next_eviction_s: producers.next_eviction_s(),
+            open_count: producers.open_transactions().len(),
+            oldest_open_s: producers.open_transactions().first().map(|open| open.started_s),
+        })
+    }
+
+    const fn shared_count(self) -> usize {
+        self.count.saturating_sub(PARTITION_PRODUCERS_GUARANTEED)
+    }
+}
+
+/// The numbers of producers from which no new one is added.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// For all basins of a group together. One basin gets four fifths.
+    shared_max: usize,
+    /// For one partition. Its row has up to 156 bytes per producer, and must fit into a peer message of 16 MiB.
+    partition_max: usize,
+}
+
+const BATCH_LIMITS: Limits = Limits { shared_max: 1 << 18, partition_max: 1 << 16 };
+/// One basin's share of these limits is below the whole of [`BATCH_LIMITS`], so its markers cannot lock out the others.
+const MARKER_LIMITS: Limits =
+    Limits { shared_max: BATCH_LIMITS.shared_max / 8 * 9, partition_max: BATCH_LIMITS.partition_max / 8 * 9 };
+/// The number of producers that a partition may have even if its basin has used up its share.
 const PARTITION_PRODUCERS_GUARANTEED: usize = 16;
+/// The number of producers in a group above which idle ones are evicted.
+const EVICTION_PRODUCERS_MIN: usize = 1 << 16;
+/// The number of streams and producers after which one step of eviction ends.
+const EVICTION_STEP: usize = 512;
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use coordinators::producers::{ProducedBatch, SequenceCheck, WrittenMarker};
+    use model::StreamName;
     use model::kafka::{Marker, ProducerEpoch, ProducerSequence, TransactionOutcome};
-    use model::{BasinId, StreamName};
 
     use super::*;
     use crate::stream::pending::PendingStreams;
@@ -160,10 +211,10 @@ mod tests {
     }
 
     /// Adds a partition with `count` producers that were active at time 0.
-    fn add_partition(catalog: &mut Catalog, count: u64) -> StreamId {
+    fn add_partition(catalog: &mut Catalog, basin: u64, count: u64) -> StreamId {
         let id = PendingStreams::default().allocate(catalog).unwrap();
         let name = StreamName::try_from(format!("p{}", catalog.len()).as_str()).unwrap();
-        catalog.insert(Stream::new(id, BasinId(1), name, Arc::default(), 0));
+        catalog.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
         let mut producers = Box::<Producers>::default();
         (0..count).for_each(|producer| producers.record(&ProducerEvent::Batch(batch(producer)), 0));
         catalog.replace_producers(id, Some(producers));
@@ -172,47 +223,70 @@ mod tests {
 
     fn catalog_with(producers_count: usize) -> (Catalog, StreamId) {
         let mut catalog = Catalog::default();
-        let ids: Vec<_> = (0..producers_count / 1024).map(|_| add_partition(&mut catalog, 1024)).collect();
-        (catalog, ids[0])
+        let ids: Vec<_> = (0..producers_count / 1024).map(|_| add_partition(&mut catalog, 1, 1024)).collect();
+        (catalog, ids[ids.len() - 1])
     }
 
     #[test]
     fn idle_producers_of_quiet_partitions_are_evicted_instead_of_live_ones() {
-        let (mut catalog, _) = catalog_with(SWEEP_PRODUCERS_MIN);
-        let busy = add_partition(&mut catalog, 0);
+        let (mut catalog, _) = catalog_with(EVICTION_PRODUCERS_MIN);
+        let busy = add_partition(&mut catalog, 1, 0);
         (0..2000).for_each(|producer| catalog.record_produced(busy, &ProducerEvent::Batch(batch(producer)), LATER_S));
         let producers = catalog.get(busy).unwrap().producers.as_ref().unwrap();
         assert_eq!(producers.count(), 2000);
         assert_eq!(producers.check([].iter(), &batch(0), None, 0), SequenceCheck::Duplicate(batch(0)));
-        assert!(catalog.producer_totals.count <= SWEEP_PRODUCERS_MIN);
+        assert!(catalog.producer_totals.count <= EVICTION_PRODUCERS_MIN);
+        catalog.check();
+    }
+
+    /// Records a marker, and returns whether the partition remembers its producer.
+    fn record_marker(catalog: &mut Catalog, stream: StreamId, id: u64, now_s: u32) -> bool {
+        let producer = ProducerEpoch { id, epoch: 0 };
+        let marker = Marker { producer, outcome: TransactionOutcome::Abort, transaction_number: 1 };
+        let event = ProducerEvent::Marker(WrittenMarker { marker, offset: id, index_change: None });
+        catalog.record_produced(stream, &event, now_s);
+        catalog.get(stream).unwrap().producers().contains(id)
+    }
+
+    #[test]
+    fn markers_add_a_bounded_number_of_producers_and_leave_room_for_other_basins() {
+        let (mut catalog, crowded) = catalog_with(BATCH_LIMITS.shared_max / 8 * 7);
+        let other = add_partition(&mut catalog, 2, 100);
+        assert!((5000..20_000).any(|id| !record_marker(&mut catalog, crowded, id, 0)));
+        assert!(catalog.admit_new_producer(other, 0, 0));
+        assert!(record_marker(&mut catalog, crowded, 30_000, LATER_S), "idle producers make space");
+        assert!(!catalog.admit_new_producer(crowded, 0, LATER_S), "a forgotten producer is still refused");
         catalog.check();
     }
 
     #[test]
-    fn markers_add_a_bounded_number_of_producers() {
-        let (mut catalog, crowded) = catalog_with(MARKER_PRODUCERS_MAX - 1024);
-        let mut is_remembered = |id, now_s| {
-            let producer = ProducerEpoch { id, epoch: 0 };
-            let marker = Marker { producer, outcome: TransactionOutcome::Abort, transaction_number: 1 };
-            let event = ProducerEvent::Marker(WrittenMarker { marker, offset: id, index_change: None });
-            catalog.record_produced(crowded, &event, now_s);
-            catalog.get(crowded).unwrap().producers().contains(id)
-        };
-        assert_eq!((5000..6100).filter(|id| is_remembered(*id, 0)).count(), 1024);
-        assert!(is_remembered(7000, LATER_S), "idle producers make space");
-        assert!(!catalog.admit_producer(crowded, 6099, LATER_S), "a forgotten producer is still refused");
+    fn a_basin_beyond_its_share_gets_no_new_producers_until_others_are_idle() {
+        let (mut catalog, crowded) = catalog_with(BATCH_LIMITS.shared_max / 16 * 13);
+        let (empty, other) = (add_partition(&mut catalog, 1, 0), add_partition(&mut catalog, 2, 100));
+        let count = catalog.producer_totals.count;
+        assert!(!catalog.admit_new_producer(crowded, 0, LATER_S - 1));
+        assert!(catalog.admit_new_producer(empty, 0, LATER_S - 1), "every partition may have a few");
+        assert!(catalog.admit_new_producer(other, 0, LATER_S - 1), "another basin has its own share");
+        assert_eq!(catalog.producer_totals.count, count);
+        assert!(catalog.admit_new_producer(crowded, 0, LATER_S));
         catalog.check();
     }
 
     #[test]
-    fn a_full_group_refuses_new_producers_until_others_are_idle() {
-        let (mut catalog, crowded) = catalog_with(PRODUCERS_MAX);
-        let empty = add_partition(&mut catalog, 0);
-        assert!(!catalog.admit_producer(crowded, 5000, LATER_S - 1));
-        assert!(catalog.admit_producer(crowded, 7, LATER_S - 1), "a known producer continues");
-        assert!(catalog.admit_producer(empty, 5000, LATER_S - 1), "every partition may have a few");
-        assert_eq!(catalog.producer_totals.count, PRODUCERS_MAX);
-        assert!(catalog.admit_producer(crowded, 5000, LATER_S));
-        catalog.check();
+    fn guaranteed_producers_use_no_share() {
+        let mut catalog = Catalog::default();
+        let other = add_partition(&mut catalog, 2, 100);
+        for _ in 0..BATCH_LIMITS.shared_max / PARTITION_PRODUCERS_GUARANTEED {
+            add_partition(&mut catalog, 1, PARTITION_PRODUCERS_GUARANTEED as u64);
+        }
+        assert!(catalog.admit_new_producer(other, 0, 0));
+    }
+
+    #[test]
+    fn a_full_partition_refuses_new_producers_instead_of_evicting_live_ones() {
+        let mut catalog = Catalog::default();
+        let id = add_partition(&mut catalog, 1, BATCH_LIMITS.partition_max as u64 - 1);
+        assert_eq!([0, 1].map(|pending_count| catalog.admit_new_producer(id, pending_count, 0)), [true, false]);
+        assert!(catalog.admit_new_producer(id, 1, LATER_S));
     }
 }

@@ -28,7 +28,14 @@ impl Writer {
         self.sequence += keys.len() as u32;
         let batch = validate(build_transactional_batch(&records, Compression::None, producer), &Rules::default());
         let guard = Some(Guard { tail: status(rig).tail.seq_num, is_version_2: false });
-        let produce = Produce { target: target("s"), topic_id: TOPIC, batch: batch.unwrap(), leader_epoch: 1, guard };
+        let produce = Produce {
+            target: target("s"),
+            topic_id: TOPIC,
+            batch: batch.unwrap(),
+            leader_epoch: 1,
+            guard,
+            follows_unacknowledged: false,
+        };
         appended(rig.request(Op::Produce(Box::new(produce)))).start.seq_num
     }
 
