@@ -11,6 +11,7 @@
 
 mod active;
 mod coordinator;
+mod idle;
 mod key;
 pub mod limits;
 mod listing;

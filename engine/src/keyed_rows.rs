@@ -58,6 +58,12 @@ impl KeyedRows {
         buckets.map(|bucket| bucket.memory_bytes).sum()
     }
 
+    /// Returns the memory of the rows of one kind in bytes, for each basin that has some.
+    pub(crate) fn kind_memory_bytes(&self, kind: RowKind) -> impl Iterator<Item = (BasinId, usize)> + Clone {
+        let buckets = self.buckets.range(prefix_of(&[kind as u8])..prefix_of(&[kind as u8 + 1]));
+        buckets.map(|(prefix, bucket)| (basin_of(prefix), bucket.memory_bytes))
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
         self.buckets.get(&prefix_of(key))?.rows.get(key)
     }

@@ -10,6 +10,7 @@ use model::kafka::ErrorCode;
 use model::lineage::restores_between;
 use model::planted_bugs::planted;
 
+use super::idle::IdleIds;
 use super::key::TransactionKey;
 use super::limits::{PARTICIPANT_BYTES, UNFINISHED_BYTES_MAX};
 use super::message::{AbortReason, MarkerDelivery, TransactionState};
@@ -31,6 +32,8 @@ pub(super) struct ActiveTransactions {
     timers: BTreeSet<(u64, TransactionKey)>,
     bytes: BasinUsage,
     pub(super) outbox: Outbox,
+    /// The other IDs.
+    pub(super) idle: IdleIds,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -78,6 +81,7 @@ impl ActiveTransactions {
     pub(super) fn save(&mut self, store: &mut dyn RowStore, now: Time, key: &TransactionKey, transaction: Transaction) {
         if transaction.is_changed {
             rows::write(store, key, &transaction);
+            self.idle.update(key, &transaction);
         }
         let (before, bytes) = (self.phase(key), transaction.memory_bytes());
         let phase = if let Some(marker) = transaction.marker() {
@@ -125,6 +129,7 @@ impl ActiveTransactions {
     }
 
     pub(super) fn drop_basin(&mut self, basin: BasinId) {
+        self.idle.drop_basin(basin);
         let keys: Vec<_> = self.entries.keys().filter(|key| key.basin() == basin).cloned().collect();
         for key in keys {
             self.outbox.remove(&key);

@@ -176,10 +176,9 @@ impl<W: Copy> TransactionCoordinator<W> {
             }
             (None, TransactionOp::Init { timeout_ms, .. }) => {
                 let timeout_ms = self.check_timeout(*timeout_ms)?;
-                if store.is_full() {
-                    return Err(ErrorCode::CoordinatorNotAvailable.into());
-                }
+                let victims = if store.is_full() { self.select_victims(key, now)? } else { Vec::new() };
                 let transaction = Transaction::new(cx, timeout_ms)?;
+                victims.iter().for_each(|victim| self.active.idle.evict(store, victim));
                 let response = TransactionResponse::Producer(transaction.producer);
                 (transaction, Ok(response))
             }
@@ -228,6 +227,12 @@ impl<W: Copy> TransactionCoordinator<W> {
             }
             TransactionOp::Describe => Ok(TransactionResponse::Described(transaction.describe(key))),
         }
+    }
+
+    /// Returns the IDs that a new one replaces. A new leader knows the oldest ones only after its first scan.
+    fn select_victims(&self, key: &TransactionKey, now: Time) -> Result<Vec<TransactionKey>, ErrorCode> {
+        let victims = self.active.idle.select_victims(key, now.wall_ms).filter(|_| self.scan.has_seen_all());
+        victims.ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
     fn check_timeout(&self, timeout_ms: i32) -> Result<u32, ErrorCode> {

@@ -28,15 +28,21 @@ pub(super) struct Scan {
     kind: RowKind,
     /// The key of the last row that the pass has examined.
     after: Option<Bytes>,
+    /// True once a pass over all IDs has finished.
+    has_seen_all: bool,
 }
 
 impl Scan {
     pub(super) const fn new(now_ms: u64) -> Self {
-        Self { due_ms: Some(now_ms), kind: RowKind::UnfinishedTransaction, after: None }
+        Self { due_ms: Some(now_ms), kind: RowKind::UnfinishedTransaction, after: None, has_seen_all: false }
     }
 
     pub(super) const fn due_ms(&self) -> Option<u64> {
         self.due_ms
+    }
+
+    pub(super) const fn has_seen_all(&self) -> bool {
+        self.has_seen_all
     }
 
     /// Schedules a pass unless one is scheduled, because an ID exists.
@@ -69,13 +75,14 @@ impl Scan {
     fn finish_pass(&mut self, now: Time, config: TransactionConfig) {
         let had_rows = self.after.take().is_some();
         if self.kind == RowKind::TransactionalId {
+            self.has_seen_all = true;
             self.due_ms = had_rows.then(|| now.mono_ms + interval_ms(config));
         }
         self.kind = RowKind::TransactionalId;
     }
 }
 
-/// Loads an unfinished transaction, or removes an expired ID. Returns the number of participants that it has read.
+/// Loads an unfinished transaction, lists an idle ID, or removes an expired one. Returns the participants read.
 fn visit(
     store: &mut dyn RowStore,
     now: Time,
@@ -92,8 +99,12 @@ fn visit(
         return stored.participants.len();
     }
     store.remove(key.row(RowKind::UnfinishedTransaction));
-    if stored.is_some_and(|stored| stored.updated_at_ms.saturating_add(config.id_expiration_ms) <= now.wall_ms) {
-        store.remove(key.row(RowKind::TransactionalId));
+    match stored {
+        Some(stored) if now.wall_ms < stored.updated_at_ms.saturating_add(config.id_expiration_ms) => {
+            active.idle.update(key, &stored);
+        }
+        Some(_) => active.idle.evict(store, key),
+        None => {}
     }
     0
 }

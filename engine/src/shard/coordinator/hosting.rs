@@ -4,7 +4,7 @@
 use coordinators::cluster::{ClusterRequest, shortens_retention};
 use coordinators::groups::{self, GroupRequest};
 use coordinators::store::RowStore;
-use coordinators::transactions::{self, TransactionRequest};
+use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
 use model::{GroupId, Rejected, Unavailable};
 
@@ -74,6 +74,9 @@ impl Shard {
         } else {
             request.may_resume_work() && (is_backlogged || !self.find_space(WritePurpose::Control))
         };
+        let are_rows_full = are_rows_full
+            || matches!(&request, TransactionRequest::Transaction(key, TransactionOp::Init { .. })
+                if self.groups.are_transactional_ids_full(&self.cx.config, key.basin()));
         let (host, applied) = host_of(&mut self.groups[at]);
         host.call_transactions(applied, time, self.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use coordinators::groups::GroupConfig;
 use coordinators::share::{BasinUsage, share_left};
+use coordinators::store::RowKind;
 use model::planted_bugs::planted;
 use model::{BasinId, GroupId, Rejected};
 
@@ -119,6 +120,14 @@ impl Groups {
                 let held = applied.map(|rows| rows.basin_memory_bytes(basin));
                 share_left(held.chain(pending.map(|rows| rows.basin_memory_bytes(basin))).sum(), free) == 0
             })
+    }
+
+    /// Returns true if a basin has used up its share of the memory for transactional IDs. They get half of the memory
+    /// for rows, so that they cannot lock out consumer groups.
+    pub(crate) fn are_transactional_ids_full(&self, config: &ShardConfig, basin: BasinId) -> bool {
+        let ids = self.groups.iter().flat_map(|it| it.applied.keyed_rows.kind_memory_bytes(RowKind::TransactionalId));
+        let held = ids.clone().filter(|(owner, _)| *owner == basin).map(|(_, bytes)| bytes).sum();
+        share_left(held, (config.keyed_rows_bytes_max / 2).saturating_sub(ids.map(|(_, bytes)| bytes).sum())) == 0
     }
 
     /// Returns the limits for a call into a coordinator. The members of `basin` may grow to its share of the memory

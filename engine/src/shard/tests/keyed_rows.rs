@@ -97,7 +97,7 @@ fn offsets(rig: &mut Rig, name: &str) -> Vec<i64> {
     offsets_in(rig.request(group_op(name, GroupOp::FetchAllOffsets { after: None })))
 }
 
-fn start(config: ShardConfig) -> Rig {
+pub(super) fn start(config: ShardConfig) -> Rig {
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).unwrap().0;
     rig.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
     rig

@@ -7,9 +7,10 @@ use coordinators::transactions::{
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 use model::{BasinId, GroupId};
 
-use super::keyed_rows::commit_op;
+use super::keyed_rows::{commit, commit_op, start};
 use crate::event::{Op, Reply};
-use crate::shard::test_harness::Rig;
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{Rig, config};
 
 const GROUP: GroupId = GroupId(1);
 
@@ -43,4 +44,30 @@ fn a_waiting_request_starts_no_transaction_in_a_full_log() {
     let refused = TransactionResponse::Failed(ErrorCode::CoordinatorNotAvailable);
     assert_eq!(rig.replies.remove(&waiting).map(response), Some(refused));
     assert_eq!(rig.shard.stats().rejected_full_total, rejected_before);
+}
+
+/// Sends a request for the ID with this number, and returns whether it succeeds.
+fn succeeds(rig: &mut Rig, number: u64, op: TransactionOp) -> bool {
+    let key = TransactionKey::new(BasinId(1), &format!("{:03}", 999 - number)).unwrap();
+    let reply = rig.request(Op::transaction(GROUP, TransactionRequest::Transaction(key, op)));
+    !matches!(response(reply), TransactionResponse::Failed(_))
+}
+
+#[test]
+fn idle_ids_leave_room_for_groups_and_the_oldest_are_evicted_for_new_ones() {
+    let mut rig = start(ShardConfig { keyed_rows_bytes_max: 20_000, ..config() });
+    let init = |id| TransactionOp::Init { timeout_ms: 60_000, current: None, new_producer_id: Some(id) };
+    let refused = (0..100).find(|number| {
+        rig.advance_time(10);
+        !succeeds(&mut rig, *number, init(*number))
+    });
+    let refused = refused.expect("recently used IDs are not evicted");
+    commit(&mut rig, "g", 10, 1);
+
+    rig.advance_time(61_000);
+    let (producer, participants) = (ProducerEpoch { id: 0, epoch: 0 }, vec![Participant::Group("g".into())]);
+    assert!(succeeds(&mut rig, 0, TransactionOp::Add { producer, participants }));
+    assert!(succeeds(&mut rig, refused, init(refused)));
+    let exist = [0, 1, 2, 3].map(|number| succeeds(&mut rig, number, TransactionOp::Describe));
+    assert_eq!(exist, [true, false, false, true], "the oldest ID has an open transaction");
 }
