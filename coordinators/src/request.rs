@@ -78,6 +78,12 @@ impl CoordinatorRequest {
         )
     }
 
+    /// Returns true if the response may wait for the requests of other members of a consumer group.
+    #[must_use]
+    pub const fn waits_for_members(&self) -> bool {
+        matches!(self, Self::Groups(GroupRequest::Group(_, GroupOp::Join(_) | GroupOp::Sync(_))))
+    }
+
     /// Returns true if a follower serves the request too.
     #[must_use]
     pub const fn is_replica_read(&self) -> bool {

@@ -226,11 +226,11 @@ def test_existing_offsets_can_be_committed_when_the_memory_for_offsets_is_full(s
     assert client.delete() == NONE and client.commit({(topic, 199): 1}) == [NONE]
 
 
-@pytest.mark.full
-def test_joins_of_disconnected_clients_cannot_fill_the_queue_to_a_shard(start_node):
-    node = start_node("--workers", "1", "--shards", "1", "--kafka-initial-rebalance-delay-ms", "600000")
+def test_joins_can_wait_on_every_connection_but_those_of_disconnected_clients_are_bounded(start_node):
+    limits = ("--workers", "1", "--shards", "1", "--connections-max", "100")
+    node = start_node(*limits, "--kafka-initial-rebalance-delay-ms", "600000")
     topic, observer = node.create_topic(), GroupClient(node)
-    share = 2_458  # Four fifths of the worker's limit.
+    share = 160  # Four fifths of two permits for each connection.
     for first in range(0, share, 16):
         observer.group, count = str(first), min(16, share - first)
         members = [GroupClient(node, observer.group, connection=node.connect()) for _ in range(count)]

@@ -8,12 +8,14 @@
 //! - A cancelled follow may or may not have received a reply. The shard confirms the cancellation on the same queue,
 //!   after any such reply, and only the confirmation completes the request. A lane may therefore hold twice
 //!   `outstanding_max` responses.
+//! - A request that waits for other members of a consumer group is not counted, because it could keep out the request
+//!   for which it waits. The worker bounds these requests itself.
 //! - The queues allocate memory as they fill. A node has workers × shards lanes, and most are nearly empty.
 //! - There is one wakeup per burst. [`WorkerPort::flush`] wakes the sleeping shards that received requests. A shard
 //!   wakes workers after it has queued all of its responses.
 //! - Requests and responses on a lane are delivered in order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -167,6 +169,8 @@ struct PortLane {
     outstanding: usize,
     /// The outstanding follows by token. The value is true once the follow is cancelled.
     follows: BTreeMap<u64, bool>,
+    /// The tokens of the requests that wait for other members of a consumer group.
+    group_waits: BTreeSet<u64>,
     /// True if a request was queued since the last flush.
     dirty: bool,
 }
@@ -188,6 +192,7 @@ impl WorkerPort {
                 outstanding_max,
                 outstanding: 0,
                 follows: BTreeMap::new(),
+                group_waits: BTreeSet::new(),
                 dirty: false,
             })
             .collect();
@@ -247,6 +252,11 @@ impl WorkerPort {
             Op::Follow(_) | Op::Watch(_) => {
                 lane.send_counted(request)?;
                 lane.follows.insert(token, false);
+                Ok(())
+            }
+            Op::Coordinator { request: call, .. } if call.waits_for_members() => {
+                lane.group_waits.insert(token);
+                lane.push(request);
                 Ok(())
             }
             Op::Append(_)
@@ -426,7 +436,7 @@ impl PortLane {
             ShardResponse::Reply(token, reply) => {
                 // A cancelled follow stays outstanding until the cancellation is confirmed.
                 let cancelled = self.follows.get(&token) == Some(&true);
-                if !cancelled {
+                if !cancelled && !self.group_waits.remove(&token) {
                     self.follows.remove(&token);
                     self.outstanding = self.outstanding.checked_sub(1).expect("every request gets exactly one reply");
                 }

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use coordinators::groups::{GroupKey, GroupOp, GroupRequest, Membership, SyncRequest};
 use model::{BasinId, BasinName, GroupId, StreamName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -187,4 +188,15 @@ fn a_busy_side_is_not_signalled() {
     thread::sleep(Duration::from_millis(1));
     doorbell.ring();
     assert!(!is_readable(), "each sleep announcement causes at most one wakeup");
+}
+
+#[test]
+fn a_request_that_waits_for_other_members_takes_no_slot() {
+    let (mut port, inboxes) = port(1, 1);
+    let (member, key) = (Membership::NONE, GroupKey::new(BasinId(1), "g").unwrap());
+    let sync = SyncRequest { member, protocol_type: None, protocol_name: None, assignments: Vec::new() };
+    port.send(ShardId(0), 1, 0, get_config()).unwrap();
+    port.send(ShardId(0), 2, 0, Op::consumer_group(GroupId(1), GroupRequest::Group(key, GroupOp::Sync(sync)))).unwrap();
+    inboxes[0].lanes[0].push_response(ShardResponse::Reply(2, Reply::Done));
+    assert_eq!((port.drain(|_, _| {}), port.outstanding()), (1, 1));
 }

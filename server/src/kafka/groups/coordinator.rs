@@ -110,10 +110,10 @@ impl<'a> Group<'a> {
 
     /// Performs an operation that waits for other members. The group's own timeouts limit the wait.
     pub(super) async fn call_and_wait(&self, cx: &RequestContext, op: GroupOp) -> Result<GroupResponse, ErrorCode> {
-        let permit = cx.worker_state::<WaitPermits>().try_acquire(self.key.basin());
+        let permit = cx.worker_state::<WaitPermits>().try_acquire(self.key.basin(), cx.kafka.settings.connections_max);
         let permit = permit.ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let pending = self.coordinator.submit(GroupRequest::Group(self.key.clone(), op))?;
-        // The request keeps its place in the shard's queue if the client disconnects, so it must keep its permit too.
+        // The request keeps waiting in the shard if the client disconnects, so it must keep its permit too.
         let reply = tokio::task::spawn_local(async move {
             let _permit = permit;
             pending.await
