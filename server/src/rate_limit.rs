@@ -137,6 +137,12 @@ impl RateLimiter {
         self.keys_for(token, basin, Some(stream))
     }
 
+    /// Returns the limit keys of a write that belongs to no stream.
+    #[must_use]
+    pub(crate) fn basin_keys(&self, token: Option<&TokenId>, basin: &BasinName) -> LimitKeys {
+        self.keys_for(token, basin, None)
+    }
+
     fn keys_for(&self, token: Option<&TokenId>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
         let Some(shared) = &self.shared else { return LimitKeys::default() };
         let hash = |name: (&str, &str)| shared.hasher.hash_one(name);

@@ -3,6 +3,8 @@
 Single requests do not follow a coordinator that moves, so most of these tests use one node.
 """
 
+import re
+
 import pytest
 
 import raw_groups as codes
@@ -244,3 +246,16 @@ def test_joins_can_wait_on_every_connection_but_those_of_disconnected_clients_ar
     observer.member_id = observer.describe().members[0].member_id
     assert observer.leave() == NONE
     wait_until(lambda: GroupClient(node).join().error_code == codes.MEMBER_ID_REQUIRED, "a join is admitted again")
+
+
+@pytest.mark.parametrize("limit", ["appends-per-second=2", "bytes-per-second=8KiB"])
+def test_offset_commits_count_against_the_rate_limits_of_their_basin(start_node, limit):
+    node = start_node("--basin-limits", f"{limit}, burst-ms=1")
+    topic, client = node.create_topic(), GroupClient(node)
+
+    def commit_has_waited():
+        assert client.commit({(topic, 0): 1}, metadata="x" * 4_096) == [NONE]
+        page = raw_http.request(node.target, "GET", "/metrics").body.decode()
+        return re.search(r'^millrace_rate_limit_waits_total\{scope="basin".* [1-9]', page, re.M)
+
+    wait_until(commit_has_waited, "a commit is delayed")

@@ -2,6 +2,8 @@
 //!
 //! A request that is too large for one write is sent to the coordinator in consecutive parts.
 
+use std::future::poll_fn;
+
 use bytes::Bytes;
 use coordinators::groups::limits::PAGE_ITEMS_MAX;
 use coordinators::groups::{CommitRequest, CommittedOffset, GroupOp, TopicPartition, split_commit};
@@ -15,6 +17,10 @@ use super::coordinator::{Group, authorize, membership};
 use crate::kafka::context::RequestContext;
 use crate::kafka::time_slice::collect_paced;
 use crate::kafka::topics::{TopicKey, authorize_partition, resolve_topic};
+use crate::rate_limit::append_throttle::AppendThrottle;
+
+/// The bytes that rate limits count for an offset, in addition to its group ID, topic name and metadata.
+const OFFSET_OVERHEAD_BYTES: u64 = 64;
 
 /// Handles OffsetCommit.
 pub(in crate::kafka) async fn offset_commit(cx: &RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
@@ -63,6 +69,7 @@ async fn commit(cx: &RequestContext, request: &OffsetCommitRequest, offsets: Vec
         let group = Group::resolve(cx, &request.group_id)?;
         let instance_id = request.group_instance_id.as_deref();
         for offsets in split_commit(offsets).into_iter().filter(|part| !part.is_empty()) {
+            wait_for_rate_limit(cx, &request.group_id, &offsets).await?;
             let member = membership(&request.member_id, instance_id, request.generation_id_or_member_epoch);
             let retention_ms = request.retention_time_ms.try_into().ok();
             let part = CommitRequest { member, supports_member_epoch: cx.version >= 9, retention_ms, offsets };
@@ -76,6 +83,20 @@ async fn commit(cx: &RequestContext, request: &OffsetCommitRequest, offsets: Vec
         results.resize(count, if is_unexpected { ErrorCode::IllegalGeneration } else { error });
     }
     results
+}
+
+/// Waits until the limits of the token and the basin admit a commit, which counts as one append.
+pub(super) async fn wait_for_rate_limit(
+    cx: &RequestContext,
+    group_id: &str,
+    offsets: &[CommittedOffset],
+) -> Result<(), ErrorCode> {
+    let row_bytes = |it: &CommittedOffset| group_id.len() + it.partition.topic.as_str().len() + it.metadata.len();
+    let bytes = offsets.iter().map(|offset| OFFSET_OVERHEAD_BYTES + row_bytes(offset) as u64).sum();
+    let (limiter, mut throttle) = (&cx.worker().rate_limiter, AppendThrottle::default());
+    let keys = limiter.basin_keys(cx.access.token_id(), &cx.basin.name);
+    let admitted = poll_fn(|task| throttle.poll_admitted(limiter, &keys, bytes, task)).await;
+    admitted.map_err(|_| ErrorCode::CoordinatorLoadInProgress)
 }
 
 /// Deletes offsets, and returns the result for each. The group is checked even if there are no partitions.

@@ -14,7 +14,7 @@ use kafka_protocol::messages::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::coordinator::{Group, membership, unexpected};
-use super::offset_writes::{merge, separate, to_offset};
+use super::offset_writes::{merge, separate, to_offset, wait_for_rate_limit};
 use crate::kafka::context::RequestContext;
 use crate::kafka::time_slice::collect_paced;
 use crate::kafka::transactions::{WriteApi, authorize, confirm_participants};
@@ -58,6 +58,7 @@ async fn commit(
         let producer = ProducerEpoch::from_wire(request.producer_id.0, request.producer_epoch);
         let producer = producer.ok_or(ErrorCode::InvalidProducerIdMapping)?;
         for offsets in split_commit(offsets).into_iter().filter(|part| !part.is_empty()) {
+            wait_for_rate_limit(cx, &request.group_id, &offsets).await?;
             let member = membership(&request.member_id, request.group_instance_id.as_deref(), request.generation_id);
             let commit = CommitRequest::new(member, offsets);
             let part = TransactionalCommit { producer, verification: None, commit };
