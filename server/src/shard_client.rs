@@ -582,3 +582,5 @@ pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 pub(crate) const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry interval for a full shard queue when no replies arrive.
 const QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(2);
+/// Slots in the queue to a shard that append sessions and Kafka producers leave to other requests.
+pub(crate) const RESERVED_QUEUE_SLOTS: usize = 512;

@@ -36,15 +36,15 @@ use crate::memory::{Charge, MemoryCategory};
 use crate::rate_limit::LimitKeys;
 use crate::rate_limit::append_throttle::AppendThrottle;
 use crate::service::encryption::RecordCipher;
-use crate::shard_client::{ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, SubmitError, unexpected_reply};
+use crate::shard_client::{
+    ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply,
+};
 use crate::shutdown_phase::ShutdownPhase;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 /// Maximum unacknowledged inputs per session. At the limit the session stops reading.
 const IN_FLIGHT_MAX: usize = 4096;
-/// Slots in the queue to a shard that are reserved for unary requests, regardless of the number of sessions.
-const RESERVED_QUEUE_SLOTS: usize = 512;
 /// Memory of an in-flight input in addition to its bytes: the request and the slot for its reply.
 const INPUT_OVERHEAD_BYTES: usize = 512;
 /// Size at which coalesced acks are sent as one chunk, in bytes.

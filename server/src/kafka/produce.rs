@@ -33,7 +33,7 @@ use super::outcome::ProduceOutcome;
 use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 use crate::rate_limit::append_throttle::AppendThrottle;
-use crate::shard_client::{PendingReply, SubmitError, unexpected_reply};
+use crate::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
 
 /// Submits the batches of a request, and returns the future of its result.
 pub(crate) async fn produce(
@@ -191,17 +191,19 @@ fn requested_topic(cx: &RequestContext, acks: i16, data: &TopicProduceData) -> R
 
 /// Submits a request to a local shard. Waits while its queue is full, because a refusal could reorder batches.
 async fn submit_when_ready(cx: &RequestContext, shard: ShardId, op: Op) -> Result<PendingReply, InvalidBatch> {
-    let mut op = Some(op);
-    poll_fn(|task| match cx.shard_client().submit_here(shard, op.take().expect("a refused request is put back")) {
-        Ok(reply) => Poll::Ready(Ok(reply)),
-        Err(SubmitError::Unauthorized(failure)) => Poll::Ready(Err(failed(&failure))),
-        Err(SubmitError::QueueFull(refused)) => {
-            op = Some(*refused);
-            cx.services().shard_client.wait_for_queue_space(task);
-            Poll::Pending
+    let client = &cx.services().shard_client;
+    poll_fn(|task| {
+        if client.free_queue_slots(shard) > RESERVED_QUEUE_SLOTS {
+            return Poll::Ready(());
         }
+        client.wait_for_queue_space(task);
+        Poll::Pending
     })
-    .await
+    .await;
+    cx.shard_client().submit_here(shard, op).map_err(|error| match error {
+        SubmitError::Unauthorized(failure) => failed(&failure),
+        SubmitError::QueueFull(_) => unreachable!("the queue has free slots"),
+    })
 }
 
 /// The first version that identifies topics by ID.
