@@ -105,6 +105,8 @@ impl Groups {
     }
 
     /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
+    ///
+    /// It may exceed `streams_max`, so that a client that reaches this limit does not stop everyone's compaction.
     pub(crate) fn stage_base(
         &mut self,
         cx: &mut Context,
@@ -112,9 +114,6 @@ impl Groups {
         now: Now,
         (at, pass): (usize, PassId),
     ) -> Result<StreamId, Failure> {
-        if self.streams_count() >= cx.config.streams_max {
-            return Err(Rejected::TooManyStreams.into());
-        }
         let group = &mut self.groups[at];
         let index = group.next_index();
         let (pending, applied) = group.pending_and_applied();

@@ -154,6 +154,14 @@ fn streams_count(rig: &Rig) -> u64 {
 }
 
 #[test]
+fn a_pass_runs_at_the_limit_on_streams() {
+    let mut rig = compacted(Rig::new(), eager());
+    rig.shard.cx.config.streams_max = 1;
+    append(&mut rig, &[("a", Some("0")), ("a", Some("1"))]);
+    assert_eq!(compact(&mut rig), 1);
+}
+
+#[test]
 fn the_newest_record_of_each_key_keeps_its_position_in_both_encodings() {
     let mut rig = compacted(Rig::new(), eager());
     append(&mut rig, &[("a", Some("0")), ("b", Some("1")), ("c", Some("2"))]);
