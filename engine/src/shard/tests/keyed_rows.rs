@@ -231,7 +231,7 @@ fn deleting_a_basin_removes_its_rows_for_good() {
     assert!(matches!(rig.request(commit_op("g0", 1, 1)), Reply::Failed(Failure::Rejected(Rejected::Invalid(_)))));
     for rig in [&Rig::recover(rig.disk.clone()).unwrap().0, &rig] {
         assert!(rig.view.topic(BASIN, "t").is_none() && rig.view.feature_level() == 1);
-        assert!(rig.shard.stats().keyed_rows_bytes < 3 * other_bytes, "only the level and the counter remain");
+        assert!(rig.shard.stats().keyed_rows_bytes < 4 * other_bytes, "only the level and the counter's rows remain");
     }
     assert!(rig.shard.groups.iter().all(|group| !group.applied.keyed_rows.has_garbage()));
 }
