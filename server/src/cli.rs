@@ -11,6 +11,7 @@ pub(crate) mod help;
 pub(crate) mod inspect;
 pub(crate) mod manual;
 pub(crate) mod memory_limit;
+mod missing_volume;
 pub(crate) mod restore;
 pub(crate) mod serve;
 pub(crate) mod sizing;

@@ -229,6 +229,10 @@ settings! {
     ["Storage"]
     /// Data directory, which holds all of the node's local state. Created if it does not exist
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
+    /// Refuse to start if the data directory holds no data, as when its volume is not mounted. Set it after the first
+    /// start
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
     /// Number of shards, each a single-threaded engine with its own log, at most 256. Fixed when the data directory is
     /// created. 0 means the existing number, or for a new directory one per worker, as far as memory, log space and the
     /// cluster's groups allow

@@ -18,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 use crate::auth::Authenticator;
 use crate::auth::network::NetworkGuard;
 use crate::certificates::{CertificateWatcher, Certificates};
-use crate::cli::sizing;
+use crate::cli::{missing_volume, sizing};
 use crate::cluster::{Cluster, ClusterMode};
 use crate::compaction;
 use crate::health::Health;
@@ -98,7 +98,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     if let Err(reason) = log::start(filter, settings.log_format) {
         return exit_with_error(EXIT_SYSTEM, &reason);
     }
-    if let Err(reason) = descriptors.check(settings.workers) {
+    if let Err(reason) = descriptors.check(settings.workers).and_then(|()| missing_volume::check(settings)) {
         return exit_with_error(EXIT_SYSTEM, &reason);
     }
     let signals = match Signals::listen() {

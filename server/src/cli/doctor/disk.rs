@@ -11,6 +11,7 @@ use rustix::fs::{Access, access};
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
+use crate::cli::missing_volume;
 use crate::settings::SEGMENTS_MIN;
 
 pub(super) const CHECKS: &[Check] = &[
@@ -27,6 +28,11 @@ const SYNC_US_MAX: u64 = 2000;
 fn data_directory(subject: &Subject) -> Outcome {
     let (data, existing) = (subject.settings().data.as_path(), subject.existing_directory());
     let (name, user) = (data.display(), rustix::process::geteuid().as_raw());
+    if let Err(error) = missing_volume::check(subject.settings()) {
+        let message = error.to_string();
+        let (found, fix) = split_advice(&message, "mount the volume");
+        return Outcome::fail(found, fix);
+    }
     if !existing.is_dir() {
         return Outcome::fail(format!("{} is not a directory", existing.display()), "correct --data");
     }
