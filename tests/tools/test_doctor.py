@@ -1,9 +1,11 @@
 """`millrace doctor`: finds planted problems, leaves no trace, and is safe beside a running server."""
 
+import itertools
 import json
 import os
 import resource
 import socket
+import struct
 import subprocess
 import threading
 
@@ -80,6 +82,24 @@ def test_a_running_server_is_recognized_and_not_disturbed(tmp_path, driver):
         assert stream.append("record").status == 200
         assert set(failures(doctor(tmp_path / "other", *tier))) == {"tier owner"}
     assert [*server.data.glob("probe*"), *tmp_path.glob("tier/.*")] == []
+
+
+def test_bucket_check_survives_a_connection_reset_after_a_rejected_write(tmp_path):
+    """MinIO closes the connection after it has rejected a conditional PUT."""
+    puts = itertools.count(1)
+
+    def reset_the_put_after_the_race(request):
+        if request.operation == "PUT" and next(puts) == 5:
+            request.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            os.close(request.connection.detach())
+            request.close_connection = True
+            return True
+        return False
+
+    with Bucket().endpoint() as endpoint:
+        endpoint.intercept = reset_the_put_after_the_race
+        row = doctor(tmp_path / "data", "--tier", Bucket.URL, environment=endpoint.environment)["tier bucket"]
+    assert row["status"] == "pass" and next(puts) == 7, row
 
 
 @pytest.mark.parametrize(

@@ -195,11 +195,17 @@ fn classify(error: reqwest::Error) -> HttpError {
     let causes = || successors(error.source(), |&cause| cause.source());
     let is_closed_before_response =
         |error: &hyper::Error| error.is_closed() || error.is_incomplete_message() || error.is_body_write_aborted();
+    // MinIO closes the connection after it has rejected a PUT. Depending on timing, the next request gets a reset.
+    let is_reset = |error: &io::Error| matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+    let is_reset_before_response =
+        error.is_request() && causes().filter_map(|cause| cause.downcast_ref::<io::Error>()).any(is_reset);
     let kind = if error.is_connect() {
         HttpErrorKind::Connect
     } else if error.is_timeout() {
         HttpErrorKind::Timeout
-    } else if causes().filter_map(|cause| cause.downcast_ref::<hyper::Error>()).any(is_closed_before_response) {
+    } else if is_reset_before_response
+        || causes().filter_map(|cause| cause.downcast_ref::<hyper::Error>()).any(is_closed_before_response)
+    {
         HttpErrorKind::Request
     } else if causes().any(|cause| cause.is::<io::Error>()) {
         HttpErrorKind::Interrupted
