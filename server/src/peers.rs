@@ -22,6 +22,7 @@ pub(crate) mod membership;
 pub(crate) mod mtls;
 pub(crate) mod outbox;
 pub(crate) mod reconfig;
+pub(crate) mod source_addresses;
 pub(crate) mod traffic;
 
 use std::io;

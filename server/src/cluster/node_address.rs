@@ -4,8 +4,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
+use commands::output;
 use tokio::runtime::Builder;
 
 use crate::peers::channel;
@@ -33,6 +35,25 @@ impl FromStr for NodeAddress {
 }
 
 impl NodeAddress {
+    /// Waits for at most [`DNS_WAIT_MAX`] until a node responds, if the address is a host name.
+    ///
+    /// A new node is not a member yet, so only DNS can locate it, and resolvers may still have the previous record.
+    pub(super) async fn wait_for_dns(&self) {
+        let has_port = self.address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !has_port || self.is_local() || self.address.parse::<SocketAddr>().is_ok() {
+            return;
+        }
+        let (started, mut has_warned) = (Instant::now(), false);
+        while let Err(StatusError::Unreachable(reason)) = fetch_status(&self.address).await
+            && started.elapsed() < DNS_WAIT_MAX
+        {
+            if !std::mem::replace(&mut has_warned, true) {
+                output::warn(&format!("{reason}. Retrying for {DNS_WAIT_MAX:?}, because its DNS record may be stale"));
+            }
+            tokio::time::sleep(DNS_RETRY_INTERVAL).await;
+        }
+    }
+
     /// Derives the join code of the node at this address from the secret in `file`, unless the code is known.
     ///
     /// # Errors
@@ -79,10 +100,13 @@ pub(super) enum StatusError {
     CertificateRejected(String),
 }
 
-/// Sends a request to any node at `address`. Returns the response and the fingerprint of the node's key.
-async fn send_request(address: &str, hello: &HandshakeRequest) -> io::Result<(HandshakeResponse, Fingerprint)> {
-    let (mut stream, peer_key) = channel::open(address, None).await?;
-    send_handshake(&mut stream, hello).await?;
+/// Requests the status of the node with `key`, or else of any node at `address`. Also returns the responder's key.
+async fn request_status(address: &str, key: Option<Fingerprint>) -> io::Result<(HandshakeResponse, Fingerprint)> {
+    let (mut stream, peer_key) = match key {
+        Some(key) => (channel::open_to(address, key, None).await?, key),
+        None => channel::open(address, None).await?,
+    };
+    send_handshake(&mut stream, &HandshakeRequest::Status).await?;
     Ok((receive_handshake(&mut stream).await?, peer_key))
 }
 
@@ -92,13 +116,17 @@ async fn send_request(address: &str, hello: &HandshakeRequest) -> io::Result<(Ha
 ///
 /// If no node responds there, or certificate verification fails.
 pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
+    fetch_status_of(address, None).await
+}
+
+async fn fetch_status_of(address: &str, key: Option<Fingerprint>) -> Result<NodeStatus, StatusError> {
     let unreachable = |reason| Err(StatusError::Unreachable(reason));
     if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return unreachable(format!(
             "address `{address}` has no port. Use the node's --peer-listen address, for example {address}:7070"
         ));
     }
-    match send_request(address, &HandshakeRequest::Status).await {
+    match request_status(address, key).await {
         Ok((HandshakeResponse::Node(status), key)) if status.key == key => Ok(*status),
         Ok(_) => unreachable(format!("the node at {address} sent an invalid status response")),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() => {
@@ -122,8 +150,8 @@ pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusErro
 ///
 /// If the member is unreachable, or a different node responds at its address.
 pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, StatusError> {
-    let status = fetch_status(&member.address).await?;
-    if (status.id, status.key) == (member.id, member.key) {
+    let status = fetch_status_of(&member.address, Some(member.key)).await?;
+    if status.id == member.id {
         Ok(status)
     } else {
         Err(StatusError::Unreachable(format!("the node at {} is not node {}", member.address, member.id)))
@@ -223,3 +251,7 @@ pub(super) async fn join(
         Err(error) => Err(anyhow!("no response from {address}: {error}. Run this command again")),
     }
 }
+
+/// Twice the time for which Kubernetes' DNS server caches a record by default.
+const DNS_WAIT_MAX: Duration = Duration::from_secs(60);
+const DNS_RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,10 +6,10 @@ use engine::shard::{GroupsStatus, ShardStats};
 
 use super::kafka_listeners::address_conflict;
 use crate::health::Health;
-use crate::peers::Peers;
 use crate::peers::handshake::{LedGroup, NodeStatus};
 use crate::peers::identity::Fingerprint;
 use crate::peers::membership::NodeId;
+use crate::peers::{Peers, source_addresses};
 use crate::shard_client::router::Router;
 use crate::telemetry::process;
 
@@ -28,6 +28,7 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
             .max(u64::from(!peers.reconfiguration.recovery_markers().is_empty())),
         unreachable: peers.connectivity.unreachable(),
         unreachable_secs: peers.connectivity.unreachable_secs(),
+        source_addresses: source_addresses::all(),
         led_groups: published.iter().flat_map(|shard| &shard.led).map(LedGroup::from).collect(),
         installing_snapshots: published.iter().filter_map(|shard| Some(shard.installing?.0)).collect(),
         proof: peers.join_proof.clone(),

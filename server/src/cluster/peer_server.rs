@@ -36,6 +36,7 @@ use crate::peers::inbox::Inbox;
 use crate::peers::keepalive::Keepalive;
 use crate::peers::membership::{MarkerFile, Member, NodeId};
 use crate::peers::outbox::Outbox;
+use crate::peers::source_addresses;
 use crate::shard_client::ShardClient;
 use crate::shard_client::router::Router;
 use crate::telemetry::metrics::history::MetricHistory;
@@ -127,6 +128,7 @@ impl PeerServer {
     }
 
     async fn serve(&self, connection_id: u64, stream: TcpStream) -> io::Result<()> {
+        let source = stream.peer_addr()?.ip();
         let (mut stream, caller) = channel::accept(stream, &self.peers.identity).await?;
         match receive_handshake(&mut stream).await? {
             HandshakeRequest::Status => {
@@ -211,6 +213,9 @@ impl PeerServer {
                         && let Some(incarnation) = self.peers.check_incarnations(from, &incarnations).await
                     {
                         return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
+                    }
+                    if let Caller::Authenticated(key) = caller {
+                        source_addresses::record(key, source);
                     }
                     let (time, class_shards) =
                         (Some(ClockReading::now()), Some(self.shard_client.class_shards_count()));

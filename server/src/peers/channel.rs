@@ -5,6 +5,7 @@
 //! operator's CA, see [`PeerCertificates`].
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::frame::{self, PEER_TIMEOUT};
 use super::identity::{Fingerprint, Identity};
 use super::mtls::{ChannelBinding, PeerCertificates, attest, server_name, verify_attestation};
+use super::source_addresses;
 
 /// A bidirectional byte stream, with or without TLS.
 pub(crate) type Channel = Box<dyn Duplex>;
@@ -64,7 +66,11 @@ pub(crate) async fn open_plaintext(address: &str) -> io::Result<Channel> {
 ///
 /// If the connection or the TLS handshake fails.
 pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
-    let stream = connect(address).await?;
+    start_tls(connect(address).await?, address, me).await
+}
+
+/// Performs the TLS handshake with the node whose certificate, if a CA has issued it, must name `address`.
+async fn start_tls(stream: TcpStream, address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
     let certificates = PeerCertificates::active();
     let config = client_config(me, certificates.as_deref()).map_err(io::Error::other)?;
     let opening = async {
@@ -80,11 +86,34 @@ pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Ch
 
 /// Opens a TLS connection to the node with the given key.
 ///
+/// If a host name does not lead to the node quickly, its [source address](source_addresses) is tried in parallel, as in
+/// Happy Eyeballs (RFC 8305).
+///
 /// # Errors
 ///
 /// If the connection fails, or the other end has a different key.
 pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
-    let (stream, peer_key) = open(address, me).await?;
+    let mut by_name = pin!(open_via(address, address, key, me));
+    let mut by_source = pin!(async {
+        let source = source_addresses::substitute(address, key)?.to_string();
+        tokio::time::sleep(NAME_HEAD_START).await;
+        open_via(&source, address, key, me).await.ok()
+    });
+    tokio::select! {
+        opened = &mut by_name => match opened {
+            Ok(stream) => Ok(stream),
+            Err(error) => by_source.await.ok_or(error),
+        },
+        opened = &mut by_source => match opened {
+            Some(stream) => Ok(stream),
+            None => by_name.await,
+        },
+    }
+}
+
+/// Connects to `route`, and checks that the other end is the node with this address and key.
+async fn open_via(route: &str, address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
+    let (stream, peer_key) = start_tls(connect(route).await?, address, me).await?;
     if peer_key != key {
         return Err(io::Error::other(format!(
             "the node at {address} has an unexpected key: it is a different node, or the connection is intercepted"
@@ -352,6 +381,8 @@ const ATTESTATION_BYTES_MAX: usize = 4 << 10;
 /// slow connections.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which only a member's host name is tried. The name is preferred, because a source address may be a proxy's.
+const NAME_HEAD_START: Duration = Duration::from_millis(250);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

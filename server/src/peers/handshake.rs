@@ -5,6 +5,7 @@
 //! handshake, a peer connection carries the binary messages of `engine::wire`.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use api::admin::{ClusterEvent, DiskUsage, TierBacklog};
@@ -250,6 +251,9 @@ pub(crate) struct NodeStatus {
     /// Seconds since each unreachable peer was disconnected, if it was ever connected. Not sent by version 0.2.0.
     #[serde(default)]
     pub(crate) unreachable_secs: Vec<(NodeId, u64)>,
+    /// The IP address from which each peer last connected to this node. Not sent before version 0.5.0.
+    #[serde(default)]
+    pub(crate) source_addresses: Vec<(Fingerprint, IpAddr)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     #[serde(default)]
     pub(crate) tier: Option<String>,
@@ -334,6 +338,7 @@ impl NodeStatus {
             not_ready: None,
             not_ready_secs: None,
             unreachable: Vec::new(),
+            source_addresses: Vec::new(),
             unreachable_secs: Vec::new(),
             tier: None,
             led_groups: Vec::new(),

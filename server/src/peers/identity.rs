@@ -28,7 +28,7 @@ pub(crate) struct Identity {
 }
 
 /// The SHA-256 hash of a node's certificate, by which other nodes identify it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct Fingerprint([u8; 32]);
 

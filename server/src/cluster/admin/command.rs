@@ -157,6 +157,7 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         Command::Dev(_) => unreachable!("`dev` has its own runtime"),
         Command::Init { nodes, encrypt } => init(nodes, *encrypt).await?,
         Command::Replace { data, lost, also_lost, successor, join_secret_file } => {
+            successor.wait_for_dns().await;
             let successor = &successor.with_secret_file(join_secret_file.as_deref()).await?;
             outcome(replace(data, (lost, also_lost), successor).await?, data)?
         }

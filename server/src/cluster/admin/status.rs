@@ -16,6 +16,7 @@ use crate::cluster::admin::report::report_cluster;
 use crate::cluster::admin::status_text::{render, render_events};
 use crate::cluster::admin::survey::survey_nodes;
 use crate::cluster::node_address::fetch_status;
+use crate::peers::source_addresses;
 
 /// Arguments of `millrace cluster status`.
 #[derive(Debug, Args)]
@@ -69,6 +70,12 @@ pub(crate) async fn survey_cluster(address: &str) -> anyhow::Result<ClusterStatu
     let Some(membership) = &reporter.cluster else {
         bail!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", reporter.id);
     };
+    // Otherwise a member whose DNS record is stale would be reported as down.
+    for (key, source) in &reporter.source_addresses {
+        if membership.nodes.iter().any(|member| member.key == *key) {
+            source_addresses::record(*key, *source);
+        }
+    }
     report_cluster(&reporter, membership, survey_nodes(&membership.nodes).await)
 }
 
