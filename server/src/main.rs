@@ -87,7 +87,8 @@ enum Command {
     ///
     /// Checks the settings, io_uring, the clock, the file system and disk, resource limits, ports, certificates and
     /// buckets. Accepts every setting of `millrace serve` as a flag, a variable or a key in the settings file. Run it
-    /// as the server's user. It is safe beside a running server.
+    /// as the server's user. It is safe beside a running server. Without flags of its own, it uses the flags of a
+    /// server that runs in the same working directory, as in a container.
     ///
     /// The exit status is 0 if no check failed, 1 if one did, and 2 if the settings cannot be loaded.
     Doctor(cli::doctor::DoctorArgs),

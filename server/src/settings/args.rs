@@ -1,10 +1,13 @@
 //! The settings of `millrace serve` as arguments of a command that only examines them.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use super::{ActionFlags, Flags, LoadedSettings, ServeArgs};
+use super::{ActionFlags, Flags, LoadedSettings, ServeArgs, setting_infos};
 
 /// Every setting and `--config`. The help shows only `--config` and `--data`.
 #[derive(Debug, Clone)]
@@ -14,6 +17,20 @@ impl SettingsArgs {
     /// Returns whether a flag or variable names a settings file or a data directory.
     pub(crate) fn is_given(&self) -> bool {
         self.0.contains_id("config") || self.0.contains_id("data")
+    }
+
+    /// Returns the flags of the running server, unless this command has flags of its own that change a setting.
+    ///
+    /// Also returns `None` if the flags are not visible, or if a relative path in them would name another file here.
+    pub(crate) fn of_server(&self, process: u32) -> Option<Self> {
+        let mut ids = setting_infos().into_iter().map(|info| info.id).chain(["config"]);
+        let has_flags = ids.any(|id| self.0.value_source(id) == Some(ValueSource::CommandLine));
+        if has_flags || std::fs::read_link(format!("/proc/{process}/cwd")).ok()? != std::env::current_dir().ok()? {
+            return None;
+        }
+        let command_line = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
+        let arguments = command_line.strip_suffix(b"\0")?.split(|byte| *byte == 0).map(OsStr::from_bytes);
+        ServeArgs::augment_args(Command::new("serve")).try_get_matches_from(arguments.skip(1)).ok().map(Self)
     }
 
     /// Combines all sources as `serve --check-config` does, which does not wait for host names to resolve.

@@ -16,6 +16,8 @@ pub(crate) struct Subject {
     pub(crate) loaded: LoadedSettings,
     /// The user of the data directory, or `None` if the directory does not hold a server's data yet.
     pub(super) user: Option<DirectoryUser>,
+    /// True if the settings include the flags of the running server.
+    pub(super) has_server_flags: bool,
     /// A warning or an error if the settings do not fit in memory.
     pub(super) memory_fit: anyhow::Result<Option<String>>,
     /// True if `--workers` is set, instead of derived from the machine.
@@ -29,9 +31,20 @@ impl Subject {
     pub(super) fn load(args: &SettingsArgs, timeout: Duration) -> anyhow::Result<Self> {
         let loaded = args.load()?;
         let user = directory_user(&loaded.settings.data).ok();
+        // In a container, the settings are usually flags of the server, which the operator should not have to repeat.
+        let server_args = if let Some(DirectoryUser::Process(process)) = user { args.of_server(process) } else { None };
+        let has_server_flags = server_args.is_some();
+        let loaded = server_args.map_or(Ok(loaded), |args| args.load())?;
         let has_fixed_workers = loaded.settings.workers > 0;
-        let mut subject =
-            Self { loaded, user, has_fixed_workers, memory_fit: Ok(None), timeout, device: OnceLock::new() };
+        let mut subject = Self {
+            loaded,
+            user,
+            has_server_flags,
+            has_fixed_workers,
+            memory_fit: Ok(None),
+            timeout,
+            device: OnceLock::new(),
+        };
         if subject.settings().memory_bytes_max.0 == 0 {
             subject.loaded.settings.memory_bytes_max = ByteSize(memory_limit::process_bytes(&subject.process()));
         }
