@@ -24,6 +24,8 @@ RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/millra
 USER 10001:10001
 # The data is in a subdirectory, because the root of a volume may belong to root or contain lost+found.
 ENV MILLRACE_DATA=/var/lib/millrace/data MILLRACE_LISTEN=:8080
+# With a read-only root file system, commands such as `millrace debug bundle` can write only here.
+WORKDIR /var/lib/millrace
 VOLUME /var/lib/millrace
 EXPOSE 8080 9092 7070
 HEALTHCHECK --interval=5s --timeout=6s --start-period=10m CMD ["millrace", "health"]

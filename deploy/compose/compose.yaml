@@ -11,7 +11,6 @@ x-node: &node
   stop_grace_period: 60s
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  ulimits: {nofile: 65536}
   secrets: [join-secret]
   depends_on:
     minio: {condition: service_healthy}

@@ -31,6 +31,7 @@ class Container:
         self.sandbox = Sandbox(network, mounts)
         self.host, self.target = self.sandbox.host, f"http://{self.sandbox.host}:8080"
         self.user, self.entry_point = image["USER"], json.loads(image["ENTRYPOINT"])
+        self.in_working_directory = ["env", "--chdir", image["WORKDIR"]]
         self.default_arguments = json.loads(image["CMD"])
         self.health_check = json.loads(image["HEALTHCHECK"].partition(" CMD ")[2])
         self.environment = dict(pair.split("=") for pair in image["ENV"].split()) | environment
@@ -52,7 +53,7 @@ class Container:
         return self
 
     def start(self, arguments=None):
-        arguments = [*self.entry_point, *(arguments or self.default_arguments)]
+        arguments = [*self.in_working_directory, *self.entry_point, *(arguments or self.default_arguments)]
         as_init = ["unshare", "--pid", "--fork", "--mount-proc"]
         command = self.sandbox.command(arguments, self.user, self.environment, as_init)
         environment = os.environ | {"SERVER_BINARY": shutil.which(command[0])}
@@ -63,7 +64,9 @@ class Container:
 
     def execute(self, *arguments):
         """Like `docker exec`. Fails unless the command succeeds, and returns its output."""
-        return subprocess_output(self.sandbox.command(arguments, self.user, self.environment))
+        return subprocess_output(
+            self.sandbox.command([*self.in_working_directory, *arguments], self.user, self.environment)
+        )
 
     def succeeds(self, *arguments):
         command = self.sandbox.command(arguments, self.user, self.environment)

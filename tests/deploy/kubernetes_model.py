@@ -55,15 +55,21 @@ class Release:
 
     def create(self, ordinal):
         """Starts a pod. Its DNS record is not updated until `publish` is called."""
-        name, security = f"millrace-{ordinal}", self.spec["securityContext"]
+        self.pods[ordinal] = self.start(f"millrace-{ordinal}", ordinal, self.container)
+        return self.pods[ordinal]
+
+    def start(self, name, ordinal, container):
+        security = self.spec["securityContext"]
         fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": f"zone-{ordinal}"}
         fields["requests.cpu"] = str(self.container["resources"]["requests"]["cpu"])
-        environment = {each["name"]: variable_value(each, fields) for each in self.container["env"]}
-        mounts = {each["mountPath"]: self.mount(each["name"], ordinal) for each in self.container["volumeMounts"]}
+        environment = {each["name"]: variable_value(each, fields) for each in container["env"]}
+        mounts = {each["mountPath"]: self.mount(each["name"], ordinal) for each in container["volumeMounts"]}
+        # The image has this directory, which a pod without a data volume still needs.
+        (empty := self.network.folder / "empty").mkdir(exist_ok=True)
+        mounts.setdefault("/var/lib/millrace", empty)
         pod = Container(self.network, self.prefix, name, mounts, environment).build(keeps_volume_owner=True)
         pod.user = f"{security['runAsUser']}:{security['runAsGroup']}"
-        self.pods[ordinal] = pod.start([each.replace("$(POD_NAME)", name) for each in self.container["args"]])
-        return pod
+        return pod.start([each.replace("$(POD_NAME)", name) for each in container["args"]])
 
     def mount(self, name, ordinal):
         """Returns the directory of a volume. As with `fsGroup`, root owns it and the pod's group may use it."""
@@ -108,11 +114,16 @@ class Release:
         pod.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
         pod.stop(self.spec["terminationGracePeriodSeconds"])
 
-    def passes_upgrade_check(self, wait):
-        (container,) = self.objects["Job", "millrace-upgrade-check"]["spec"]["template"]["spec"]["containers"]
-        arguments = [f"--wait={wait}" if each.startswith("--wait=") else each for each in container["args"]]
-        job = Container(self.network, self.prefix, "upgrade-check", {}, {}).build().start(arguments)
-        return job.process.wait() == 0
+    def failed_upgrade_check(self, wait):
+        """Runs the hooks in order. Returns the name and the output of the first one that fails, or None."""
+        jobs = [job for (kind, _), job in self.objects.items() if kind == "Job"]
+        for job in sorted(jobs, key=lambda job: int(job["metadata"]["annotations"]["helm.sh/hook-weight"])):
+            name, (container,) = job["metadata"]["name"], job["spec"]["template"]["spec"]["containers"]
+            arguments = [f"--wait={wait}" if each.startswith("--wait=") else each for each in container["args"]]
+            pod = self.start(name, 0, container | {"args": arguments})
+            if pod.process.wait() != 0:
+                return f"{name}: {pod.log()}"
+        return None
 
 
 def variable_value(variable, fields):

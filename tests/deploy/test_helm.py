@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -61,7 +62,9 @@ def test_cluster_can_form_and_tolerates_one_disruption():
     (spread,) = stateful_set["template"]["spec"]["topologySpreadConstraints"]
     assert headless["selector"] == budget["selector"]["matchLabels"] == spread["labelSelector"]["matchLabels"] == labels
     assert budget["maxUnavailable"] == 1
-    assert "metadata" not in objects["Job", "millrace-upgrade-check"]["spec"]["template"], "no selector may match it"
+    for job in (job for (kind, _), job in objects.items() if kind == "Job"):
+        assert "metadata" not in job["spec"]["template"], "no selector may match it"
+        assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade", "nothing may block a rollback"
     assert ("PodDisruptionBudget", "millrace") not in render(replicas=1)
 
 
@@ -114,17 +117,17 @@ def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
 
     acknowledged = Acknowledged(first, STREAMS)
     release.upgrade(settings=SMALL["settings"] | {"log-format": "json"})
-    assert release.passes_upgrade_check("60s")
+    assert not release.failed_upgrade_check("60s")
     for ordinal in (2, 1, 0):
         with acknowledged.appending(list(release.pods.values())):
             release.delete(ordinal)
             acknowledged.append_to_all(next(iter(release.pods.values())))
             release.create(ordinal)
-            # The name still resolves to the old address, so the node receives nothing from its peers.
-            wait_until(lambda: release.passes(ordinal, "liveness"), "the new pod is live")
-            assert not release.passes(ordinal, "startup")
-            release.publish(ordinal)
+            # The name still resolves to the old address, so the peers must use the one from which the node connects.
             release.wait_until_ready(ordinal)
+            other, status = release.pods[(ordinal + 1) % 3], documented_command("millrace cluster status").split()
+            wait_until(lambda: other.succeeds(*status), "the cluster is reported as healthy", 60)
+            release.publish(ordinal)
     acknowledged.check(release.pods[0])
     assert release.pods[0].sandbox.shell(f"{kcat} -C -t events -e -q") == "before\n"
 
@@ -136,13 +139,14 @@ def test_pod_that_lost_its_volume_waits_to_be_replaced(install):
     acknowledged.append_to_all(release.pods[1])
 
     # The first pod is the one that creates a cluster.
-    release.pods[0].kill()
+    lost = release.pods[0]
+    lost.kill()
     shutil.rmtree(release.volume(0))
     new = release.create(0)
     release.publish(1, 0)
     wait_until(lambda: "already belong to cluster" in new.log(), "the new node finds the existing cluster", 60)
     assert not release.passes(0, "startup") and not (release.volume(0) / "data/cluster.toml").exists()
-    assert not release.passes_upgrade_check("0s")
+    assert release.failed_upgrade_check("0s").startswith("millrace-nodes-in-sync")
 
     # With one node lost, another can still restart and become ready.
     release.delete(2)
@@ -151,11 +155,34 @@ def test_pod_that_lost_its_volume_waits_to_be_replaced(install):
     release.wait_until_ready(2)
 
     replace = documented_command("millrace cluster replace")
-    release.pods[1].execute("sh", "-c", f"lost={release.dns_name(0)}:7070; {replace}")
+    script, log = f"lost={release.dns_name(0)}:7070; {replace} 2> replace.log", release.volume(1) / "replace.log"
+    release.network.publish({release.dns_name(0): lost.host})
+    with ThreadPoolExecutor() as threads:
+        replaced = threads.submit(release.pods[1].execute, "sh", "-c", script)
+        wait_until(lambda: log.exists() and "may be stale" in log.read_text(), "the command waits for DNS", 60)
+        release.publish(1, 0)
+        replaced.result()
     release.wait_until_ready(0, 1, 2)
     release.pods.pop(1).kill()
     acknowledged.append_to_all(new)
     acknowledged.check(new)
+
+
+def test_misspelt_setting_fails_the_upgrade_check(install):
+    release = install(replicas=1)
+    assert not release.failed_upgrade_check("0s")
+    release.upgrade(settings={"log-fromat": "json"})
+    failure = release.failed_upgrade_check("0s")
+    assert failure.startswith("millrace-settings-ok") and "log-fromat" in failure
+
+
+def test_doctor_and_debug_bundle_work_in_a_pod(install):
+    release = install(replicas=1)
+    pod = release.create(0)
+    release.wait_until_ready(0)
+    assert "with the flags of the running server" in pod.execute("millrace", "doctor")
+    pod.execute("millrace", "debug", "bundle")
+    assert list(release.volume(0).glob("millrace-debug-*.tar.gz"))
 
 
 def test_single_node_grows_to_three(install):
@@ -167,7 +194,7 @@ def test_single_node_grows_to_three(install):
     release.upgrade(replicas=3)
     release.delete(0)
     start_all(release)
-    assert release.passes_upgrade_check("120s")
+    assert not release.failed_upgrade_check("120s")
     release.pods.pop(0).kill()
     acknowledged.check(release.pods[2])
 
@@ -177,4 +204,4 @@ def test_probes_and_upgrade_check_work_with_tls(install, certificate):
     release = install(tlsSecret="certificate", secrets={"certificate": files})
     start_all(release)
     assert "listening on https://" in release.pods[0].log() and "holds a secret" not in release.pods[0].log()
-    assert release.passes_upgrade_check("60s")
+    assert not release.failed_upgrade_check("60s")

@@ -59,8 +59,11 @@ kafka:
 # label topology.kubernetes.io/zone. `preferred` also schedules on a smaller cluster, such as one on a laptop.
 spread: required
 
-# Before `helm upgrade` or `helm rollback` changes anything, a Job checks that all nodes are up and caught up.
+# Before `helm upgrade` changes anything, Jobs check that a pod can start, that the settings are valid, and that all
+# nodes are up and caught up.
 upgradeCheck: true
+# Seconds in which the pod of a check must be scheduled and pull the image. Raise it for a slow registry or autoscaler.
+upgradeCheckStartSeconds: 45
 
 # Allow only the nodes to connect to the peer port.
 networkPolicy: true

@@ -31,6 +31,9 @@ securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . | quote }}
+{{- end }}
 {{- end }}
 
 {{- define "millrace.secretName" -}}
@@ -87,6 +90,51 @@ tolerations: {{ toJson .Values.tolerations }}
 {{- end -}}
 {{- range $name, $value := $flags }}
 - {{ printf "--%s=%v" $name $value | quote }}
+{{- end }}
+{{- end }}
+
+{{/* The variables of `millrace serve`. */}}
+{{- define "millrace.environment" -}}
+# Commands that run with `kubectl exec` read these variables too.
+env:
+  - name: POD_NAME
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - {name: MILLRACE_DATA, value: /var/lib/millrace/data}
+  - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
+  - name: MILLRACE_WORKERS
+    valueFrom: {resourceFieldRef: {resource: requests.cpu}}
+  {{- if gt (int .Values.replicas) 1 }}
+  - {name: MILLRACE_JOIN_SECRET_FILE, value: /etc/millrace/secret/join-secret}
+  # Kubernetes 1.35 copies this label from the machine to the pod. Before that, the zone is empty.
+  - name: MILLRACE_ZONE
+    valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+  {{- end }}
+{{- with .Values.environmentSecret }}
+envFrom:
+  - secretRef: {name: {{ . | quote }}}
+{{- end }}
+{{- end }}
+
+{{/* The volumes with the files that the settings can name, and their mounts. */}}
+{{- define "millrace.fileVolumes" -}}
+- name: secret
+  secret: {secretName: {{ include "millrace.secretName" . | quote }}, defaultMode: 0440}
+{{- with .Values.tlsSecret }}
+- name: tls
+  secret: {secretName: {{ . | quote }}, defaultMode: 0440}
+{{- end }}
+{{- range .Values.extraVolumes }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "millrace.fileMounts" -}}
+- {name: secret, mountPath: /etc/millrace/secret, readOnly: true}
+{{- if .Values.tlsSecret }}
+- {name: tls, mountPath: /etc/millrace/tls, readOnly: true}
+{{- end }}
+{{- range .Values.extraVolumeMounts }}
+- {{ toJson . }}
 {{- end }}
 {{- end }}
 

@@ -23,9 +23,6 @@ spec:
     spec:
       {{- include "millrace.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . | quote }}
-      {{- end }}
       # A graceful shutdown takes 20 s if clients do not disconnect.
       terminationGracePeriodSeconds: 60
       {{- if gt (int .Values.replicas) 1 }}
@@ -54,24 +51,7 @@ spec:
           args:
             - serve
             {{- include "millrace.flags" . | trim | nindent 12 }}
-          # Commands that run with `kubectl exec` read these variables too.
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: MILLRACE_DATA, value: /var/lib/millrace/data}
-            - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
-            - name: MILLRACE_WORKERS
-              valueFrom: {resourceFieldRef: {resource: requests.cpu}}
-            {{- if gt (int .Values.replicas) 1 }}
-            - {name: MILLRACE_JOIN_SECRET_FILE, value: /etc/millrace/secret/join-secret}
-            # Kubernetes 1.35 copies this label from the machine to the pod. Before that, the zone is empty.
-            - name: MILLRACE_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- end }}
-          {{- with .Values.environmentSecret }}
-          envFrom:
-            - secretRef: {name: {{ . | quote }}}
-          {{- end }}
+          {{- include "millrace.environment" . | nindent 10 }}
           ports:
             - {name: client, containerPort: 8080}
             - {name: kafka, containerPort: 9092}
@@ -100,23 +80,8 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/millrace}
-            - {name: secret, mountPath: /etc/millrace/secret, readOnly: true}
-            {{- if .Values.tlsSecret }}
-            - {name: tls, mountPath: /etc/millrace/tls, readOnly: true}
-            {{- end }}
-            {{- range .Values.extraVolumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
-      volumes:
-        - name: secret
-          secret: {secretName: {{ include "millrace.secretName" . | quote }}, defaultMode: 0440}
-        {{- with .Values.tlsSecret }}
-        - name: tls
-          secret: {secretName: {{ . | quote }}, defaultMode: 0440}
-        {{- end }}
-        {{- range .Values.extraVolumes }}
-        - {{ toJson . }}
-        {{- end }}
+            {{- include "millrace.fileMounts" . | nindent 12 }}
+      volumes: {{- include "millrace.fileVolumes" . | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
