@@ -28,6 +28,7 @@ LOG_BYTES_SHOWN = 2500
 def pytest_addoption(parser):
     parser.addoption("--full", action="store_true", help="also run the tests marked `full`, and run more rounds")
     parser.addoption("--apache-kafka", action="store_true", help="run the Kafka applications on Apache Kafka")
+    parser.addoption("--kubernetes-image", help="test this REPOSITORY:TAG on the cluster that KUBECONFIG names")
     parser.addoption("--seed", type=int, default=1, help="seed of the randomised tests")
     parser.addoption("--rounds", type=int, help="number of rounds of each randomised test; lifts the time limit")
 

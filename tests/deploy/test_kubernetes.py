@@ -1,0 +1,184 @@
+"""Runs the commands of docs/guides/kubernetes.md on a real cluster. See "Deployment tests" in docs/testing.md.
+
+The tests need both `--kubernetes-image` and `KUBECONFIG`, so that they never use a developer's cluster by accident.
+They work in a namespace of their own, and continue one release in the order of this file.
+"""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+
+import pytest
+
+import raw_http
+from millrace_process import ROOT, wait_until
+
+pytestmark = [pytest.mark.full, pytest.mark.xdist_group("kubernetes"), pytest.mark.timeout(900)]
+
+SMALL = "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi"
+UPGRADE = "helm upgrade millrace deploy/helm/millrace --reset-then-reuse-values"
+# Appends ascending numbers to the stream $0, and prints those that are acknowledged.
+WRITER = 'n=0; while sleep 0.2; do n=$((n + 1)); echo $n | millrace append $0 && echo "acknowledged $n"; done'
+
+
+class Namespace:
+    """A new namespace that enforces the restricted Pod Security Standard."""
+
+    def __init__(self, image, folder):
+        self.name, self.image, self.folder = raw_http.unique("millrace-test"), image, folder
+        # Commands get a private copy of the current context, whose default namespace is this one.
+        self.environment = dict(os.environ)
+        self.shell(f"umask 077; kubectl config view --minify --flatten > {folder}/kubeconfig")
+        self.environment["KUBECONFIG"] = str(folder / "kubeconfig")
+        self.shell(f"kubectl config set-context --current --namespace {self.name}")
+        self.shell(f"kubectl create namespace {self.name}")
+        self.shell(f"kubectl label namespace {self.name} pod-security.kubernetes.io/enforce=restricted")
+
+    def attempt(self, script):
+        options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        command = ["bash", "-euo", "pipefail", "-c", script]
+        return subprocess.run(command, cwd=ROOT, env=self.environment, check=False, **options)
+
+    def shell(self, script):
+        result = self.attempt(script)
+        assert result.returncode == 0, f"{script}\n{result.stdout}"
+        return result.stdout
+
+    def guide(self, heading):
+        """Returns a script for each `console` block under a heading of the guide, with the placeholders filled in."""
+        text = (ROOT / "docs/guides/kubernetes.md").read_text().replace("\\\n", "")
+        section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        repository, _, tag = self.image.rpartition(":")
+        for placeholder, value in {
+            "registry.example.org/millrace": repository,
+            # The annotation makes Kubernetes replace the pods, although the image is the same.
+            "=NEW_TAG": f"={tag} --set podAnnotations.upgraded=once",
+            "=TAG": f"={tag}",
+            "=100Gi": f"=2Gi {SMALL}",
+            ".default.svc": f".{self.name}.svc",
+            "> bundle": f"> {self.folder}/bundle",
+        }.items():
+            section = section.replace(placeholder, value)
+        blocks = re.findall(r"```console\n(.*?)```", section, re.S)
+        return ["\n".join(re.findall(r"^ *\$ (.*)$", block, re.M)) for block in blocks]
+
+    def wait_until_healthy(self):
+        self.shell("kubectl rollout status statefulset/millrace --timeout 5m")
+        status = "kubectl exec millrace-0 -- millrace cluster status localhost:7070"
+        wait_until(lambda: "HEALTHY: all 3 nodes" in self.attempt(status).stdout, "the cluster is healthy", 180, 1)
+
+    def pod_ids(self):
+        return self.shell("kubectl get pods -l app.kubernetes.io/name=millrace -o 'jsonpath={..metadata.uid}'").split()
+
+    @contextlib.contextmanager
+    def writing(self):
+        """Appends from another pod meanwhile. Then checks that each acknowledged record is stored once, in order."""
+        token = {"secretKeyRef": {"name": "millrace", "key": "root-token"}}
+        variables = [{"name": f"S2_{kind}_ENDPOINT", "value": "http://millrace:8080"} for kind in ("ACCOUNT", "BASIN")]
+        node = json.loads(self.shell("kubectl get statefulset millrace -o json"))["spec"]["template"]["spec"]
+        name = raw_http.unique("writer")
+        stream = f"test-basin/{name}"
+        script = f"millrace basin create test-basin; millrace stream create {stream}; {WRITER}"
+        container = {
+            "name": "writer",
+            "image": self.image,
+            "imagePullPolicy": "IfNotPresent",
+            "command": ["sh", "-c", script, stream],
+            "env": [*variables, {"name": "S2_ACCESS_TOKEN", "valueFrom": token}],
+            "securityContext": node["containers"][0]["securityContext"],
+        }
+        spec = {"containers": [container], "securityContext": node["securityContext"], "enableServiceLinks": False}
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+        pod["spec"]["terminationGracePeriodSeconds"] = 1
+        self.shell(f"kubectl create -f - <<'END'\n{json.dumps(pod)}\nEND")
+
+        def acknowledged():
+            return re.findall(r"^acknowledged (\d+)$", self.attempt(f"kubectl logs {name}").stdout, re.M)
+
+        try:
+            wait_until(acknowledged, "the writer has started", 120, 1)
+            yield
+            self.wait_until_healthy()
+            count = len(acknowledged())
+            wait_until(lambda: len(acknowledged()) > count, "writes continue", 60, 1)
+            expected = set(map(int, acknowledged()))
+            stored = list(map(int, self.shell(f"kubectl exec {name} -- millrace read {stream}").split()))
+            assert expected <= set(stored) and stored == sorted(set(stored))
+        finally:
+            self.attempt(f"kubectl delete pod {name}")
+
+
+@pytest.fixture(scope="module")
+def namespace(pytestconfig, tmp_path_factory):
+    image = pytestconfig.getoption("kubernetes_image")
+    if not (image and os.environ.get("KUBECONFIG")):
+        pytest.skip("needs --kubernetes-image and KUBECONFIG")
+    namespace = Namespace(image, tmp_path_factory.mktemp("kubernetes"))
+    yield namespace
+    print(namespace.attempt("kubectl get pods; kubectl events --types Warning").stdout)
+    namespace.shell(f"kubectl delete namespace {namespace.name} --wait=false")
+    (namespace.folder / "kubeconfig").unlink()
+
+
+@pytest.fixture(scope="module")
+def release(namespace):
+    """The namespace, after the installation."""
+    namespace.shell(namespace.guide("Install")[0].rpartition("\n")[0])
+    namespace.wait_until_healthy()
+    return namespace
+
+
+def test_rolling_upgrade_loses_nothing(release):
+    before = release.pod_ids()
+    with release.writing():
+        release.shell(release.guide("Upgrade or change values")[0])
+    assert not set(before) & set(release.pod_ids())
+
+
+def test_node_that_lost_its_volume_is_replaced(release):
+    delete, replace = release.guide("Replace a node that lost its volume")
+    with release.writing():
+        release.shell(delete)
+        phase = "kubectl get pod millrace-0 -o 'jsonpath={.status.phase}'"
+        wait_until(lambda: release.attempt(phase).stdout == "Running", "the new pod runs", 180, 1)
+        release.shell(replace)
+
+
+def test_doctor_passes_and_a_debug_bundle_has_the_status(release):
+    release.shell(*release.guide("Diagnose a pod"))
+    assert "server/status.json" in release.shell(f"tar -tzf {release.folder}/bundle.tar.gz")
+
+
+@pytest.mark.parametrize(
+    ("values", "job"),
+    [
+        ("settings.log-fromat=json", "millrace-settings-ok"),
+        ("nodeSelector.missing=label,upgradeCheckStartSeconds=10", "millrace-pod-can-start"),
+    ],
+)
+def test_bad_upgrade_names_the_failed_check_and_changes_nothing(release, values, job):
+    before = release.pod_ids()
+    result = release.attempt(f"{UPGRADE} --set {values}")
+    print(result.stdout)
+    assert result.returncode != 0 and job in result.stdout
+    assert release.pod_ids() == before
+
+
+def test_rollback_repairs_a_pod_that_cannot_start(release):
+    history = json.loads(release.shell("helm history millrace -o json"))
+    (good,) = [each["revision"] for each in history if each["status"] == "deployed"]
+    release.shell(f"{UPGRADE} --set settings.log-fromat=json --no-hooks")
+    wait_until(lambda: "log-fromat" in release.attempt("kubectl logs millrace-2").stdout, "a pod fails", 180, 1)
+    release.shell(f"helm rollback millrace {good}")
+    release.wait_until_healthy()
+
+
+def test_single_node_grows_to_three_after_an_uninstallation(release):
+    release.shell("helm uninstall millrace --wait")
+    release.shell(*release.guide("Uninstall"))
+    install, wait, _ = release.guide("Install")[0].splitlines()
+    release.shell(f"{install} --set replicas=1\n{wait}")
+    with release.writing():
+        release.shell(*release.guide("Grow from one node to three"))
