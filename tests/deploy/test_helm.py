@@ -171,9 +171,9 @@ def test_pod_that_lost_its_volume_waits_to_be_replaced(install):
 def test_misspelt_setting_fails_the_upgrade_check(install):
     release = install(replicas=1)
     assert not release.failed_upgrade_check("0s")
-    release.upgrade(settings={"log-fromat": "json"})
+    release.upgrade(settings={"log-formats": "json"})
     failure = release.failed_upgrade_check("0s")
-    assert failure.startswith("millrace-settings-ok") and "log-fromat" in failure
+    assert failure.startswith("millrace-settings-ok") and "log-formats" in failure
 
 
 def test_doctor_and_debug_bundle_work_in_a_pod(install):

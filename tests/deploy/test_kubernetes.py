@@ -154,7 +154,7 @@ def test_doctor_passes_and_a_debug_bundle_has_the_status(release):
 @pytest.mark.parametrize(
     ("values", "job"),
     [
-        ("settings.log-fromat=json", "millrace-settings-ok"),
+        ("settings.log-formats=json", "millrace-settings-ok"),
         ("nodeSelector.missing=label,upgradeCheckStartSeconds=10", "millrace-pod-can-start"),
     ],
 )
@@ -169,8 +169,8 @@ def test_bad_upgrade_names_the_failed_check_and_changes_nothing(release, values,
 def test_rollback_repairs_a_pod_that_cannot_start(release):
     history = json.loads(release.shell("helm history millrace -o json"))
     (good,) = [each["revision"] for each in history if each["status"] == "deployed"]
-    release.shell(f"{UPGRADE} --set settings.log-fromat=json --no-hooks")
-    wait_until(lambda: "log-fromat" in release.attempt("kubectl logs millrace-2").stdout, "a pod fails", 180, 1)
+    release.shell(f"{UPGRADE} --set settings.log-formats=json --no-hooks")
+    wait_until(lambda: "log-formats" in release.attempt("kubectl logs millrace-2").stdout, "a pod fails", 180, 1)
     release.shell(f"helm rollback millrace {good}")
     release.wait_until_healthy()
 
