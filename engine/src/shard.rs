@@ -87,6 +87,9 @@ pub struct Shard {
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,
+    /// Writes to a group whose leadership is being transferred, in arrival order. They precede that group's requests
+    /// in `deferred`, and have the same bound.
+    paused: VecDeque<Request>,
     /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
     timer: Timer,

@@ -21,6 +21,7 @@ mod read;
 mod replication;
 mod restored_transactions;
 mod size_retention;
+mod slow_follower;
 mod snapshot;
 mod tier;
 mod transactions;

@@ -192,17 +192,16 @@ impl Shard {
         self.send_ready_responses(at, effects);
     }
 
-    /// Stages the queued writes of all groups, as far as space allows. Returns true if none are left.
+    /// Stages the queued writes of all groups, as far as space allows. Returns false if space ran out. The writes
+    /// of a group whose leadership is being transferred stay queued.
     pub(super) fn stage_row_writes(&mut self, now: Now, effects: &mut Effects) -> bool {
-        while let Some(at) = self.groups.row_schedule.queued.first().copied() {
+        while let Some(at) = self.next_group_with_row_writes() {
             let queued = self.groups[at].leader_state.as_ref().and_then(|it| it.coordinators.rows.next_queued());
             let Some(bytes) = queued.map(encoded_bytes_max) else {
                 self.groups.row_schedule.queued.remove(&at);
                 continue;
             };
-            if self.replicator.leader_transfer().is_in_progress()
-                || !self.ensure_extent_space(now, CONTROL_BYTES_MAX + bytes, effects)
-            {
+            if !self.ensure_extent_space(now, CONTROL_BYTES_MAX + bytes, effects) {
                 return false;
             }
             let changes = self.groups[at].leader_state().coordinators.rows.pop_queued().expect("a write is queued");
@@ -211,6 +210,11 @@ impl Shard {
             self.groups.stage_control(&mut self.cx, &mut self.log, at, ControlOp::ChangeRows(changes), None);
         }
         true
+    }
+
+    fn next_group_with_row_writes(&self) -> Option<usize> {
+        let transfer = self.replicator.leader_transfer();
+        self.groups.row_schedule.queued.iter().copied().find(|at| transfer.transferee_of(*at).is_none())
     }
 
     /// Stages the removal of a basin's rows if the next background task removes that basin. Both operations are then in

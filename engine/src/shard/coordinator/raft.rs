@@ -25,7 +25,9 @@ impl Shard {
             while let Some(request) = self.groups.pop_early_ack_waiter(at) {
                 // A read needs no space, and must not be deferred, because a cancellation would not find it there.
                 let needed_bytes = log_bytes_max(&request.op);
-                if needed_bytes == 0 || self.ensure_extent_space(now, needed_bytes, effects) {
+                if needed_bytes > 0 && self.must_pause(&request.op) {
+                    self.paused.push_back(request);
+                } else if needed_bytes == 0 || self.ensure_extent_space(now, needed_bytes, effects) {
                     self.dispatch_request(now, request, effects);
                 } else {
                     self.deferred.push_back(request);

@@ -54,7 +54,7 @@ impl Shard {
             index_bytes_max: self.cx.config.index_bytes_max as u64,
             // The header of an empty open extent is not waiting to be written.
             pending_bytes: if self.log.writer().is_idle() { 0 } else { self.log.writer().pending_bytes() },
-            deferred_count: self.deferred.len() as u64,
+            deferred_count: (self.deferred.len() + self.paused.len()) as u64,
             segments_count: usage.segments_count,
             segments_free_count: usage.segments_free_count,
             segments_max: usage.segments_max,

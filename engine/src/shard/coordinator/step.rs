@@ -1,4 +1,5 @@
-//! Dispatches events and requests, and defers requests that have to wait for space in the open extent.
+//! Dispatches events and requests, and defers requests that have to wait for space in the open extent or for the end
+//! of a leadership transfer.
 
 use model::planted_bugs::planted;
 
@@ -80,6 +81,7 @@ impl Shard {
         } else {
             if self.replicator.rebalance_leaders(&self.cx, &mut self.log, &mut self.groups, &self.indexer, now, effects)
             {
+                self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
                 self.retry_deferred(now, effects);
             }
             self.poll_background(now, effects);
@@ -130,13 +132,23 @@ impl Shard {
         // The end of a session must not overtake the session's appends.
         let ends_session = planted!(matches!(on_request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = needed_bytes > 0 || ends_session;
-        let must_wait = !self.deferred.is_empty() || self.replicator.leader_transfer().is_in_progress();
-        let waits = planted!(keeps_order && must_wait, DeferredOvertaken => false);
-        if waits || (needed_bytes > 0 && !self.ensure_extent_space(now, needed_bytes, effects)) {
+        if planted!(keeps_order && !self.deferred.is_empty(), DeferredOvertaken => false) {
             self.deferred.push_back(on_request);
-            return;
+        } else if keeps_order && self.must_pause(&on_request.op) {
+            self.paused.push_back(on_request);
+        } else if needed_bytes > 0 && !self.ensure_extent_space(now, needed_bytes, effects) {
+            self.deferred.push_back(on_request);
+        } else {
+            self.serve(now, on_request, effects);
         }
-        self.serve(now, on_request, effects);
+    }
+
+    /// Returns true if a write must wait for the end of a leadership transfer. An operation that names no group, such
+    /// as the end of a session, waits for any transfer.
+    pub(super) fn must_pause(&self, op: &Op) -> bool {
+        let transfer = self.replicator.leader_transfer();
+        let is_moving = |group| self.groups.group_index(group).is_some_and(|at| transfer.transferee_of(at).is_some());
+        transfer.is_in_progress() && op.group().is_none_or(is_moving)
     }
 
     fn serve(&mut self, now: Now, request: Request, effects: &mut Effects) {
@@ -221,9 +233,11 @@ impl Shard {
         self.write_persist_queue(now, effects);
         self.write_snapshot_frames(now, effects);
         self.run_background_tasks(now, effects);
-        while !self.replicator.leader_transfer().is_in_progress()
-            && let Some(request) = self.deferred.pop_front()
-        {
+        while let Some(request) = self.deferred.pop_front() {
+            if self.must_pause(&request.op) {
+                self.paused.push_back(request);
+                continue;
+            }
             if !self.ensure_extent_space(now, log_bytes_max(&request.op), effects) {
                 self.deferred.push_front(request);
                 break;
@@ -253,7 +267,7 @@ impl Shard {
     pub(super) fn has_no_pending_requests(&self) -> bool {
         self.log.writer().is_idle()
             && !self.reader.has_woken()
-            && self.deferred.is_empty() && self.groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
+            && self.deferred.is_empty() && self.paused.is_empty() && self.groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
             // Entries received from another leader are that leader's responsibility.
             && self.groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
     }

@@ -4,8 +4,14 @@
 //! ([`Health`](super::health::Health)) decides which groups move, given each group's preferred node: the one that its
 //! clients use, or its home.
 //!
-//! A group can be transferred under load. The transferee needs all entries, so the shard defers writes during the
-//! transfer, just as it does when the open extent is full. The pause lasts about two messages and one synced write.
+//! A group can be transferred under load. The transferee wins its election only if it has all entries, so the leader
+//! pauses the writes of that group. A transfer has two phases:
+//!
+//! 1. The transferee catches up. If that takes too long, the leader resumes the writes, and nothing has changed.
+//! 2. The leader sends `TimeoutNow`, which cannot be revoked. Writes stay paused for up to an election timeout, because
+//!    a transferee that campaigns without the latest entry deposes the leader and cannot replace it.
+//!
+//! The pause normally lasts about two messages and one synced write. See ADR 0056.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +38,15 @@ pub(crate) struct LeaderTransfer {
     is_review_due: bool,
     /// The groups that the operator has pinned to this node, and the time at which each pin expires.
     pinned: BTreeMap<usize, u64>,
+    /// The nodes to which the latest transfer timed out.
+    backoffs: BTreeMap<ReplicaId, Backoff>,
+}
+
+/// The time for which load balancing moves no group to a node. It doubles with each transfer that times out.
+#[derive(Debug, Default)]
+struct Backoff {
+    until_us: u64,
+    length_us: u64,
 }
 
 /// A leadership transfer in progress.
@@ -39,7 +54,9 @@ pub(crate) struct LeaderTransfer {
 struct PendingTransfer {
     group: usize,
     to: ReplicaId,
+    /// The deadline of the current phase.
     until_us: u64,
+    /// True once `TimeoutNow` has been sent.
     is_requested: bool,
     /// True if the transferee has declined.
     is_rejected: bool,
@@ -49,7 +66,7 @@ struct PendingTransfer {
 }
 
 impl LeaderTransfer {
-    /// Returns true if a transfer is in progress, during which writes are deferred.
+    /// Returns true if a transfer is in progress.
     pub(crate) const fn is_in_progress(&self) -> bool {
         self.pending_transfer.is_some()
     }
@@ -65,6 +82,16 @@ impl LeaderTransfer {
     /// Pins a group's leadership to this node at the operator's request.
     fn pin(&mut self, now: Now, group: usize) {
         self.pinned.insert(group, now.mono_us + PIN_US);
+    }
+
+    fn back_off(&mut self, now: Now, node: ReplicaId) {
+        let backoff = self.backoffs.entry(node).or_default();
+        backoff.length_us = (2 * backoff.length_us).clamp(BACKOFF_US_MIN, BACKOFF_US_MAX);
+        backoff.until_us = now.mono_us + backoff.length_us;
+    }
+
+    fn is_backing_off(&self, now: Now, node: ReplicaId) -> bool {
+        self.backoffs.get(&node).is_some_and(|backoff| now.mono_us < backoff.until_us)
     }
 }
 
@@ -191,7 +218,7 @@ impl Replicator {
                 };
                 let Some(at) = at.filter(is_eligible) else { return effects.reply(to, not_leader_reply()) };
                 self.leader_transfer.pending_transfer =
-                    Some(PendingTransfer::new(now.mono_us + TRANSFER_US_MAX, at, node, HINT_PINNED));
+                    Some(PendingTransfer::new(now.mono_us + CATCH_UP_US_MAX, at, node, HINT_PINNED));
             }
         }
         effects.reply(to, Reply::Done);
@@ -243,7 +270,7 @@ impl Replicator {
 
     /// Moves groups to better leaders, one at a time, each as soon as its transferee has all entries.
     ///
-    /// Returns true if a transfer has ended, so that deferred writes can continue.
+    /// Returns true if a transfer has ended, so that the paused writes can continue.
     pub(crate) fn rebalance_leaders(
         &mut self,
         cx: &Context,
@@ -272,7 +299,9 @@ impl Replicator {
             if is_timed_out && !is_rejected && group.leader_state.is_some() {
                 // The transferee did not respond in time, so it must show again that it is reachable.
                 self.health.links.back_off(to, now.mono_us);
+                self.leader_transfer.back_off(now, to);
             } else {
+                self.leader_transfer.backoffs.remove(&to);
                 self.leader_transfer.is_review_due = true;
             }
             return true;
@@ -281,6 +310,7 @@ impl Replicator {
             && (is_slow || !log.stage().has_part(at))
         {
             pending_transfer.is_requested = true;
+            pending_transfer.until_us = now.mono_us + ELECTION_US_MAX;
             let hint = pending_transfer.hint;
             self.send_timeout_now(&cx.config, log, groups, (at, to), hint, effects);
         }
@@ -341,10 +371,11 @@ impl Replicator {
         let next_transfer =
             (0..groups.len()).find_map(|at| Some((at, self.better_leader(&cx.config, groups, now, at)?)));
         let Some((group, Transfer { to, cause })) = next_transfer else { return };
-        let (timeout_us, hint) = match cause {
-            None => (TRANSFER_US_MAX, 0),
-            Some(Condition::Stopping | Condition::Drained) => (TRANSFER_US_MAX, HINT_DRAINED),
-            Some(Condition::DiskStalled | Condition::DiskSlow) => (TRANSFER_US_MAX, SHORT_BACKOFF_SECONDS),
+        let timeout_us = if cause.is_some() { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
+        let hint = match cause {
+            None => 0,
+            Some(Condition::Stopping | Condition::Drained) => HINT_DRAINED,
+            Some(Condition::DiskStalled | Condition::DiskSlow) => SHORT_BACKOFF_SECONDS,
             Some(
                 Condition::BucketUnavailable
                 | Condition::LogFull
@@ -352,7 +383,7 @@ impl Replicator {
                 | Condition::PeerUnreachable
                 | Condition::ExpressUnavailable
                 | Condition::NoKafkaListener,
-            ) => (EVACUATION_US_MAX, LONG_BACKOFF_SECONDS),
+            ) => LONG_BACKOFF_SECONDS,
         };
         self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, group, to, hint));
     }
@@ -375,10 +406,22 @@ impl Replicator {
         let is_voter = |node: ReplicaId| voters.voter_ids().any(|id| id == node);
         // `HOME_NODE` is not a voter either.
         let preferred = wanted.filter(|_| !is_pinned).map(|wanted| if is_voter(wanted) { wanted } else { home });
+        let preferred = preferred.filter(|node| !self.leader_transfer.is_backing_off(now, *node));
         let is_near = |id: &ReplicaId| *id != voters.local_id && replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
         let candidates: Vec<_> = voters.voter_ids().filter(is_near).collect();
-        self.health.choose_transfer(now.mono_us, at, &candidates, preferred)
+        let prompt: Vec<_> = candidates.iter().copied().filter(|id| !is_slow_follower(now, &groups[at], *id)).collect();
+        // A slow follower receives a group only if the leader must give it up and no other node can take it.
+        let transfer = self.health.choose_transfer(now.mono_us, at, &prompt, preferred);
+        transfer.or_else(|| self.health.choose_transfer(now.mono_us, at, &candidates, None))
     }
+}
+
+/// Returns true if a follower lacks an entry that is not new and that a quorum has committed without it. If all nodes
+/// are equally slow, this is rare.
+fn is_slow_follower(now: Now, Group { replica, log, committed, .. }: &Group, id: ReplicaId) -> bool {
+    let first_missing = replica.lag(id).map(|lag| replica.last_index() + 1 - lag);
+    let submitted_us = first_missing.filter(|index| index <= committed).and_then(|index| log.submitted_us(index));
+    submitted_us.is_some_and(|submitted_us| now.mono_us >= submitted_us + SLOW_FOLLOWER_US)
 }
 
 /// Returns a group's home: the node that leads it when all nodes are healthy and its clients favor no other node.
@@ -401,10 +444,19 @@ const HINT_STOPPING: u64 = 1;
 const HINT_DRAINED: u64 = LONG_BACKOFF_SECONDS + 1;
 /// The time for which a group stays where the operator moved it.
 const PIN_US: u64 = LeadershipCommand::PIN_MINUTES * 60_000_000;
-/// The maximum time for which a transfer defers writes.
-const TRANSFER_US_MAX: u64 = 50_000;
-/// The same limit when the leader's fault will stop appends, so that the transfer also completes under heavy load.
-const EVACUATION_US_MAX: u64 = 250_000;
+/// The maximum time for which a group's writes wait for the transferee to catch up, if the group moves for load
+/// balancing.
+const BALANCING_CATCH_UP_US_MAX: u64 = 50_000;
+/// The same limit for an evacuation or an operator's command, which must also complete under heavy load.
+const CATCH_UP_US_MAX: u64 = 250_000;
+/// The maximum time for which a group's writes wait after `TimeoutNow`. It is about one election timeout, so a longer
+/// wait would cost more than the election that it avoids.
+const ELECTION_US_MAX: u64 = 350_000;
+/// The age of a missing entry at which a follower counts as slow.
+const SLOW_FOLLOWER_US: u64 = 20_000;
+/// The range of [`Backoff::length_us`].
+const BACKOFF_US_MIN: u64 = 3_000_000;
+const BACKOFF_US_MAX: u64 = 30_000_000;
 /// The hints that keep a version 0.2.0 node from returning a group: after a slow disk, and after any other fault.
 const SHORT_BACKOFF_SECONDS: u64 = 5;
 const LONG_BACKOFF_SECONDS: u64 = 60;

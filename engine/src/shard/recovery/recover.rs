@@ -223,6 +223,7 @@ impl Shard {
             replicator: peers,
             tier: Tier::new(SegmentNo(through)),
             deferred: VecDeque::new(),
+            paused: VecDeque::new(),
             poisoned: BTreeSet::new(),
             timer: Timer::default(),
             cx: Context::new(config),

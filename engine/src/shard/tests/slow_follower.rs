@@ -1,0 +1,156 @@
+//! Three replicas, one of which receives its messages late or has a stalled disk.
+
+use model::GroupId;
+use model::config::BasinConfig;
+use replication::{ReplicaConfig, ReplicaId};
+
+use crate::event::{Event, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
+
+/// Three nodes, in the order of their IDs. The first is the home of groups 0 and 1, and the second that of group 2.
+struct Trio {
+    rigs: [Rig; 3],
+    /// The delay of the messages to each node, in milliseconds.
+    delays_ms: [u64; 3],
+    /// The node whose writes do not complete.
+    stalled: Option<usize>,
+    /// The messages in flight, each with its time of arrival and its recipient.
+    network: Vec<(u64, usize, Event)>,
+    now_ms: u64,
+}
+
+impl Trio {
+    /// Returns a cluster with one basin, in which every group is led by its home.
+    fn new() -> Self {
+        let rigs = [1, 2, 3].map(|id| {
+            let voters = ReplicaConfig::new(ReplicaId(id), (1..=3).map(ReplicaId).collect());
+            let config = ShardConfig { voters, segments_max: 32, ..config() };
+            Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0
+        });
+        let mut trio = Self { rigs, delays_ms: [0; 3], stalled: None, network: Vec::new(), now_ms: 0 };
+        trio.run(10_000);
+        assert_eq!([0, 1, 2].map(|group| trio.leader(GroupId(group))), [0, 0, 1]);
+        trio.rigs[0].send(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None });
+        trio.run(1);
+        trio
+    }
+
+    fn run(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms {
+            self.now_ms += 1;
+            for (node, rig) in self.rigs.iter_mut().enumerate() {
+                if self.stalled != Some(node) {
+                    rig.advance_time(1);
+                }
+            }
+            while self.deliver_due_messages() {}
+        }
+    }
+
+    /// Returns true if any message was delivered.
+    fn deliver_due_messages(&mut self) -> bool {
+        for (node, rig) in self.rigs.iter_mut().enumerate() {
+            if self.stalled != Some(node) {
+                rig.settle();
+            }
+            let from = rig.shard.cx.config.voters.local_id;
+            for (to, group, message, frames) in rig.to_peers.drain(..) {
+                let to = usize::try_from(to.0 - 1).expect("a small ID");
+                let event = Event::Peer { from, group, message, frames: frames.into() };
+                self.network.push((self.now_ms + self.delays_ms[to], to, event));
+            }
+        }
+        let now_ms = self.now_ms;
+        let due: Vec<_> = self.network.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms).collect();
+        let has_delivered = !due.is_empty();
+        due.into_iter().for_each(|(_, to, event)| self.rigs[to].step(event));
+        has_delivered
+    }
+
+    /// Returns the leader of a group, or the first node during an election.
+    fn leader(&self, group: GroupId) -> usize {
+        let leads = |rig: &Rig| rig.shard.groups.iter().any(|it| it.id == group && it.leader_state.is_some());
+        self.rigs.iter().position(leads).unwrap_or(0)
+    }
+
+    fn term(&self, group: GroupId) -> u64 {
+        let replicas = self.rigs.iter().flat_map(|rig| rig.shard.groups.iter()).filter(|it| it.id == group);
+        replicas.map(|it| it.replica.term()).max().expect("the group exists")
+    }
+
+    /// Sends an append to the leader, as a client that prefers the group's home. Returns the leader and the token.
+    fn send_append(&mut self, group: GroupId, body: &[u8]) -> (usize, u64) {
+        let stream = (0..).map(|n| format!("s{n}")).find(|name| target(name).group == group).expect("a name");
+        let (leader, op) = (self.leader(group), Op::Append(append_op(&stream, batch(&[body]))));
+        let rig = &mut self.rigs[leader];
+        rig.last_token += 1;
+        let (reply_to, arrived_us) = (ReplyTo { worker: 0, token: rig.last_token }, rig.now.mono_us);
+        rig.step(Event::Request(Request { reply_to, arrived_us, forwarded_by: Some(HOME_NODE), op }));
+        (leader, rig.last_token)
+    }
+
+    /// Appends every 5 ms, and returns the number of appends that were not acknowledged before the next one.
+    fn count_late_appends(&mut self, group: GroupId, duration_ms: u64) -> usize {
+        let is_late = |_: &u64| {
+            let (leader, token) = self.send_append(group, b"x");
+            self.run(5);
+            !matches!(self.rigs[leader].replies.remove(&token), Some(Reply::Appended(_)))
+        };
+        (0..duration_ms / 5).filter(is_late).count()
+    }
+
+    /// Requests the first node to transfer group 1 to the second.
+    fn start_transfer(&mut self) {
+        let token = self.rigs[0].send(Op::Leadership(LeadershipCommand::Transfer(GroupId(1), ReplicaId(2))));
+        assert!(matches!(self.rigs[0].replies.remove(&token), Some(Reply::Done)));
+    }
+}
+
+#[test]
+fn load_balancing_skips_a_slow_home_until_it_recovers() {
+    let (mut trio, group) = (Trio::new(), GroupId(2));
+    trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(true)));
+    trio.run(1_000);
+    trio.delays_ms[1] = 30;
+    trio.rigs[1].send(Op::Leadership(LeadershipCommand::Drain(false)));
+    let term = trio.term(group);
+    assert_eq!((trio.count_late_appends(group, 8_000), trio.term(group)), (0, term));
+    trio.delays_ms[1] = 0;
+    trio.count_late_appends(group, 1_000);
+    assert_eq!((trio.leader(group), trio.term(group)), (1, term + 1));
+}
+
+#[test]
+fn a_transfer_to_a_slow_follower_takes_one_term() {
+    for delay_ms in [30, 140] {
+        let (mut trio, group) = (Trio::new(), GroupId(1));
+        trio.delays_ms[1] = delay_ms;
+        trio.count_late_appends(group, 200);
+        let term = trio.term(group);
+        trio.start_transfer();
+        trio.count_late_appends(group, 1_000);
+        assert_eq!((trio.leader(group), trio.term(group)), (1, term + 1), "{delay_ms} ms");
+    }
+}
+
+#[test]
+fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
+    let (mut trio, group) = (Trio::new(), GroupId(1));
+    trio.delays_ms[1] = 300;
+    trio.count_late_appends(group, 10);
+    trio.start_transfer();
+    let paused = [(); 3].map(|()| trio.send_append(group, b"x").1);
+    let name = "other-basin".try_into().expect("valid");
+    let other = trio.rigs[0].send(Op::CreateBasin { basin: name, config: BasinConfig::default(), request_key: None });
+    trio.run(1);
+    assert!(matches!(trio.rigs[0].replies.remove(&other), Some(Reply::Basin(..))));
+    assert!(paused.iter().all(|token| !trio.rigs[0].replies.contains_key(token)));
+    // The transferee does not catch up in time.
+    trio.run(300);
+    let seq_nums = paused.map(|token| {
+        let Some(Reply::Appended(appended)) = trio.rigs[0].replies.remove(&token) else { panic!("no acknowledgement") };
+        appended.start.seq_num
+    });
+    assert_eq!(seq_nums, [2, 3, 4]);
+}
