@@ -56,6 +56,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
+pub(crate) use crate::shard::raft::PERSIST_QUEUE_BYTES_MAX;
 use crate::shard::raft::Replicator;
 pub(crate) use crate::shard::raft::forwarded_appends::OUTCOME_CACHE_BYTES;
 pub use crate::shard::raft::status::{

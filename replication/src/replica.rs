@@ -675,7 +675,9 @@ impl Replica {
         self.node.mut_store().append(&entries);
         self.node.advance_append_async(ready);
         self.send(&immediate);
-        self.pending_readies.push_back(PendingReady { number, must_sync, messages });
+        if must_sync || self.pending_readies.len() < PENDING_READIES_MAX {
+            self.pending_readies.push_back(PendingReady { number, must_sync, messages });
+        }
         if !must_sync {
             self.on_persisted(0);
             return None;
@@ -713,6 +715,9 @@ impl Replica {
     }
 }
 
+/// The number of `Ready` batches behind a write at which further responses are dropped, as a network could drop them.
+/// Otherwise a follower with a stalled disk would keep a response for every heartbeat.
+const PENDING_READIES_MAX: usize = 256;
 /// Length of a Raft tick in microseconds.
 const TICK_US: u64 = 25_000;
 /// Minimum election timeout in ticks. The actual timeout is up to twice as long.

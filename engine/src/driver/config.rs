@@ -14,7 +14,9 @@ use super::start_error::StartError;
 use super::startup_report::MemoryBudget;
 use super::tier::TierHandle;
 use crate::log::writer::IN_FLIGHT_MAX;
-use crate::shard::{EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, SEGMENT_BYTES_MIN, ShardConfig};
+use crate::shard::{
+    EXTENT_BYTES_MIN, GROUPS_MAX, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
+};
 
 /// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -264,7 +266,7 @@ impl NodeConfig {
     pub fn estimate_memory(&self, shards_count: u16, class_shards_count: usize, is_replicated: bool) -> MemoryBudget {
         let lane_bytes = super::mailbox::Lane::bytes(self.lane_outstanding_max());
         let for_all_shards = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
-        let forwarded_appends_bytes = if is_replicated { OUTCOME_CACHE_BYTES } else { 0 };
+        let replication_bytes = if is_replicated { OUTCOME_CACHE_BYTES + PERSIST_QUEUE_BYTES_MAX } else { 0 };
         let for_class_shards = |bytes_per_class: usize| (bytes_per_class * class_shards_count) as u64;
         let queues_bytes = lane_bytes * usize::from(self.workers);
         MemoryBudget {
@@ -274,7 +276,7 @@ impl NodeConfig {
             // copy of each in a journal object.
             pending_bytes: for_all_shards(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
                 + for_class_shards(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
-            queue_bytes: for_all_shards(queues_bytes + forwarded_appends_bytes) + for_class_shards(queues_bytes),
+            queue_bytes: for_all_shards(queues_bytes + replication_bytes) + for_class_shards(queues_bytes),
         }
     }
 }

@@ -36,7 +36,8 @@ pub struct MemoryBudget {
     pub index_bytes: u64,
     /// Write buffers for batches that are not yet durable.
     pub pending_bytes: u64,
-    /// The queues between workers and shards, and the records of appends that other nodes have forwarded.
+    /// The queues between workers and shards, the records of appends that other nodes have forwarded, and the
+    /// replicated entries that wait for the disk.
     pub queue_bytes: u64,
 }
 

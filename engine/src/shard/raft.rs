@@ -38,6 +38,10 @@ use crate::shard::raft::replicate::PersistRequest;
 use crate::shard::raft::snapshot::{InstallPhase, Snapshots};
 use crate::shard::raft::status::ReplicationLatencies;
 
+/// The bytes of replicated frames that may wait for a slow disk, exceeded by at most one message. At the bound, the
+/// shard drops further entries, and catches up later.
+pub(crate) const PERSIST_QUEUE_BYTES_MAX: usize = 32 << 20;
+
 /// The replication state of a shard.
 #[derive(Debug)]
 pub(crate) struct Replicator {
@@ -99,6 +103,11 @@ impl Replicator {
     /// Returns true if a group has a persist request that has not been written yet.
     pub(crate) fn has_queued_persist(&self, group: usize) -> bool {
         self.persist_queue.iter().any(|persist| persist.group == group)
+    }
+
+    #[cfg(test)]
+    pub(crate) const fn persist_queue_bytes(&self) -> u64 {
+        self.persist_queue_bytes
     }
 
     pub(crate) const fn latencies(&self) -> &ReplicationLatencies {

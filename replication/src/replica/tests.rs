@@ -96,3 +96,22 @@ fn one_of_several_voters_commits_only_up_to_its_persisted_commit_index() {
         assert!(!replica.is_leader(), "winning needs the votes of other replicas");
     }
 }
+
+#[test]
+fn a_follower_with_a_stalled_disk_keeps_a_bounded_number_of_responses() {
+    let voters = ReplicaConfig::new(ReplicaId(1), (1..=3).map(ReplicaId).collect());
+    let mut replica = Replica::new(&voters, RecoveredRaftState::default());
+    let heartbeat = |replica: &mut Replica| {
+        replica.step(1, ReplicaId(2), Message::new(MessageKind::Heartbeat, 1)).expect("the heartbeat is valid");
+    };
+    heartbeat(&mut replica);
+    let new_term = persist(&mut replica);
+    for _ in 0..2 * PENDING_READIES_MAX {
+        heartbeat(&mut replica);
+        assert_eq!(replica.poll(), None, "responses wait for the write");
+    }
+    replica.on_persisted(new_term.number);
+    assert_eq!(std::iter::from_fn(|| replica.poll()).count(), PENDING_READIES_MAX);
+    heartbeat(&mut replica);
+    assert!(matches!(replica.poll(), Some(Output::Send(..))));
+}

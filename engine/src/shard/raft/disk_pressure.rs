@@ -22,8 +22,8 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
-use crate::shard::raft::Replicator;
 use crate::shard::raft::leader_transfer::LAG_MAX;
+use crate::shard::raft::{PERSIST_QUEUE_BYTES_MAX, Replicator};
 
 /// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
 /// [`Message::commit_term`].
@@ -71,15 +71,17 @@ impl DiskPressureTracker {
 
 impl Replicator {
     /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
+    /// No frames fit while the persist queue is full. The leader resends them when this node responds again.
     pub(super) fn truncate_to_free_space(&self, log: &Log, message: &mut Message) {
         let mut waiting_bytes = self.persist_queue_bytes;
         let is_needed = message.commit_term == QUORUM_CRITICAL;
+        let has_memory = self.persist_queue_bytes < PERSIST_QUEUE_BYTES_MAX as u64;
         let taken = message.entries.iter().take_while(|head| {
             let Some(descriptor) = head.descriptor else { return true };
             let fits =
                 has_space_to_replicate(log, waiting_bytes) || (is_needed && has_space_for_quorum(log, waiting_bytes));
             waiting_bytes += u64::from(descriptor.frames_bytes);
-            fits
+            fits && has_memory
         });
         message.entries.truncate(taken.count());
     }

@@ -5,8 +5,8 @@ use model::config::BasinConfig;
 use replication::{ReplicaConfig, ReplicaId};
 
 use crate::event::{Event, HOME_NODE, LeadershipCommand, Op, Reply, ReplyTo, Request};
-use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, config, target};
+use crate::shard::{PERSIST_QUEUE_BYTES_MAX, ShardConfig};
 
 /// Three nodes, in the order of their IDs. The first is the home of groups 0 and 1, and the second that of group 2.
 struct Trio {
@@ -153,4 +153,22 @@ fn a_transfer_pauses_only_its_own_group_and_keeps_the_order_of_appends() {
         appended.start.seq_num
     });
     assert_eq!(seq_nums, [2, 3, 4]);
+}
+
+#[test]
+fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
+    let (mut trio, body) = (Trio::new(), vec![7; 900_000]);
+    trio.stalled = Some(2);
+    for group in [GroupId(1), GroupId(2)].repeat(30) {
+        let (leader, token) = trio.send_append(group, &body);
+        trio.run(1);
+        assert!(matches!(trio.rigs[leader].replies.remove(&token), Some(Reply::Appended(_))));
+    }
+    let queued_bytes = usize::try_from(trio.rigs[2].shard.replicator.persist_queue_bytes()).expect("a few MiB");
+    assert!((PERSIST_QUEUE_BYTES_MAX..PERSIST_QUEUE_BYTES_MAX + (1 << 20)).contains(&queued_bytes), "{queued_bytes}");
+    trio.stalled = None;
+    trio.run(2_000);
+    let applied =
+        |node: usize| trio.rigs[node].shard.groups.iter().map(|group| group.applied_index).collect::<Vec<_>>();
+    assert_eq!(applied(2), applied(0));
 }
