@@ -276,6 +276,7 @@ impl Shard {
             GroupMessage::BasinDropped(basin, group) => {
                 if let Some(name) = self.groups[at].leader_state().basin_deletions.on_group_confirmed(basin, group) {
                     self.groups.queue_task(BackgroundTask::PurgeBasin(name));
+                    self.groups.drop_basins(&mut self.cx, now, effects);
                 }
             }
         }

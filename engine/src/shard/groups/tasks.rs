@@ -33,8 +33,9 @@ impl Groups {
         let routes = &cx.config.routes;
         let all: Vec<_> =
             routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
-        for _ in 0..DROPS_MAX {
-            let Some((basin, groups)) = leader_state.basin_deletions.next_due(now_s, &all) else { return };
+        // The driver sends each message to every peer.
+        let window_max = DROP_MESSAGES_MAX / (cx.config.voters.members.len() - 1).max(1);
+        while let Some((basin, groups)) = leader_state.basin_deletions.next_due(now_s, &all, window_max) {
             cx.work.add(groups.len() as u64);
             for to in groups {
                 effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });
@@ -135,5 +136,6 @@ impl Groups {
     }
 }
 
-/// The maximum number of basin drops announced per step. The timer continues with the rest.
-const DROPS_MAX: usize = 64;
+/// The maximum number of unconfirmed `DropBasin` messages to all peers together, exceeded by at most one basin. A queue
+/// to the peers holds 1,024 messages, and must also have room for those of Raft.
+const DROP_MESSAGES_MAX: usize = 384;
