@@ -77,7 +77,8 @@ impl LatencyMonitor {
 
     /// Records an acknowledged append.
     pub(crate) fn record_append(&mut self, times: &AppendTimes) {
-        if self.is_bulk {
+        // A duplicate batch is acknowledged without a write, so its latency would become a baseline of zero.
+        if self.is_bulk || times.submitted_us == times.durable_us {
             return;
         }
         let (now_us, latency_us) = (times.durable_us, times.durable_us.saturating_sub(times.arrived_us));
@@ -158,6 +159,13 @@ mod tests {
         append(&mut monitor, 1000, 200);
         assert_eq!(throttled_percent(&mut monitor, 1..60, 5, 5000), 100);
         assert_eq!(throttled_percent(&mut monitor, 61..65, 5, 5000), 0);
+    }
+
+    #[test]
+    fn a_duplicate_batch_does_not_lower_the_baseline() {
+        let mut monitor = monitor();
+        monitor.record_append(&AppendTimes { arrived_us: 900, admitted_us: 900, submitted_us: 900, durable_us: 900 });
+        assert_eq!(throttled_percent(&mut monitor, 1..5, 5, 5000), 0);
     }
 
     #[test]
