@@ -27,6 +27,7 @@ use crate::service::encryption::{self, RecordCipher};
 use crate::shard_client::router::{check_not_deleting, stream_spec};
 use crate::shard_client::unexpected_reply;
 use crate::usage::Meter;
+use crate::usage::worker::MeteredStream;
 
 /// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
@@ -205,6 +206,7 @@ pub(crate) async fn append_batch(
     worker.services.meters.record_append(
         (basin.id, &basin.name),
         &connection.metered_minutes,
+        MeteredStream::new(basin.id, stream),
         &appended,
         metered_bytes,
     );

@@ -40,6 +40,7 @@ use crate::shard_client::{
     ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply,
 };
 use crate::shutdown_phase::ShutdownPhase;
+use crate::usage::worker::MeteredStream;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
@@ -371,6 +372,7 @@ impl AppendSession {
             self.worker.services.meters.record_append(
                 basin,
                 &self.connection.metered_minutes,
+                MeteredStream::new(self.target.basin_id, &self.target.stream),
                 &appended,
                 metered_bytes,
             );

@@ -34,6 +34,7 @@ use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 use crate::rate_limit::append_throttle::AppendThrottle;
 use crate::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
+use crate::usage::worker::MeteredStream;
 
 /// Submits the batches of a request, and returns the future of its result.
 pub(crate) async fn produce(
@@ -75,6 +76,7 @@ struct Progress {
 /// A batch that a shard has received.
 struct Submitted {
     reply: PendingReply,
+    stream: MeteredStream,
     /// Present if the producer is idempotent.
     received: Option<Received>,
     metered_bytes: u64,
@@ -121,6 +123,7 @@ impl Progress {
         let metered_bytes = batch.metered_bytes().into();
         let append_time_ms = topic.config.is_log_append_time.then(|| batch.max_timestamp());
         self.wait_for_rate_limit(&target.stream, metered_bytes).await?;
+        let stream = MeteredStream::new(target.basin_id, &target.stream);
         let follows_unacknowledged = received.is_some_and(|received| received.follows_unacknowledged);
         let op = Op::Produce(Box::new(Produce {
             target,
@@ -130,7 +133,8 @@ impl Progress {
             guard,
             follows_unacknowledged,
         }));
-        Ok(Submitted { reply: submit_when_ready(&self.cx, shard, op).await?, received, metered_bytes, append_time_ms })
+        let reply = submit_when_ready(&self.cx, shard, op).await?;
+        Ok(Submitted { reply, stream, received, metered_bytes, append_time_ms })
     }
 
     async fn wait_for_rate_limit(&mut self, stream: &StreamName, metered_bytes: u64) -> Result<(), InvalidBatch> {
@@ -154,13 +158,13 @@ impl Progress {
     /// Waits for the shards' replies. It does so for `acks=0` too, so that such requests cannot pile up.
     async fn finish(self) -> ProduceOutcome {
         let Self { cx, acks, deadline, mut response, in_flight, unacknowledged, .. } = self;
-        for (place, topic, Submitted { reply, received, metered_bytes, append_time_ms }) in in_flight {
+        for (place, topic, Submitted { reply, stream, received, metered_bytes, append_time_ms }) in in_flight {
             pace().await;
             match timeout_at(deadline, reply).await {
                 Ok(Reply::Appended(appended)) => {
                     let (services, basin) = (cx.services(), (cx.basin.id, &cx.basin.name));
                     cx.worker().metrics.record_append(&appended, services.shard_client.now_us());
-                    services.meters.record_append(basin, cx.metered_minutes(), &appended, metered_bytes);
+                    services.meters.record_append(basin, cx.metered_minutes(), stream, &appended, metered_bytes);
                     response.succeed(place, &appended, append_time_ms);
                     if let Some(received) = received {
                         unacknowledged.acknowledge(received);

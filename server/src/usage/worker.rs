@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use engine::event::Appended;
-use model::{BasinId, BasinName, StreamId};
+use model::{BasinId, BasinName, StreamName};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::aggregator::UsageTotals;
 use super::meter::{METERS_COUNT, Meter, MeterScope, minute_now};
@@ -33,7 +34,20 @@ struct BasinCounts {
 ///
 /// Tracks at most [`STREAMS_MAX`] streams. A connection that appends to more in one minute may have some counted twice.
 #[derive(Debug, Default)]
-pub(crate) struct MeteredMinutes(RefCell<HashMap<StreamId, u32>>);
+pub(crate) struct MeteredMinutes(RefCell<HashMap<MeteredStream, u32>>);
+
+/// Identifies a stream by a hash of its basin and name. A stream ID is unique only within its group, and the worker
+/// does not know the group of a stream in a storage class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct MeteredStream(u64);
+
+impl MeteredStream {
+    /// Returns the key of a basin's stream.
+    #[must_use]
+    pub(crate) fn new(basin: BasinId, stream: &StreamName) -> Self {
+        Self(xxh3_64_with_seed(stream.as_str().as_bytes(), basin.0))
+    }
+}
 
 impl WorkerMeters {
     /// Creates counters that flush into `totals`.
@@ -64,6 +78,7 @@ impl WorkerMeters {
         &self,
         (id, name): (BasinId, &BasinName),
         counted: &MeteredMinutes,
+        stream: MeteredStream,
         appended: &Appended,
         metered_bytes: u64,
     ) {
@@ -71,7 +86,7 @@ impl WorkerMeters {
         let mut basins = self.basins.borrow_mut();
         let counts = basins.counts_for(id, name);
         counts[Meter::append_bytes(class).index()] += metered_bytes;
-        if counted.mark_if_new(appended.stream, self.minute()) {
+        if counted.mark_if_new(stream, self.minute()) {
             counts[Meter::append_ops(class).index()] += 1;
         }
     }
@@ -122,7 +137,7 @@ impl BasinCounts {
 }
 
 impl MeteredMinutes {
-    fn mark_if_new(&self, stream: StreamId, minute: u32) -> bool {
+    fn mark_if_new(&self, stream: MeteredStream, minute: u32) -> bool {
         let mut counted = self.0.borrow_mut();
         if counted.get(&stream) == Some(&minute) {
             return false;
@@ -162,12 +177,12 @@ mod tests {
     #[test]
     fn a_minute_of_appends_counts_once_for_a_connection_and_stream() {
         let counted = MeteredMinutes::default();
-        let (a, b) = (StreamId(1), StreamId(2));
+        let (a, b) = (MeteredStream(1), MeteredStream(2));
         let seen = [(a, 5), (a, 5), (b, 5), (a, 6), (b, 5), (b, 6)]
             .map(|(stream, minute)| counted.mark_if_new(stream, minute));
         assert_eq!(seen, [true, false, true, true, false, true]);
         for stream in 0..3 * STREAMS_MAX as u64 {
-            counted.mark_if_new(StreamId(stream), 7);
+            counted.mark_if_new(MeteredStream(stream), 7);
         }
         assert!(counted.0.borrow().len() <= STREAMS_MAX);
     }
