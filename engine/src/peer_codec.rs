@@ -222,6 +222,7 @@ choices!(Op {
     51 TrimStream { target, topic_id, up_to };
     13 Lease { target, request };
     14 ListStreams { basin_id, prefix, start_after, limit };
+    96 ListGroupStreams { group, basin_id, prefix, start_after, limit };
     15 MeterStorage(of);
     16 CreateBasin { basin, config, request_key };
     17 EnsureBasin { basin, config };
@@ -309,6 +310,7 @@ choices!(Reply {
     7 StreamConfig(config);
     70 Layout(layout);
     8 Streams(streams, has_more);
+    96 GroupStreams(streams, has_more);
     9 StorageUsage(stored);
     10 Basin(info, provision);
     11 Lease(lease);
@@ -403,7 +405,7 @@ impl Wire for Target {
     }
 }
 
-/// `claimed_by` is not encoded. It is used only in listings, which each node serves locally.
+/// `claimed_by` is not encoded. Only listings use it, and `Reply::GroupStreams` carries it separately.
 impl Wire for StreamInfo {
     fn put(&self, out: &mut Encoder) {
         let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;

@@ -7,6 +7,7 @@ mod description;
 pub(crate) mod encryption;
 mod feature_level;
 pub(crate) mod leases;
+mod listing;
 mod network_policies;
 pub(crate) mod streams;
 pub(crate) mod tokens;

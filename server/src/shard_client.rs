@@ -207,6 +207,12 @@ impl ShardClient {
         self.0.peer_connections.is_some()
     }
 
+    /// Returns true if this node is part of a cluster whose leaders can list the streams of their groups.
+    #[must_use]
+    pub(crate) fn can_forward_listings(&self) -> bool {
+        self.0.peer_connections.as_ref().is_some_and(|connections| connections.forwarder.can_forward_listings())
+    }
+
     /// Returns a member that has not shown support for `level`, if there is one.
     #[must_use]
     pub(crate) fn unsupported_peer(&self, level: FeatureLevel) -> Option<UnsupportedPeer> {

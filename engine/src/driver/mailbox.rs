@@ -276,6 +276,7 @@ impl WorkerPort {
             | Op::Backup(_)
             | Op::TrimStream { .. }
             | Op::ListStreams { .. }
+            | Op::ListGroupStreams { .. }
             | Op::MeterStorage(_)
             | Op::CreateBasin { .. }
             | Op::EnsureBasin { .. }

@@ -42,6 +42,9 @@ pub enum Reply {
     Layout(Box<StreamLayout>),
     /// This shard's part of a page of streams. The flag is true if the shard has more.
     Streams(Vec<StreamInfo>, bool),
+    /// One group's part of a page of streams, each with its `claimed_by`, which the peer encoding of a stream omits.
+    /// The flag is true if the group has more.
+    GroupStreams(Vec<(StreamInfo, Option<GroupId>)>, bool),
     /// Stored metered bytes per basin, in basin order. They include the readable records, and trimmed records that
     /// share an index entry with readable ones. An index entry covers up to 256 KiB of log, or more when index memory
     /// is short.

@@ -174,6 +174,19 @@ pub enum Op {
         /// Maximum number of streams.
         limit: usize,
     },
+    /// Lists, in order, the streams of a basin in one group, on its leader. Replies with `Reply::GroupStreams`.
+    ListGroupStreams {
+        /// The group.
+        group: GroupId,
+        /// The basin.
+        basin_id: BasinId,
+        /// The prefix that names must have.
+        prefix: NamePrefix,
+        /// Only names that sort after this one are listed.
+        start_after: NamePrefix,
+        /// Maximum number of streams.
+        limit: usize,
+    },
     /// Returns this shard's storage usage in `Reply::StorageUsage`.
     MeterStorage(UsageScope),
     /// Creates a basin. Replies with `Reply::Basin`. All basin operations go to the shard of the metadata group.
@@ -333,6 +346,7 @@ macro_rules! target_of {
             | Op::Watch(_)
             | Op::CancelFollow(_)
             | Op::ListStreams { .. }
+            | Op::ListGroupStreams { .. }
             | Op::MeterStorage(UsageScope::Basin(_) | UsageScope::BasinsAfter(_))
             | Op::CreateBasin { .. }
             | Op::EnsureBasin { .. }
@@ -424,6 +438,7 @@ impl Op {
             | Self::RevokeToken { .. } => Some(GroupId::METADATA),
             Self::AppliedIndex { group }
             | Self::Probe { group, .. }
+            | Self::ListGroupStreams { group, .. }
             | Self::Coordinator { group, .. }
             | Self::Class { group, .. } => Some(*group),
             Self::EndSession(_)
@@ -457,6 +472,7 @@ impl Op {
             | Self::GetStreamConfig { .. }
             | Self::DescribeStream { .. }
             | Self::ListStreams { .. }
+            | Self::ListGroupStreams { .. }
             | Self::MeterStorage(_)
             | Self::AppliedIndex { .. }
             | Self::Probe { .. }

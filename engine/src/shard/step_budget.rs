@@ -66,6 +66,7 @@ impl StepKind {
                 | Op::Leadership(_)
                 | Op::ResolveForwarded { .. } => Self::Read,
                 Op::ListStreams { .. }
+                | Op::ListGroupStreams { .. }
                 | Op::DescribeStream { .. }
                 | Op::MeterStorage(_)
                 | Op::Backup(_)

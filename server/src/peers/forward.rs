@@ -103,6 +103,12 @@ impl Forwarder {
         self.outboxes.iter().map(|(id, outbox)| (*id, Rc::clone(outbox)))
     }
 
+    /// Returns true if every connected peer can serve [`Op::ListGroupStreams`].
+    pub(crate) fn can_forward_listings(&self) -> bool {
+        let mut connected = self.outboxes.values().filter(|outbox| outbox.is_connected());
+        connected.all(|outbox| outbox.protocol.get() >= ProtocolVersions::GROUP_LISTINGS)
+    }
+
     /// Returns the node that must handle `op`, or `None` if this node handles it.
     pub(crate) fn route(&self, op: &Op) -> Option<ReplicaId> {
         let leader = || op.group().and_then(|group| self.leaders.remote_leader(group));
@@ -127,6 +133,9 @@ impl Forwarder {
         }
         if matches!(op, Op::Coordinator { .. }) && outbox.protocol.get() < ProtocolVersions::FEATURE_LEVEL_1 {
             // An older leader would close the connection.
+            return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
+        }
+        if matches!(op, Op::ListGroupStreams { .. }) && outbox.protocol.get() < ProtocolVersions::GROUP_LISTINGS {
             return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
         }
         if matches!(op, Op::DescribeStream { .. }) && outbox.protocol.get() < ProtocolVersions::FEATURE_LEVEL_1 {

@@ -125,7 +125,7 @@ pub(crate) struct ProtocolVersions {
 
 impl ProtocolVersions {
     /// The versions that this build supports.
-    pub(crate) const SUPPORTED: Self = Self { min: 3, max: 9 };
+    pub(crate) const SUPPORTED: Self = Self { min: 3, max: 10 };
     /// The first version in which both ends send empty frames as keepalives.
     pub(crate) const KEEPALIVE: u16 = 7;
     /// The first version with [`engine::event::HealthReport`].
@@ -138,6 +138,8 @@ impl ProtocolVersions {
     pub(crate) const PROBE: u16 = 7;
     /// The first version whose snapshots batch streams and page the chunk list.
     pub(crate) const BATCHED_SNAPSHOTS: u16 = 7;
+    /// The first version with [`engine::event::Op::ListGroupStreams`].
+    pub(crate) const GROUP_LISTINGS: u16 = 10;
 
     /// The first version whose nodes can read the formats of feature level 1.
     pub(crate) const FEATURE_LEVEL_1: u16 = 8;

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use engine::event::{BasinInfo, ClassRequest, Op, Reply, StreamInfo};
 use model::{Failure, GroupId, NamePrefix, StreamName};
 
+use super::listing::{ListingSource, PageRange};
 use super::{Services, join_all};
 use crate::auth::Access;
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
+use crate::shard_client::AuthorizedClient;
 
 /// A page of a basin's streams, in name order.
 #[derive(Debug, Default)]
@@ -22,29 +23,15 @@ pub(super) struct StreamPage {
 }
 
 impl Services {
-    /// Lists at most `limit` names from this node's replicas. Queries every shard, and then the storage classes for the
-    /// claimed names.
+    /// Lists one page of names from `source`, and then queries the storage classes for the claimed names.
     pub(super) async fn list_stream_page(
         &self,
         client: AuthorizedClient<'_>,
+        source: ListingSource,
         basin: &BasinInfo,
-        (prefix, start_after, limit): (&NamePrefix, &NamePrefix, usize),
+        range: PageRange<'_>,
     ) -> Result<StreamPage, Failure> {
-        let list_shard = |shard| {
-            let (prefix, start_after) = (prefix.clone(), start_after.clone());
-            Box::pin(client.request(shard, Op::ListStreams { basin_id: basin.id, prefix, start_after, limit }))
-        };
-        let (mut rows, mut has_more) = (Vec::new(), false);
-        // All requests are in flight concurrently.
-        for reply in join_all(self.router.shards().map(list_shard).collect()).await {
-            let reply = reply?;
-            let Reply::Streams(shard_rows, more) = reply else { unexpected_reply("a listing", &reply) };
-            rows.extend(shard_rows);
-            has_more |= more;
-        }
-        rows.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        has_more |= rows.len() > limit;
-        rows.truncate(limit);
+        let (rows, has_more) = self.list_rows(client, source, basin.id, range).await?;
         let cursor_after = |last: &StreamInfo| NamePrefix::of_stream(last.name.as_str()).expect("a name is a prefix");
         let mut page = StreamPage { next: rows.last().filter(|_| has_more).map(cursor_after), ..StreamPage::default() };
         let mut claimed = self.resolve_claims(client, basin, &rows).await;
@@ -110,7 +97,9 @@ impl Services {
         let client = self.shard_client.authorized(&Access::INTERNAL);
         let mut next = Some(NamePrefix::empty());
         while let Some(after) = next {
-            let page = self.list_stream_page(client, basin, (&NamePrefix::empty(), &after, PAGE_NAMES)).await?;
+            let prefix = NamePrefix::empty();
+            let range = PageRange { prefix: &prefix, start_after: &after, limit: PAGE_NAMES };
+            let page = self.list_stream_page(client, ListingSource::Local, basin, range).await?;
             // Any request for such a stream releases its claim as a side effect.
             let request = |name: &StreamName| {
                 let (shard, target) = self.router.target(basin, name.clone());

@@ -9,6 +9,7 @@ use model::config::StreamReconfiguration;
 use model::token::{AccessTarget, Operation};
 use model::{Failure, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
 
+use super::listing::PageRange;
 use super::{Caller, request_key};
 use crate::auth::Access;
 use crate::auth::list_filter::{VisibleListing, narrow};
@@ -33,11 +34,12 @@ impl Caller<'_> {
                 (page, Some(name))
             }
         };
-        self.services.read_barrier(self.services.router.data_groups()).await?;
+        let source = self.services.linearizable_listing_source().await?;
         let (mut streams, mut next) = (Vec::new(), Some(start_after));
         // Claims without a stream can leave a page short, so continue until it is full.
         while let Some(after) = next.take_if(|_| streams.len() < limit) {
-            let page = self.services.list_stream_page(self.shard_client(), basin, (&prefix, &after, limit)).await?;
+            let range = PageRange { prefix: &prefix, start_after: &after, limit };
+            let page = self.services.list_stream_page(self.shard_client(), source, basin, range).await?;
             streams.extend(page.streams);
             next = page.next;
         }

@@ -117,6 +117,7 @@ impl SingleNodeSim {
             | Reply::Stream(..)
             | Reply::StreamConfig(_)
             | Reply::Streams(..)
+            | Reply::GroupStreams(..)
             | Reply::StorageUsage(_)
             | Reply::Basin(..)
             | Reply::Applied(_)
@@ -652,7 +653,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Watched(_) => "watched",
         Reply::Stream(..) => "stream",
         Reply::StreamConfig(_) => "stream config",
-        Reply::Streams(..) => "streams",
+        Reply::Streams(..) | Reply::GroupStreams(..) => "streams",
         Reply::StorageUsage(_) => "stored",
         Reply::Basin(..) => "basin",
         Reply::Lease(_) => "lease",
@@ -684,6 +685,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::Read(read) => [token, read.next_seq_num, read.tail.seq_num],
         Reply::Watched(statuses) => [token, statuses.len() as u64, 0],
         Reply::Streams(streams, _) => [token, streams.len() as u64, 0],
+        Reply::GroupStreams(streams, _) => [token, streams.len() as u64, 0],
         Reply::StorageUsage(stored) => [token, stored.len() as u64, 0],
         Reply::Lease(lease) => [token, lease.as_ref().map_or(0, |l| l.generation), 0],
         Reply::LeaseHeld(lease) => [token, lease.generation, 0],

@@ -201,6 +201,14 @@ impl Shard {
                 self.cx.work.add((1 + page.len() as u64) * LIST_COST);
                 effects.reply(to, Reply::Streams(page, has_more));
             }
+            Op::ListGroupStreams { group, basin_id, prefix, start_after, limit } => {
+                let listed = self.groups.iter().filter(|g| g.id == group);
+                let lists = listed.map(|g| g.applied.catalog.list(basin_id, &prefix, &start_after));
+                let (page, has_more) = merge_lists(lists, limit);
+                self.cx.work.add((1 + page.len() as u64) * LIST_COST);
+                let claims: Vec<_> = page.iter().map(|stream| stream.claimed_by).collect();
+                effects.reply(to, Reply::GroupStreams(page.into_iter().zip(claims).collect(), has_more));
+            }
             Op::MeterStorage(scope) => self.groups.meter_storage(&mut self.cx, to, scope, effects),
             Op::CreateBasin { basin, config, request_key } => {
                 self.create_basin(now, to, basin, config, request_key, effects)
@@ -323,6 +331,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::ResolveForwarded { .. }
         | Op::MeterStorage(_)
         | Op::Class { .. }
+        | Op::ListGroupStreams { .. }
         | Op::ListStreams { .. } => 0,
         // The writes of coordinators have their own queue.
         Op::Coordinator { .. } => 0,
