@@ -111,6 +111,7 @@ impl TestMachine {
             | Op::Producers(_)
             | Op::OpenSession { .. }
             | Op::Read(_)
+            | Op::ListGroupStreams { .. }
             | Op::Watch(_)
             | Op::CreateStream { .. }
             | Op::EnsureStream { .. }

@@ -7,7 +7,7 @@ use coordinators::CoordinatorResponse;
 use coordinators::producers::{AbortedList, ProducerStatus};
 use model::claim::CreateToken;
 use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
-use model::{BasinId, BasinInfo, Failure, LeaseInfo, Position, StreamId, StreamInfo};
+use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, Position, StreamId, StreamInfo};
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::ScanResult;

@@ -23,7 +23,14 @@ fn produce(rig: &mut Rig) -> u64 {
     let records = [NewRecord { value: Some(&value), ..NewRecord::default() }];
     let batch = validate(build_batch(&records, Compression::Zstd, None), &Rules::default()).expect("valid");
     let bytes = batch.stored_bytes() as u64;
-    let produce = Produce { target: target("p"), topic_id: TOPIC, batch, leader_epoch: 9, guard: None };
+    let produce = Produce {
+        target: target("p"),
+        topic_id: TOPIC,
+        batch,
+        leader_epoch: 9,
+        guard: None,
+        follows_unacknowledged: false,
+    };
     appended(rig.request(Op::Produce(Box::new(produce))));
     rig.append("other", &[&vec![b'x'; 270_000]]);
     bytes
