@@ -22,7 +22,7 @@ use engine::event::{
     CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
 };
 use model::config::MeteredClass;
-use model::lineage::{awaits_confirmation, restores_between};
+use model::lineage::{awaits_confirmation, needs_renewal};
 use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
 use tiering::bucket::{Bucket, BucketCheckError, BufWriter};
@@ -401,8 +401,8 @@ impl TierContext {
         for bucket in self.buckets() {
             // Skip a zone that is unreachable.
             let Ok((catalogs, notes)) = bucket.list_catalogs(group).await else { continue };
-            let was_restored = catalogs.iter().chain(&notes).any(|old| restores_between(old.term, term) > 0);
-            let confirmed_term = if was_restored { self.read_cache.bucket().confirmed_term(group).await? } else { 0 };
+            let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
+            let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
             let notes = notes.into_iter().filter(|note| {
                 note.index <= index
                     && note.age >= self.notes_age
@@ -417,6 +417,17 @@ impl TierContext {
             for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await?;
         }
         Ok(())
+    }
+
+    /// Returns the group's confirmed term, and advances it first if many elections and no restore have followed it.
+    async fn renew_confirmed_term(&self, group: GroupId, term: u64) -> Result<u64, TierError> {
+        let bucket = self.read_cache.bucket();
+        let confirmed_term = bucket.confirmed_term(group).await?;
+        if !needs_renewal(confirmed_term, term) {
+            return Ok(confirmed_term);
+        }
+        bucket.confirm_restore(group, term).await?;
+        Ok(term)
     }
 
     fn buckets(&self) -> impl Iterator<Item = &Bucket> {

@@ -15,7 +15,7 @@ use coordinators::cluster::{PartitionAction, SyncPlan, Topic, TopicChange, orpha
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
-use model::lineage::restores_between;
+use model::lineage::{needs_renewal, restores_between};
 use model::{Failure, GroupId, Rejected, Unavailable};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -101,9 +101,13 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
     if services.router.cluster_view().feature_level() == 0 || services.refresh_metadata(None).await.is_err() {
         return false;
     }
-    let is_restored = |topic: &&Arc<Topic>| topic.synced_term > 0 && restores_between(topic.synced_term, term) > 0;
-    let restored: Vec<_> = services.router.cluster_view().all_topics().filter(is_restored).cloned().collect();
-    for topics in restored.chunks(TOPIC_REQUESTS_MAX as usize) {
+    // A request for a topic also renews the term from which the coordinator detects a restore.
+    let is_stale = |topic: &&Arc<Topic>| {
+        let synced = topic.synced_term;
+        synced > 0 && (restores_between(synced, term) > 0 || needs_renewal(synced, term))
+    };
+    let stale: Vec<_> = services.router.cluster_view().all_topics().filter(is_stale).cloned().collect();
+    for topics in stale.chunks(TOPIC_REQUESTS_MAX as usize) {
         let resync = |topic: &Arc<Topic>| Box::pin(services.cluster_request(topic.request(TopicChange::Resync, false)));
         // A rejection means that the topic's basin is deleted.
         let results = join_all(topics.iter().map(resync).collect()).await;
