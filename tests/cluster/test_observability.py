@@ -187,11 +187,10 @@ def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
 
 @pytest.mark.full
 def test_health_checks_work_while_nodes_of_the_previous_version_lead(tmp_path, driver):
-    # Version 0.2.0 knows only the old name of --workers.
-    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--fronts", "1"])
+    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--workers", "1"])
     upgraded, *previous = cluster.nodes
     for node in cluster.nodes:
-        node.binary = os.environ["RELEASE_0_2_BIN"]
+        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
         assert upgraded.terminate() == 0
         upgraded.binary = None

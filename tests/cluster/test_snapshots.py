@@ -15,7 +15,7 @@ from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
 # Some nodes run version 0.2.0, which knows only the old name of --workers.
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB"]
 BASIN = "snapshots"
 # A leader keeps 1,000 entries that all of its followers have. After more than that, a new node needs a snapshot.
 ENTRIES_KEPT = 1_000
@@ -130,6 +130,6 @@ def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     new = cluster.node(4)
     for node in cluster.nodes if old_side == "the senders" else [new]:
-        node.binary = os.environ["RELEASE_0_2_BIN"]
+        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
         replace_under_load(cluster, new, streams_count=50, appends_count=ENTRIES_KEPT + 500, writers_count=1)

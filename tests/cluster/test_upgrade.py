@@ -1,4 +1,4 @@
-"""Upgrades from version 0.2.0, whose binary is named by `RELEASE_0_2_BIN`."""
+"""Upgrades from the previous release, whose binary is named by `PREVIOUS_RELEASE_BIN`."""
 
 import os
 import re
@@ -15,16 +15,15 @@ from millrace_process import Millrace, wait_until
 pytestmark = pytest.mark.full
 
 LOG = ["--shards", "1", "--segment-bytes", "16MiB"]
-# Version 0.2.0 knows only the old name of --workers.
-ARGUMENTS = [*LOG, "--fronts", "1", "--log-bytes-max", "256MiB", "--tier-flush-secs", "1"]
+ARGUMENTS = [*LOG, "--workers", "1", "--log-bytes-max", "256MiB", "--tier-flush-secs", "1"]
 STREAMS = {**{f"native-{number}": {} for number in range(12)}, "standard": {"storage_class": "standard"}}
 LARGE = "x" * 500_000
 
 
 @pytest.fixture
 def previous():
-    assert os.environ.get("RELEASE_0_2_BIN"), "set RELEASE_0_2_BIN to the binary of version 0.2.0"
-    return os.environ["RELEASE_0_2_BIN"]
+    assert os.environ.get("PREVIOUS_RELEASE_BIN"), "set PREVIOUS_RELEASE_BIN to the binary of the previous release"
+    return os.environ["PREVIOUS_RELEASE_BIN"]
 
 
 def wait_until_healthy(cluster):
@@ -58,14 +57,13 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
                     acknowledged.check(node)
         for node in cluster.nodes:
             assert node.alive() and node.metric("millrace_shard_invalid_peer_messages_total") == 0, node.log_end()
-            # The log holds lines of both versions, which word a stale data directory differently.
-            assert not re.search("old copy|stale copy|stale data directory", node.log_end(1 << 24))
+            assert not re.search("stale copy|stale data directory", node.log_end(1 << 24))
         cluster.nodes[0].kill()
         acknowledged.check(cluster.nodes[1])
 
 
 @pytest.mark.parametrize("origin_version", ["previous", "current"])
-def test_a_single_node_grows_only_with_learners_that_are_at_least_as_new(tmp_path, driver, previous, origin_version):
+def test_a_single_node_grows_with_learners_of_the_other_version(tmp_path, driver, previous, origin_version):
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"])
     origin, *learners = cluster.nodes
     for node in [origin] if origin_version == "previous" else learners:
@@ -80,15 +78,6 @@ def test_a_single_node_grows_only_with_learners_that_are_at_least_as_new(tmp_pat
         for node in cluster.nodes:
             cluster.spawn_new(node)
         initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
-        if origin_version == "current":
-            # A node that waits for a cluster has not read its log, which may have formats that older nodes lack.
-            assert initialized.returncode != 0 and "Upgrade that node" in initialized.stderr, initialized
-            for node in learners:
-                node.kill()
-                node.binary = None
-                node.log_path.unlink()
-                cluster.spawn_new(node)
-            initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
         assert initialized.returncode == 0, initialized
         wait_until(lambda: not (origin.data / "first").exists(), "all learners are promoted", 120)
         wait_until_healthy(cluster)

@@ -1,17 +1,13 @@
 """Topics, producers and groups across a rolling upgrade, the loss of all disks, and in every storage class."""
 
-import contextlib
-import os
 import shutil
 import subprocess
 
 import pytest
 
-from acknowledged import Acknowledged
-from kafka_clients import DEFAULT_BASIN, close_clients, poll
-from kafka_servers import KafkaCluster, KafkaNode
+from kafka_clients import close_clients, poll
+from kafka_servers import KafkaNode
 from markers import full_except_first
-from millrace_cluster import Cluster
 from millrace_process import binary, wait_until
 from raw_kafka import record_batch
 
@@ -144,47 +140,3 @@ def test_a_restore_from_the_bucket_keeps_topics_producers_and_offsets(request, s
     consumer = restored.consumer("readers")
     consumer.subscribe([topic])
     assert [message.value() for message in poll(consumer, 552)] == [*values[450:], b"last", b"new"]
-
-
-@pytest.mark.full
-def test_kafka_works_after_a_rolling_upgrade_and_not_before(tmp_path, driver):
-    cluster = KafkaCluster(tmp_path, driver, tier=True)
-    upgraded_arguments = {node: node.arguments for node in cluster.nodes}
-    for node in cluster.nodes:
-        # Version 0.2.0 has no Kafka listener, and knows only the old name of --workers.
-        settings = dict(zip(node.arguments[::2], node.arguments[1::2]))
-        settings["--fronts"] = settings.pop("--workers")
-        node.arguments = [word for each in settings.items() if not each[0].startswith("--kafka") for word in each]
-        node.binary = os.environ["RELEASE_0_2_BIN"]
-    with contextlib.ExitStack() as running:
-        running.push(cluster)
-        Cluster.start(cluster)
-        acknowledged = Acknowledged(cluster.nodes[0], {f"stream-{number}": {} for number in range(6)})
-        assert cluster.basin().send("POST", "/basins", {"basin": DEFAULT_BASIN}).status == 201
-        assert cluster.basin().create_stream(name="old/0").append("written by version 0.2.0").status == 200
-
-        with acknowledged.appending(cluster.nodes):
-            for node in cluster.nodes:
-                # An entry in a new format would stall the nodes that are not upgraded yet.
-                assert not any(other.is_serving() for other in cluster.nodes)
-                assert node.terminate() == 0
-                node.binary, node.arguments = None, upgraded_arguments[node]
-                node.spawn()
-                wait_until(lambda: cluster.command("status", node.peer).returncode == 0, "a healthy cluster", 120, 0.3)
-                for other in cluster.nodes:
-                    acknowledged.append_to_all(other)
-
-        cluster.wait_for_brokers()
-        cluster.create_topic(2, name="old")
-        assert cluster.produce("old", [b"written by a Kafka client"]) == [1]
-        cluster.leader("old").kill_running()
-        consumer = cluster.consumer()
-        consumer.subscribe(["old"])
-        assert [each.value() for each in poll(consumer, 2)] == [
-            b"written by version 0.2.0",
-            b"written by a Kafka client",
-        ]
-        close_clients()
-        for node in filter(KafkaNode.alive, cluster.nodes):
-            acknowledged.check(node)
-            assert node.metric("millrace_shard_invalid_peer_messages_total") == 0

@@ -1,6 +1,5 @@
 """Kafka state across changes of the cluster: growth, nodes of version 0.2.0, and the placement of leaders."""
 
-import os
 import subprocess
 import time
 
@@ -42,25 +41,6 @@ def test_a_node_that_grows_into_a_cluster_keeps_its_topics_and_offsets(tmp_path,
         assert committed(others[0], "group", topic) == 1
     finally:
         cluster.__exit__()
-
-
-def test_a_node_of_the_previous_release_cannot_join_once_kafka_is_in_use(start_cluster):
-    cluster, previous = start_cluster(), os.environ["RELEASE_0_2_BIN"]
-    member, old = cluster.nodes[0], cluster.node(4)
-    old.binary, old.arguments = previous, ["--peer-listen", old.peer, "--shards", "1", "--segment-bytes", "16MiB"]
-    cluster.nodes.append(old)
-    cluster.spawn_new(old)
-
-    refused = cluster.command("add", "--data", member.data, old.peer)
-    assert refused.returncode != 0 and "Upgrade that node" in refused.stderr, refused
-
-    # Version 0.2.0's own command has no such check, so the members must reject the node's connections.
-    with subprocess.Popen([previous, "cluster", "add", "--data", member.data, old.peer]) as command:
-        try:
-            wait_until(lambda: "Upgrade that node" in old.log_end(20_000), "the members reject the node", 60)
-        finally:
-            command.kill()
-    assert old.alive()
 
 
 def test_a_partition_returns_to_its_home_node_under_load(start_cluster):

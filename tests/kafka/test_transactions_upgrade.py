@@ -1,9 +1,9 @@
-"""A rolling upgrade from version 0.3.0, whose binary is named by `RELEASE_0_3_BIN`."""
+"""A rolling upgrade from the previous release, whose binary is named by `PREVIOUS_RELEASE_BIN`."""
 
 import os
 
 import pytest
-from confluent_kafka import Consumer, KafkaException
+from confluent_kafka import Consumer
 
 from kafka_clients import close_clients, poll, tracked
 from kafka_servers import KafkaCluster
@@ -20,41 +20,33 @@ def restart_with(cluster, node, binary):
     cluster.wait_for_brokers()
 
 
-def test_transactions_and_the_consumer_protocol_wait_for_the_last_upgrade(tmp_path, driver):
-    cluster, old_binary = KafkaCluster(tmp_path, driver, tier=True), os.environ["RELEASE_0_3_BIN"]
+def test_a_transaction_and_a_consumer_group_continue_across_a_rolling_upgrade(tmp_path, driver):
+    cluster = KafkaCluster(tmp_path, driver, tier=True)
     for node in cluster.nodes:
-        node.binary = old_binary
+        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
-        topic, values = cluster.create_topic(), [b"0.3.0", b"mixed", b"downgraded", b"committed"]
-        cluster.produce(topic, values[:1])
-        first, second, last = cluster.nodes
-        for node in (first, second):
-            restart_with(cluster, node, None)
-
-        # The old node would refuse transactions by itself, so it must not be the coordinator.
-        assert cluster.command("drain", "--data", first.data, last.peer).returncode == 0
-        with pytest.raises(KafkaException, match="_TIMED_OUT|COORDINATOR_LOAD_IN_PROGRESS"):
-            first.producer({"transactional.id": "early"}).init_transactions(5)
-        assert any("upgrade that node first" in node.log_end(1 << 20) for node in (first, second))
-        assert cluster.command("drain", "--undo", "--data", first.data, last.peer).returncode == 0
-        cluster.produce(topic, values[1:2])
-        # Nothing of a new format has been written, so a node can still go back.
-        restart_with(cluster, first, old_binary)
-        cluster.produce(topic, values[2:3])
-        for node in (first, last):
-            restart_with(cluster, node, None)
-
-        producer = cluster.producer({"transactional.id": "upgraded"})
+        topic = cluster.create_topic()
+        producer = cluster.producer({"transactional.id": "upgraded", "transaction.timeout.ms": 600_000})
         producer.init_transactions(60)
-        for value, end in [(b"aborted", producer.abort_transaction), (b"committed", producer.commit_transaction)]:
-            producer.begin_transaction()
-            producer.produce(topic, value)
-            assert producer.flush(60) == 0
-            end(60)
         settings = {"group.id": "group", "group.protocol": "consumer", "auto.offset.reset": "earliest"}
         consumer = tracked(Consumer(cluster.settings(settings)))
         consumer.subscribe([topic])
-        assert [message.value() for message in poll(consumer, len(values))] == values
+
+        for number, node in enumerate(cluster.nodes):
+            values = [b"before %d" % number, b"after %d" % number]
+            producer.begin_transaction()
+            producer.produce(topic, values[0])
+            assert producer.flush(60) == 0
+            restart_with(cluster, node, None)
+            producer.produce(topic, values[1])
+            producer.commit_transaction(60)
+
+            producer.begin_transaction()
+            producer.produce(topic, b"aborted")
+            assert producer.flush(60) == 0
+            producer.abort_transaction(60)
+            assert [message.value() for message in poll(consumer, len(values))] == values
+            consumer.commit(asynchronous=False)
         close_clients()
         for node in cluster.nodes:
             assert node.metric("millrace_shard_invalid_peer_messages_total") == 0
