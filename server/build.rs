@@ -6,10 +6,12 @@ use std::process::Command;
 fn main() {
     println!("cargo:rerun-if-env-changed=MILLRACE_COMMIT");
     let from_env = std::env::var("MILLRACE_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let is_from_git = from_env.is_none();
     let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=MILLRACE_COMMIT={commit}");
-    // The reflog of HEAD changes on every commit and checkout. Without git, only this script is watched.
-    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
+    // The reflog of HEAD changes on every commit and checkout. Otherwise only this script is watched.
+    if is_from_git
+        && let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
         && Path::new(&log).exists()
     {
         println!("cargo:rerun-if-changed={log}");

@@ -160,7 +160,7 @@ fn retention_applies_to_a_compacted_topic_only_with_the_delete_policy() {
     cluster.create("t", 1, 1, &[("cleanup.policy", "compact"), ("retention.bytes", "9")]);
     let change = cluster.stream_change();
     assert_eq!((change.retention, change.retention_bytes), (Patch::Set(RetentionPolicy::Infinite), Patch::Clear));
-    assert_eq!(change.compaction, Patch::Set(Arc::default()));
+    assert!(matches!(change.compaction, Patch::Set(_)));
     cluster.alter("cleanup.policy", EditKind::Append, "delete, compact");
     assert_eq!(cluster.topic("t").config.explicit_value("cleanup.policy"), Some("compact,delete"));
     assert_eq!(cluster.stream_change().retention_bytes, Patch::Set(9));

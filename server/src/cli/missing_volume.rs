@@ -1,7 +1,7 @@
 //! Detection of a data volume that is not mounted.
 //!
 //! An empty mount point looks like a first start. A server that started there would report that no stream exists, and
-//! would issue sequence numbers a second time. Only evidence from outside the volume can tell the two cases apart.
+//! would issue sequence numbers a second time. Only evidence from outside the volume distinguishes the two cases.
 
 use anyhow::bail;
 use commands::mount::Mount;
