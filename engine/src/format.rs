@@ -20,8 +20,7 @@ pub mod lsn;
 pub mod peer;
 pub mod segment;
 
-/// The format version that this build writes. It reads all earlier versions. See docs/reference/formats.md for the
-/// differences.
+/// The format version that this build reads and writes (docs/reference/formats.md).
 pub const FORMAT: u32 = 2;
 
 #[cfg(test)]

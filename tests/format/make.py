@@ -1,6 +1,6 @@
 """Creates a golden data directory that uses every feature: `make.py BINARY OUT.tar.xz`.
 
-`format-1.tar.xz` was created this way with version 0.1.0 (commit 76dcd06), which was killed at the end. Never
+`format-2.tar.xz` was created this way with version 0.4.0 (commit 5ee32a24), which was killed at the end. Never
 regenerate it: it verifies that later versions can read what that version wrote.
 """
 
@@ -39,12 +39,12 @@ def main(binary, out):
 
 
 def fill(account):
-    basin = account.create_basin({"create_stream_on_append": True, "default_stream_config": FOREVER}, name="format-one")
-    deleted = account.create_basin(name="format-one-gone")
+    basin = account.create_basin({"create_stream_on_append": True, "default_stream_config": FOREVER}, name="golden-data")
+    deleted = account.create_basin(name="golden-data-gone")
     deleted.create_stream(name="lost").append("x")
-    expect_success(account.send("DELETE", "/basins/format-one-gone"))
+    expect_success(account.send("DELETE", "/basins/golden-data-gone"))
     encrypted = account.create_basin(
-        {"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="format-one-sealed"
+        {"stream_cipher": "aegis-256", "default_stream_config": FOREVER}, name="golden-data-sealed"
     )
     for n in range(12):
         arrival = {"storage_class": "standard", "timestamping": {"mode": "arrival"}}

@@ -1,4 +1,4 @@
-"""On-disk format compatibility: older directories are readable and writable, and newer formats are rejected."""
+"""On-disk format compatibility: a directory of 0.4.0 is readable and writable, and other formats are rejected."""
 
 import json
 import pathlib
@@ -28,7 +28,7 @@ def directory(request, tmp_path):
 
 def check(server, expected):
     account = raw_http.Account(server.target)
-    basin, encrypted = raw_http.Basin(server.target, "format-one"), raw_http.Basin(server.target, "format-one-sealed")
+    basin, encrypted = raw_http.Basin(server.target, "golden-data"), raw_http.Basin(server.target, "golden-data-sealed")
     for name, stream in expected.items():
         if name == "secret":
             assert make.read(encrypted.stream(name), 0, make.KEY) == stream, name
@@ -43,7 +43,7 @@ def check(server, expected):
     assert basin.stream("stream-4").read(seq_num=0, count=1).json()["records"][0]["seq_num"] == 3, "it was trimmed"
     names = {stream["name"] for stream in list_streams(basin)}
     assert set(expected) - {"secret"} <= names
-    assert account.send("GET", "/basins/format-one-gone").status in (404, 409), "it was deleted"
+    assert account.send("GET", "/basins/golden-data-gone").status in (404, 409), "it was deleted"
 
 
 def list_streams(basin):
@@ -54,7 +54,7 @@ def test_old_format_is_readable_and_writable(directory):
     data, expected = directory
     with millrace_process.Millrace(data) as server:
         check(server, expected)
-        basin = raw_http.Basin(server.target, "format-one")
+        basin = raw_http.Basin(server.target, "golden-data")
         fenced = basin.stream("stream-3")
         assert fenced.append("x", fencing_token="another").status == 412, "the fencing token should still be active"
         make.expect_success(fenced.append("x", fencing_token="a-token"))
@@ -72,7 +72,7 @@ def test_old_format_is_readable_and_writable(directory):
         inspected = subprocess.run(
             [millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60
         )
-        assert inspected.returncode == 0 and ", format 1, checksums valid" in inspected.stdout, inspected
+        assert inspected.returncode == 0 and f", format {FORMAT}, checksums valid" in inspected.stdout, inspected
         server.start()
         check(server, expected)
 
@@ -85,21 +85,24 @@ def failed_start_log(data):
     return re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
 
 
-def test_failed_start_does_not_upgrade_the_format(directory):
+def set_format(data, number, version):
+    file = data / "millrace.toml"
+    text = re.sub(r"format = \d+\nversion = .*\n", f'format = {number}\nversion = "{version}"\n', file.read_text())
+    covered = text[: text.rindex("crc32c")]
+    file.write_text(f'{covered}crc32c = "{crc32c(covered.encode()):08x}"\n')
+
+
+def test_directory_of_an_unsupported_version_is_rejected_and_not_modified(directory):
     data, _ = directory
-    before = (data / "millrace.toml").read_bytes()
-    for checkpoint in data.glob("log/*/checkpoint*"):
-        checkpoint.unlink()
-    assert "the server does not start on corrupt data" in failed_start_log(data)
-    assert (data / "millrace.toml").read_bytes() == before
+    set_format(data, FORMAT, "0.3.0")
+    before = {file: file.stat().st_mtime_ns for file in data.rglob("*")}
+    assert "a version of Millrace before 0.4.0 created it" in failed_start_log(data)
+    assert {file: file.stat().st_mtime_ns for file in data.rglob("*")} == before
 
 
 def test_newer_format_is_rejected_with_the_version_that_reads_it(directory):
     data, _ = directory
-    file = data / "millrace.toml"
-    text = re.sub(r"format = \d+\n", 'format = 99\nversion = "7.1.0"\n', file.read_text())
-    covered = text[: text.rindex("crc32c")]
-    file.write_text(f'{covered}crc32c = "{crc32c(covered.encode()):08x}"\n')
+    set_format(data, 99, "7.1.0")
     assert "it uses format 99" in (output := failed_start_log(data)) and "Run version 7.1.0" in output
 
 

@@ -103,12 +103,11 @@ impl Node {
         let recovery_started = Instant::now();
         let (mut threads, hosted, recovered) = match driver {
             DriverKind::Glommio => {
-                let (threads, recovered) = start_glommio_threads(setups, recover, || directory.upgrade_format())?;
+                let (threads, recovered) = start_glommio_threads(setups, recover)?;
                 (threads, Vec::new(), recovered)
             }
             DriverKind::Inline => {
                 let (hosted, recovered) = recover_all(setups, recover, has_ring)?;
-                directory.upgrade_format()?;
                 (Vec::new(), hosted, recovered)
             }
         };
@@ -392,12 +391,10 @@ fn start_classes(
 /// A function that recovers a state machine from its log.
 type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, RecoverySummary), RecoveryError>;
 
-/// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered and
-/// `after_recovery` has succeeded.
+/// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered.
 fn start_glommio_threads<M: StateMachine + 'static>(
     setups: Vec<ShardSetup>,
     recover: Recover<M>,
-    after_recovery: impl FnOnce() -> Result<(), StartError>,
 ) -> Result<(Vec<JoinHandle<()>>, Vec<RecoverySummary>), StartError> {
     let mut threads = Vec::new();
     let mut handshakes = Vec::new();
@@ -420,7 +417,6 @@ fn start_glommio_threads<M: StateMachine + 'static>(
         |from_shard: &Receiver<_>| from_shard.recv().expect("a shard thread reports its startup result");
     // A shard thread exits if its channel is dropped before the start signal.
     let recovered = handshakes.iter().map(|(_, from_shard)| receive_result(from_shard)).collect::<Result<_, _>>()?;
-    after_recovery()?;
     for (to_shard, _) in &handshakes {
         to_shard.send(()).expect("the shard thread waits for the start signal");
     }
@@ -503,8 +499,7 @@ fn remove_orphan_tables(log: &LogDir, tables: &[TableId]) {
     }
 }
 
-/// Creates the marker file for a log that has segments. The marker is absent if an older version created the log, or a
-/// crash preceded its creation.
+/// Creates the marker file for a log that has segments. The marker is absent if a crash preceded its creation.
 fn ensure_marker(log: &LogDir) -> Result<(), StartError> {
     match log.has_segments().and_then(|has| if has { log.create_marker() } else { Ok(()) }) {
         // If the disk is full, the next start creates the marker.

@@ -26,11 +26,11 @@ pub enum StartError {
         /// A description of the mismatch.
         reason: String,
     },
-    /// A newer version wrote the data directory in a format that this version does not support.
-    NewerFormat {
+    /// The data directory is too old or too new for this version.
+    UnsupportedVersion {
         /// The data directory.
         dir: PathBuf,
-        /// The format, and the version that supports it.
+        /// The reason and its remedy.
         reason: String,
     },
     /// A file that was durable is missing or corrupt.
@@ -79,7 +79,7 @@ impl fmt::Display for StartError {
             Self::InUse { dir, process: None } => {
                 write!(f, "data directory {} is in use by another process", dir.display())
             }
-            Self::Directory { dir, reason } | Self::NewerFormat { dir, reason } | Self::Corrupt { dir, reason } => {
+            Self::Directory { dir, reason } | Self::UnsupportedVersion { dir, reason } | Self::Corrupt { dir, reason } => {
                 write!(f, "data directory {}: {reason}", dir.display())
             }
             Self::Io { operation, path, source } => write!(f, "cannot {operation} {}: {source}", path.display()),

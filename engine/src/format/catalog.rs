@@ -24,8 +24,7 @@ pub fn begin(groups_count: usize) -> Vec<u8> {
 
 /// Returns the final piece of a catalog that was started at `applied_index`.
 ///
-/// A catalog has no log position, so the field that holds one in a checkpoint holds the segment size. Version 0.2.0
-/// wrote 0 there and ignores the field.
+/// A catalog has no log position, so the field that holds one in a checkpoint holds the segment size.
 #[must_use]
 pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
     let mut pieces = PieceWriter::default();

@@ -11,7 +11,6 @@
 //!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one, followed by the LSN u64
 //!           from which the group's frames in the log are valid again
 //! 9 rows    group u32, applied_index u64, count u32, streams
-//!           (legacy kinds: 7 predates tables, 3 predates metered bytes in index entries)
 //! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
 //! 4 basins  applied_index u64 (of the first such piece), last_id u64, count u32, basins
 //! 6 tokens  count u32, access tokens; as current as the basins
@@ -41,7 +40,7 @@ pub enum PieceKind {
     Header = 1,
     /// The Raft and applied state of a group.
     Group = 2,
-    /// Stream rows. The legacy kind 7 predates tables, and kind 3 predates metered bytes in index entries.
+    /// Stream rows.
     Rows = 9,
     /// The segments that are indexed in tables.
     Cold = 8,
@@ -189,7 +188,6 @@ impl GroupRow {
         for basin in &self.dropped {
             w.u64(basin.0);
         }
-        // This field occurs only in a cluster, so older versions can still read a single node's checkpoint.
         if self.is_partial {
             w.u8(1);
         } else if self.valid_from > Lsn(0) {

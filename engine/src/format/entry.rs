@@ -4,12 +4,8 @@
 //! entry           0 term u64 | 8 index u64 | 16 frames_count u32 | 20 frames_bytes u32
 //!                 24 frames_crc u32 (over the frame headers)
 //!                 the no-op entry of a new leader ends at 16
-//! format 1 entry  0 term u64 | 8 index u64 | 16 u32, 16 | 20 extent u64 | 28 frames_count u32 | 32 frames_crc u32
-//!                 the no-op entry of a new leader ends at 20, with 0 at 16
 //! hard state      0 term u64 | 8 vote u64 | 16 commit u64
 //! ```
-//!
-//! The length of an entry determines its format.
 
 use replication::{DESCRIPTOR_BYTES, Descriptor, HardState};
 
@@ -27,7 +23,7 @@ pub struct EntryPayload {
 }
 
 impl EntryPayload {
-    /// Encodes the payload in the current format.
+    /// Encodes the payload.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
@@ -38,33 +34,21 @@ impl EntryPayload {
         w.finish()
     }
 
-    /// Decodes a payload of either format.
+    /// Decodes a payload.
     ///
     /// # Errors
     ///
-    /// If the bytes are not a valid entry in the current format or in format 1.
+    /// If the bytes are not a valid entry.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(payload);
         let (term, index) = (r.u64()?, r.u64()?);
         let descriptor = match payload.len() {
             EMPTY_ENTRY_BYTES => None,
             ENTRY_BYTES => Some(Descriptor::decode(r.take(DESCRIPTOR_BYTES)?).map_err(|_| Malformed)?),
-            _ => descriptor_of_format_1(r.bytes()?)?,
+            _ => return Err(Malformed),
         };
-        if r.is_empty() { Ok(Self { term, index, descriptor }) } else { Err(Malformed) }
+        Ok(Self { term, index, descriptor })
     }
-}
-
-/// Decodes a format 1 descriptor. It has no byte count, and its extent position is ignored because that was valid only
-/// on the proposing node.
-fn descriptor_of_format_1(bytes: &[u8]) -> Result<Option<Descriptor>, Malformed> {
-    if bytes.is_empty() {
-        return Ok(None);
-    }
-    let mut r = Reader::new(bytes);
-    let _extent = r.u64()?;
-    let descriptor = Descriptor { frames_count: r.u32()?, frames_bytes: 0, frames_crc: r.u32()? };
-    if r.is_empty() { Ok(Some(descriptor)) } else { Err(Malformed) }
 }
 
 /// Encodes a group's hard state.

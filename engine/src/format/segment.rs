@@ -9,7 +9,6 @@
 use bytes::Bytes;
 use model::ShardId;
 
-use crate::format::FORMAT;
 use crate::format::codec::Reader;
 use crate::format::lsn::{BLOCK_BYTES, SegmentNo};
 
@@ -24,8 +23,7 @@ pub struct SegmentHeader {
     pub segment: SegmentNo,
     /// Size of the file in bytes.
     pub segment_bytes: u64,
-    /// The oldest format of any frame in the segment. Frames are self-describing, so this serves only to determine when
-    /// no data of an older format remains.
+    /// The format version of the segment's frames.
     pub format: u32,
 }
 
@@ -45,7 +43,7 @@ impl SegmentHeader {
         Bytes::from(out)
     }
 
-    /// Decodes a header. Returns `None` if the block is corrupt or has an unknown format.
+    /// Decodes a header. Returns `None` if the block is corrupt.
     #[must_use]
     pub fn decode(block: &[u8]) -> Option<Self> {
         let head = block.get(..64)?;
@@ -54,13 +52,12 @@ impl SegmentHeader {
         if head[..8] != *MAGIC || crc32c::crc32c(&head[12..]) != crc {
             return None;
         }
-        let format = Some(reader.u32().ok()?).filter(|format| (1..=FORMAT).contains(format))?;
         Some(Self {
+            format: reader.u32().ok()?,
             directory_id: reader.u128().ok()?,
             segment: SegmentNo(reader.u64().ok()?),
             segment_bytes: reader.u64().ok()?,
             shard: ShardId(reader.u16().ok()?),
-            format,
         })
     }
 }

@@ -55,7 +55,7 @@ pub trait LogImage {
 /// One of the two copies of a checkpoint. They are identical unless a crash occurred between their renames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointCopy {
-    /// The first copy, which is the only one that older versions read.
+    /// The first copy.
     First,
     /// The second copy.
     Second,
@@ -330,18 +330,11 @@ impl<'a> Scanner<'a> {
 /// Returns whether the file starts with the header of this segment of this log.
 #[must_use]
 pub fn is_segment_of(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> bool {
-    format_of_segment(image, segment, expected).is_some()
-}
-
-/// Returns the format of a segment, or `None` if the file does not start with the expected header.
-#[must_use]
-pub fn format_of_segment(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> Option<u32> {
     let geometry = Geometry { segment_bytes: expected.segment_bytes };
-    if !geometry.is_addressable(segment) || image.len(segment) != expected.segment_bytes {
-        return None;
-    }
-    let header = SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64))?;
-    (header == SegmentHeader { segment, format: header.format, ..*expected }).then_some(header.format)
+    geometry.is_addressable(segment)
+        && image.len(segment) == expected.segment_bytes
+        && SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64))
+            == Some(SegmentHeader { segment, ..*expected })
 }
 
 /// Distance beyond the end of the chain that is searched for evidence of corruption. It far exceeds the extents that

@@ -1,7 +1,6 @@
 //! The peer encoding of a stream reconfiguration.
 //!
-//! The fields that were added after version 0.2 come first, behind a marker, and only if they change something. Any
-//! other reconfiguration can therefore be forwarded to an older leader.
+//! The fields that need feature level 1 come first, behind a marker, and only if they change something.
 
 use std::sync::Arc;
 

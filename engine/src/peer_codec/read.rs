@@ -1,7 +1,6 @@
 //! The peer encoding of reads.
 //!
-//! Protocol versions before 8 end a read's limits and its reply with a boolean. That byte now holds flags, which
-//! announce the newer fields. Unless a stream has indivisible frames, the bytes are therefore the same as before.
+//! A read's limits and its reply each end with a byte of flags, which announce the optional fields after it.
 
 use model::Failure;
 

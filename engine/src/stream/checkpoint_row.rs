@@ -72,19 +72,8 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     }
 }
 
-/// The version of the row layout, which determines the fields of its index entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RowLayout {
-    /// Entries have a position and an arrival time.
-    Basic,
-    /// Entries also have metered bytes.
-    WithMeteredBytes,
-    /// Entries also have the size and count of their frames, and the row has a cold summary.
-    WithFrameCounts,
-}
-
-/// Decodes a row in the current or an older layout.
-pub(crate) fn get_row(r: &mut Reader<'_>, layout: RowLayout) -> Result<Stream, Malformed> {
+/// Decodes a row.
+pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let (id, basin) = (StreamId(r.u64()?), BasinId(r.u64()?));
     let name = StreamName::from_stored(r.str()?).map_err(|_| Malformed)?;
     let created_ms = r.u64()?;
@@ -115,24 +104,18 @@ pub(crate) fn get_row(r: &mut Reader<'_>, layout: RowLayout) -> Result<Stream, M
     let config = get_resolved_config(r)?;
     let mut index = Vec::new();
     for _ in 0..r.u32()? {
-        let (first_seq_num, first_timestamp, lsn) = (r.u64()?, r.u64()?, Lsn(r.u64()?));
-        let (span_bytes, last_arrived_s) = (r.u32()?, r.u32()?);
-        let metered_bytes = if layout >= RowLayout::WithMeteredBytes { r.u32()? } else { 0 };
-        let (frames_bytes, frames_count) =
-            if layout >= RowLayout::WithFrameCounts { (r.u32()?, r.u32()?) } else { (span_bytes, 1) };
         index.push(IndexEntry {
-            first_seq_num,
-            first_timestamp,
-            lsn,
-            span_bytes,
-            frames_bytes,
-            frames_count,
-            last_arrived_s,
-            metered_bytes,
+            first_seq_num: r.u64()?,
+            first_timestamp: r.u64()?,
+            lsn: Lsn(r.u64()?),
+            span_bytes: r.u32()?,
+            last_arrived_s: r.u32()?,
+            metered_bytes: r.u32()?,
+            frames_bytes: r.u32()?,
+            frames_count: r.u32()?,
         });
     }
-    let has_cold = layout >= RowLayout::WithFrameCounts && r.u8()? != 0;
-    let cold = if has_cold {
+    let cold = if r.u8()? != 0 {
         let (first, last) = (SegmentNo(r.u64()?), SegmentNo(r.u64()?));
         Some(ColdSummary { first, last, metered_bytes: r.u64()?, arrived_s: r.u32()? })
     } else {
@@ -164,7 +147,7 @@ pub(crate) fn round_trip_row(stream: &Stream) -> Stream {
     put_row(&mut w, stream);
     let bytes = w.finish();
     let mut r = Reader::new(&bytes);
-    let read = get_row(&mut r, RowLayout::WithFrameCounts).expect("the row was just encoded");
+    let read = get_row(&mut r).expect("the row was just encoded");
     assert!(r.is_empty());
     read
 }

@@ -5,8 +5,8 @@
 //! extension  tag u8 | fields
 //! ```
 //!
-//! Extensions are present only if the highest bit is set, so a configuration without any has the encoding of version
-//! 0.2. An unknown tag is rejected, because ignoring a setting could delete records.
+//! Extensions are present only if the highest bit is set, which needs feature level 1. An unknown tag is rejected,
+//! because ignoring a setting could delete records.
 
 use model::config::{
     CompactionConfig, PartitionBinding, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode,

@@ -26,13 +26,13 @@ pub struct IndexEntry {
     pub lsn: Lsn,
     /// Bytes of log from the first frame to the end of the last.
     pub span_bytes: u32,
-    /// Total bytes of the frames. Equal to `span_bytes` if an older checkpoint did not record it.
+    /// Total bytes of the frames.
     pub frames_bytes: u32,
-    /// Number of frames. 1 if an older checkpoint did not record it.
+    /// Number of frames.
     pub frames_count: u32,
     /// Arrival time of the newest frame, in seconds since the Unix epoch.
     pub last_arrived_s: u32,
-    /// Metered bytes of the records. 0 if an older checkpoint did not record it.
+    /// Metered bytes of the records.
     pub metered_bytes: u32,
 }
 

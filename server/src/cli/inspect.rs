@@ -44,7 +44,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
         Err(error @ StartError::InUse { .. }) => {
             return exit_with_error(EXIT_IN_USE, &format!("{error}. Stop the server first"));
         }
-        Err(error @ (StartError::NewerFormat { .. } | StartError::Corrupt { .. })) => {
+        Err(error @ (StartError::UnsupportedVersion { .. } | StartError::Corrupt { .. })) => {
             return exit_with_error(EXIT_CORRUPT, &error);
         }
         Err(error) => return exit_with_error(EXIT_SETTINGS, &error),

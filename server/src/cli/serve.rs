@@ -504,7 +504,7 @@ const fn start_error_status(error: &StartError) -> u8 {
         StartError::Directory { .. } | StartError::Io { .. } => EXIT_SYSTEM,
         StartError::Recovery { .. }
         | StartError::Unreadable { .. }
-        | StartError::NewerFormat { .. }
+        | StartError::UnsupportedVersion { .. }
         | StartError::Corrupt { .. } => EXIT_CORRUPT,
     }
 }
@@ -523,7 +523,7 @@ fn start_error_message(error: &StartError) -> String {
         StartError::Settings(_)
         | StartError::Driver(_)
         | StartError::Directory { .. }
-        | StartError::NewerFormat { .. }
+        | StartError::UnsupportedVersion { .. }
         | StartError::Corrupt { .. }
         | StartError::Io { .. }
         | StartError::Unreadable { .. } => error.to_string(),

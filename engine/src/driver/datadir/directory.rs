@@ -25,6 +25,7 @@ use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, SUPERBLOCK, cre
 use crate::driver::start_error::StartError;
 use crate::driver::startup_report::pluralize;
 use crate::format::FORMAT;
+use crate::format::segment::SegmentHeader;
 
 /// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
@@ -35,7 +36,6 @@ pub(crate) struct DataDirectory {
     pub(crate) warnings: Vec<String>,
     lock: DirectoryLock,
     created: CreatedPaths,
-    format: u32,
 }
 
 /// Records which parts `open` created, so that they can be removed if startup fails.
@@ -51,28 +51,29 @@ impl DataDirectory {
         let dir = config.dir.clone();
         let mut created = CreatedPaths { dir: !dir.exists(), superblock: false };
         create_private_dir(&dir).map_err(StartError::io("create directory", &dir))?;
+        check_version(&dir)?;
         let lock = DirectoryLock::acquire(&dir)?;
         let file = dir.join(SUPERBLOCK);
         let mut warnings: Vec<String> = file_system_warning(&dir).into_iter().collect();
-        let (superblock, format) = match fs::read(&file) {
+        let superblock = match fs::read(&file) {
             Ok(bytes) => {
-                let (superblock, format) = parse(&bytes).map_err(|error| error.into_start_error(&dir))?;
+                let superblock = parse(&bytes).map_err(|error| error.into_start_error(&dir))?;
                 check_settings(config, &superblock, &mut warnings)?;
-                (superblock, format)
+                superblock
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 check_is_new(&dir)?;
                 created.superblock = true;
                 let superblock = new_superblock(config)?;
                 if let Err(error) = create(&superblock, &dir) {
-                    Self { dir, superblock, warnings, lock, created, format: FORMAT }.remove_created();
+                    Self { dir, superblock, warnings, lock, created }.remove_created();
                     return Err(error);
                 }
-                (superblock, FORMAT)
+                superblock
             }
             Err(error) => return Err(StartError::io("read", &file)(error)),
         };
-        let directory = Self { dir, superblock, warnings, lock, created, format };
+        let directory = Self { dir, superblock, warnings, lock, created };
         for log in directory.log_dirs() {
             directory.prepare(&log)?;
         }
@@ -93,37 +94,20 @@ impl DataDirectory {
             }
             read => read.map_err(StartError::io("read", &file))?,
         };
+        check_version(dir)?;
         let lock = DirectoryLock::acquire_read_only(dir)?;
-        let (superblock, format) = parse(&bytes).map_err(|error| error.into_start_error(dir))?;
+        let superblock = parse(&bytes).map_err(|error| error.into_start_error(dir))?;
         let directory = Self {
             dir: dir.to_owned(),
             superblock,
             warnings: Vec::new(),
             lock,
             created: CreatedPaths::default(),
-            format,
         };
         for log in directory.log_dirs() {
             directory.check_presence(&log)?;
         }
         Ok(directory)
-    }
-
-    /// Upgrades the superblock to this version's format.
-    ///
-    /// Call this before writing any data in the new format, so that an older version does not mistake that data for
-    /// corruption. Call it only after all logs have recovered, so that an older version can still use the directory if
-    /// startup fails.
-    pub(crate) fn upgrade_format(&self) -> Result<(), StartError> {
-        if self.format == FORMAT {
-            return Ok(());
-        }
-        tracing::warn!(
-            old_format = self.format,
-            new_format = FORMAT,
-            "upgrading the data directory format; older versions will no longer be able to open it"
-        );
-        write_superblock(&self.dir, &self.superblock)
     }
 
     /// Records a clean shutdown.
@@ -335,7 +319,7 @@ fn create(superblock: &Superblock, dir: &Path) -> Result<(), StartError> {
 fn write_superblock(dir: &Path, superblock: &Superblock) -> Result<(), StartError> {
     let (file, tmp) = (dir.join(SUPERBLOCK), dir.join(SUPERBLOCK_TMP));
     let written = create_private_file(&tmp).and_then(|mut new| {
-        new.write_all(render(superblock, Some(env!("CARGO_PKG_VERSION"))).as_bytes())?;
+        new.write_all(render(superblock, env!("CARGO_PKG_VERSION")).as_bytes())?;
         new.sync_all()?;
         fs::rename(&tmp, &file)?;
         sync_dir(dir)?;
@@ -408,13 +392,13 @@ fn check_settings(config: &NodeConfig, superblock: &Superblock, warnings: &mut V
     Ok(())
 }
 
-/// Renders the superblock file as `version` writes it. `None` renders format 1, which recorded no version.
-fn render(superblock: &Superblock, version: Option<&str>) -> String {
+/// Renders the superblock file as `version` writes it.
+fn render(superblock: &Superblock, version: &str) -> String {
     let Placement { groups_count, shards_count } = superblock.placement;
-    let format = version.map_or_else(|| "1".to_owned(), |version| format!("{FORMAT}\nversion = \"{version}\""));
     let mut text = format!(
         "# Written once, when this data directory was made. Changing it makes the log unreadable.\n\
-         format = {format}\n\
+         format = {FORMAT}\n\
+         version = \"{version}\"\n\
          directory_id = \"{:032x}\"\n\
          shards_count = {shards_count}\n\
          groups_count = {groups_count}\n\
@@ -431,6 +415,8 @@ fn render(superblock: &Superblock, version: Option<&str>) -> String {
 enum SuperblockError {
     /// The file is corrupt.
     Corrupt,
+    /// The file is intact, but a version before [`VERSION_MIN`] wrote it.
+    OlderVersion,
     /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
     NewerFormat(u64, Option<String>),
 }
@@ -443,6 +429,15 @@ impl SuperblockError {
                 let reason = format!("{SUPERBLOCK} is corrupt. {RESTORE_HINT}");
                 StartError::Corrupt { dir, reason }
             }
+            Self::OlderVersion => {
+                let (major, minor) = VERSION_MIN;
+                let reason = format!(
+                    "a version of Millrace before {major}.{minor}.0 created it, which this version does not support. \
+                     Nothing was modified. To keep the data, back it up with version {major}.{minor}.0, and restore \
+                     the backup into a new directory"
+                );
+                StartError::UnsupportedVersion { dir, reason }
+            }
             Self::NewerFormat(format, version) => {
                 let version =
                     version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
@@ -450,14 +445,44 @@ impl SuperblockError {
                     "it uses format {format}, but this version of Millrace supports only formats up to \
                      {FORMAT}. Nothing was modified. Run {version} or a newer one"
                 );
-                StartError::NewerFormat { dir, reason }
+                StartError::UnsupportedVersion { dir, reason }
             }
         }
     }
 }
 
-/// Parses the superblock file, and returns its parameters and format version.
-fn parse(bytes: &[u8]) -> Result<(Superblock, u32), SuperblockError> {
+/// Rejects a directory that is too old or too new. This precedes locking, which writes to the lock file, and leaves all
+/// other errors to the checks that follow.
+fn check_version(dir: &Path) -> Result<(), StartError> {
+    let error = match fs::read(dir.join(SUPERBLOCK)).map(|bytes| parse(&bytes)) {
+        Ok(Ok(superblock)) if has_older_segment(dir, &superblock) => SuperblockError::OlderVersion,
+        Ok(Err(error @ (SuperblockError::OlderVersion | SuperblockError::NewerFormat(..)))) => error,
+        Ok(Ok(_) | Err(SuperblockError::Corrupt)) | Err(_) => return Ok(()),
+    };
+    Err(error.into_start_error(dir))
+}
+
+/// Returns whether a segment has an older format, which recovery would mistake for corruption. Version 0.4.0 rewrites
+/// the superblock of a directory in format 1, but keeps its segments.
+fn has_older_segment(dir: &Path, superblock: &Superblock) -> bool {
+    let is_older = |path: PathBuf| {
+        let mut header = [0; 64];
+        File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+            && SegmentHeader::decode(&header).is_some_and(|header| header.format < FORMAT)
+    };
+    let logs = (0..superblock.placement.shards_count).map(|shard| LogDir::new(dir, ShardId(shard)));
+    let files = logs.filter_map(|log| fs::read_dir(log.path()).ok()).flatten().flatten().map(|file| file.path());
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).any(is_older)
+}
+
+/// Returns the major and minor number of a version such as `0.4.0`.
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+/// Parses the superblock file.
+fn parse(bytes: &[u8]) -> Result<Superblock, SuperblockError> {
     let text = std::str::from_utf8(bytes).map_err(|_| SuperblockError::Corrupt)?;
     let value = |key: &str| {
         let found = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix('='));
@@ -466,18 +491,21 @@ fn parse(bytes: &[u8]) -> Result<(Superblock, u32), SuperblockError> {
     let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| SuperblockError::Corrupt);
     let format = number("format")?;
     let version = value("version").ok();
-    let known = u32::try_from(format).ok().filter(|format| (1..=FORMAT).contains(format));
-    let Some(format) = known else {
-        let newer = SuperblockError::NewerFormat(format, version.map(str::to_owned));
-        return Err(if format > 0 && has_valid_checksum(text) { newer } else { SuperblockError::Corrupt });
-    };
+    if format > FORMAT.into() && has_valid_checksum(text) {
+        return Err(SuperblockError::NewerFormat(format, version.map(str::to_owned)));
+    }
+    let is_older = format < FORMAT.into() || version.and_then(major_and_minor).is_some_and(|it| it < VERSION_MIN);
+    if is_older && text.contains(CHECKSUM) && has_valid_checksum(text) {
+        return Err(SuperblockError::OlderVersion);
+    }
+    let version = version.ok_or(SuperblockError::Corrupt)?;
     let directory_id = u128::from_str_radix(value("directory_id")?, 16).map_err(|_| SuperblockError::Corrupt)?;
     let placement = Placement {
         groups_count: u32::try_from(number("groups_count")?).map_err(|_| SuperblockError::Corrupt)?,
         shards_count: u16::try_from(number("shards_count")?).map_err(|_| SuperblockError::Corrupt)?,
     };
     let superblock = Superblock { directory_id, placement, segment_bytes: number("segment_bytes")? };
-    if render(&superblock, version) == text { Ok((superblock, format)) } else { Err(SuperblockError::Corrupt) }
+    if render(&superblock, version) == text { Ok(superblock) } else { Err(SuperblockError::Corrupt) }
 }
 
 /// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
@@ -498,6 +526,8 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// The major and minor number of the oldest version whose data directories are supported.
+const VERSION_MIN: (u32, u32) = (0, 4);
 /// The advice appended to errors about missing or corrupt files.
 const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all volumes of the data directory \
  are mounted, or restore it from a backup (see docs/guides/restore.md). If the directory never held data, you \
@@ -587,9 +617,9 @@ mod tests {
             placement: Placement { groups_count: 8, shards_count: 1 },
             segment_bytes: 1 << 27,
         };
-        for (version, format) in [(None, 1), (Some("0.2.0"), 2)] {
+        for version in ["0.4.0", "0.10.1-dev", "1.0.0"] {
             let text = render(&superblock, version);
-            assert_eq!(parse(text.as_bytes()), Ok((superblock, format)));
+            assert_eq!(parse(text.as_bytes()), Ok(superblock));
             for at in 0..text.len() {
                 for bits in [1, 0x80] {
                     let mut corrupt = text.clone().into_bytes();
@@ -599,16 +629,16 @@ mod tests {
                 assert_eq!(parse(&text.as_bytes()[..at]), Err(SuperblockError::Corrupt));
             }
             assert_eq!(
-                parse(with_newer_format(&text).as_bytes()),
-                Err(SuperblockError::NewerFormat(3, version.map(str::to_owned)))
+                parse(replaced(&text, "format = 2", "format = 3").as_bytes()),
+                Err(SuperblockError::NewerFormat(3, Some(version.to_owned())))
             );
         }
     }
 
-    /// Returns the file as a newer version might write it.
-    fn with_newer_format(text: &str) -> String {
-        let newer = text.replace("format = 1", "format = 3").replace("format = 2", "format = 3");
-        let covered = &newer[..newer.rfind(CHECKSUM).unwrap()];
+    /// Returns the file as another version might write it: with `new` instead of `old`, and a valid checksum.
+    fn replaced(text: &str, old: &str, new: &str) -> String {
+        let text = text.replace(old, new);
+        let covered = &text[..text.rfind(CHECKSUM).unwrap()];
         format!("{covered}{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
     }
 
@@ -616,24 +646,44 @@ mod tests {
     fn the_error_for_a_newer_format_names_the_required_version() {
         let dir = tempfile::tempdir().unwrap();
         let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock;
-        fs::write(dir.path().join("data").join(SUPERBLOCK), with_newer_format(&render(&superblock, Some("7.1.0"))))
-            .unwrap();
+        let newer = replaced(&render(&superblock, "7.1.0"), "format = 2", "format = 3");
+        fs::write(dir.path().join("data").join(SUPERBLOCK), newer).unwrap();
         let error = DataDirectory::open(&config(dir.path())).unwrap_err();
-        assert!(matches!(error, StartError::NewerFormat { .. }), "{error}");
+        assert!(matches!(error, StartError::UnsupportedVersion { .. }), "{error}");
         assert!(error.to_string().contains("Run version 7.1.0"), "{error}");
     }
 
     #[test]
-    fn format_1_is_upgraded_only_after_recovery() {
+    fn a_directory_from_before_version_0_4_is_rejected_and_not_modified() {
         let dir = tempfile::tempdir().unwrap();
-        let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock;
-        let file = dir.path().join("data").join(SUPERBLOCK);
-        fs::write(&file, render(&superblock, None)).unwrap();
-        let format = || parse(&fs::read(&file).unwrap()).unwrap();
-        let directory = DataDirectory::open(&config(dir.path())).unwrap();
-        assert_eq!(format(), (superblock, 1));
-        directory.upgrade_format().unwrap();
-        assert_eq!(format(), (superblock, FORMAT));
+        let config = config(dir.path());
+        let (superblock, _) = init_directory(&config).unwrap();
+        let log = LogDir::new(&config.dir, ShardId(1));
+        fs::write(log.segment_tmp(SegmentNo(2)), "startup removes this file").unwrap();
+        let assert_rejected = || {
+            let files = [config.dir.join(SUPERBLOCK), config.dir.join(LOCK), log.segment_tmp(SegmentNo(2))];
+            let contents = || files.each_ref().map(|file| fs::read(file).unwrap());
+            let before = contents();
+            for opened in [DataDirectory::open(&config), DataDirectory::open_existing(&config.dir)] {
+                let error = opened.unwrap_err().to_string();
+                assert!(error.contains("a version of Millrace before 0.4.0 created it"), "{error}");
+            }
+            assert_eq!(contents(), before);
+        };
+        let current = render(&superblock, "0.4.0");
+        let format_1 = replaced(&current, "format = 2\nversion = \"0.4.0\"", "format = 1");
+        for older in [format_1, render(&superblock, "0.2.0"), render(&superblock, "0.3.0-dev")] {
+            fs::write(config.dir.join(SUPERBLOCK), older).unwrap();
+            assert_rejected();
+        }
+        // Version 0.4.0 has opened a directory in format 1.
+        fs::write(config.dir.join(SUPERBLOCK), current).unwrap();
+        let Superblock { directory_id, segment_bytes, .. } = superblock;
+        let header = SegmentHeader { directory_id, shard: ShardId(1), segment: SegmentNo(1), segment_bytes, format: 1 };
+        fs::write(log.segment(SegmentNo(1)), header.encode()).unwrap();
+        assert_rejected();
+        fs::write(log.segment(SegmentNo(1)), SegmentHeader { format: FORMAT, ..header }.encode()).unwrap();
+        DataDirectory::open(&config).unwrap();
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! There are three kinds of lock:
 //!
-//! - `millrace.lock` holds the owner's process ID. Every version locks it.
+//! - `millrace.lock` holds the owner's process ID. It is locked too.
 //! - The directory itself is locked, because the lock file could be removed while it is held.
 //! - Segments that are being written are locked, because I/O that the kernel completes after its process was killed
 //!   keeps only its own file open.

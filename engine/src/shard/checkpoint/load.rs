@@ -17,7 +17,7 @@ use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::groups::tiered::TieredState;
-use crate::stream::checkpoint_row::{RowLayout, get_row};
+use crate::stream::checkpoint_row::get_row;
 use crate::stream::op::get_basin;
 use crate::stream::state::Stream;
 use crate::stream::token_codec::get_token;
@@ -73,14 +73,12 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
                 loaded.replay = head.replay;
             }
             2 => loaded.groups.push(GroupRow::decode(payload).map_err(corrupt)?),
-            3 => get_rows(&mut p, &mut loaded.streams, RowLayout::Basic).map_err(corrupt)?,
             4 => get_basins(&mut p, &mut loaded).map_err(corrupt)?,
             5 => {
                 apply_end_piece(CheckpointEnd::decode(payload).map_err(corrupt)?, &mut loaded).map_err(corrupt)?;
                 has_ended = true;
             }
-            7 => get_rows(&mut p, &mut loaded.streams, RowLayout::WithMeteredBytes).map_err(corrupt)?,
-            9 => get_rows(&mut p, &mut loaded.streams, RowLayout::WithFrameCounts).map_err(corrupt)?,
+            9 => get_rows(&mut p, &mut loaded.streams).map_err(corrupt)?,
             8 => loaded.cold = ColdSegments::decode(payload).map_err(corrupt)?,
             6 => get_tokens(&mut p, &mut loaded.tokens).map_err(corrupt)?,
             10 => {
@@ -116,11 +114,10 @@ pub(super) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>
 pub(super) fn get_rows(
     p: &mut Reader<'_>,
     streams: &mut Vec<(GroupId, u64, Box<Stream>)>,
-    entries: RowLayout,
 ) -> Result<(), Malformed> {
     let (group, applied_index) = (GroupId(p.u32()?), p.u64()?);
     for _ in 0..p.u32()? {
-        streams.push((group, applied_index, Box::new(get_row(p, entries)?)));
+        streams.push((group, applied_index, Box::new(get_row(p)?)));
     }
     Ok(())
 }

@@ -9,7 +9,6 @@ use crate::format::codec::{Malformed, Reader};
 use crate::format::keyed_rows::RowChange;
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::checkpoint::load::{get_basin_rows, get_rows, get_tiered, get_tokens};
-use crate::stream::checkpoint_row::RowLayout;
 use crate::stream::state::Stream;
 
 /// A decoded page of a snapshot.
@@ -49,7 +48,7 @@ impl SnapshotPage {
                 page.keyed_rows.extend((row_group == group).then_some(rows).ok_or(Malformed)?);
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
-                get_rows(&mut p, &mut rows, RowLayout::WithFrameCounts)?;
+                get_rows(&mut p, &mut rows)?;
                 let is_ours =
                     rows.iter().all(|(row_group, _, row)| *row_group == group && row.index.entries().is_empty());
                 if !is_ours {

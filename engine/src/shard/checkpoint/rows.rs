@@ -68,8 +68,6 @@ impl Checkpointer {
 }
 
 /// Returns the cursor that follows the row and the chunk list of a group.
-///
-/// Older versions do not know the cursor of keyed rows, so a group without such rows skips it.
 pub(crate) fn first_rows(group: GroupId, has_keyed_rows: bool) -> SnapshotCursor {
     if has_keyed_rows {
         SnapshotCursor::KeyedRows(None)
@@ -125,7 +123,6 @@ pub(super) fn put_tokens(
             break;
         }
     }
-    // Omitting an empty piece keeps the file readable by older versions.
     if count > 0 {
         let mut w = Writer::new();
         w.u32(count).raw(&rows.finish());

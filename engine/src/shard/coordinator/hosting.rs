@@ -218,7 +218,7 @@ impl Shard {
     }
 
     /// Stages the removal of a basin's rows if the next background task removes that basin. Both operations are then in
-    /// one entry. A basin without rows gets no operation, so that the log stays readable for older versions.
+    /// one entry. A basin without rows gets no operation.
     pub(super) fn stage_rows_drop(&mut self, effects: &mut Effects) {
         let Some((at, basin)) = self.groups.next_removed_basin() else { return };
         let (host, applied) = host_of(&mut self.groups[at]);

@@ -4,8 +4,9 @@
 use coordinators::store::RowKind;
 use model::{GroupId, ShardId};
 
+use crate::format::FORMAT;
 use crate::format::extent::{ExtentHeader, verify_frames};
-use crate::log::recovery::{CheckpointCopy, LogImage, format_of_segment};
+use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::Shard;
 use crate::shard::config::{RecoveryError, ShardConfig, segment_header};
@@ -171,7 +172,7 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
 
 fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentNo) -> SegmentReport {
     let geometry = Geometry { segment_bytes: config.segment_bytes };
-    let format = format_of_segment(image, segment, &segment_header(config));
+    let format = is_segment_of(image, segment, &segment_header(config)).then_some(FORMAT);
     let bytes = image.bytes(segment);
     let mut extents = Vec::new();
     if !geometry.is_addressable(segment) {

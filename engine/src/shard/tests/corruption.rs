@@ -202,7 +202,7 @@ fn recovery_uses_the_newest_intact_checkpoint_copy() {
     };
     let (first, second) = (Some(CheckpointCopy::First), Some(CheckpointCopy::Second));
     assert_eq!(recover_from(newer.clone(), newer.clone()), Ok((None, None)));
-    assert_eq!(recover_from(newer.clone(), None), Ok((first, None)), "older versions write only one copy");
+    assert_eq!(recover_from(newer.clone(), None), Ok((first, None)), "one copy is sufficient");
     assert_eq!(recover_from(None, newer.clone()), Ok((second, None)));
     // A crash between the commits of the two copies.
     assert_eq!(recover_from(newer.clone(), older.clone()), Ok((first, None)));

@@ -1,45 +1,33 @@
-//! Tests of logs in an older format, in mixed formats and in a newer format.
+//! Tests of frames from a newer version, and of the limits of the log format.
 
 use model::placement::Placement;
 use model::{GroupId, Routes};
-use proptest::prelude::*;
 
 use crate::event::{Op, Reply};
-use crate::format::FORMAT;
-use crate::format::codec::Writer;
-use crate::format::entry::EntryPayload;
 use crate::format::extent::ExtentHeader;
 use crate::format::frame::{FLAG_COMMANDS, FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::format::segment::SegmentHeader;
 use crate::log::recovery::scan;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::config::segment_header;
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config};
-use crate::shard::{GROUPS_MAX, ShardConfig, inspect};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, config};
+use crate::shard::{GROUPS_MAX, ShardConfig};
 
-/// Rewrites the log of `disk` in segments of `format`. `change` receives each frame with its extent's ordinal and LSN.
-fn rewrite_log(
-    disk: &MemoryDisk,
-    format: u32,
-    mut change: impl FnMut(usize, Lsn, &mut FrameHeader, &mut Vec<u8>),
-) -> (MemoryDisk, usize) {
+/// Rewrites the log of `disk`, after `change` has modified the header of each frame.
+fn rewrite_log(disk: &MemoryDisk, change: impl Fn(&mut FrameHeader)) -> MemoryDisk {
     assert!(disk.checkpoint.is_none(), "a checkpoint would refer to the old LSNs");
     let geometry = Geometry { segment_bytes: config().segment_bytes };
     let mut file = vec![0; usize::try_from(config().segment_bytes).expect("small")];
-    let header = SegmentHeader { segment: SegmentNo(1), format, ..segment_header(&config()) };
+    let header = SegmentHeader { segment: SegmentNo(1), ..segment_header(&config()) };
     file[..BLOCK_BYTES].copy_from_slice(&header.encode());
     let mut at = crate::shard::recovery::recover::first_extent(geometry);
-    let mut extents_count = 0;
     let scanned = scan(disk, geometry, at, Lsn(0), |extent| {
         let (mut frames_crc, mut frames) = (0, Vec::new());
         for (mut frame, payload, _) in extent.frames {
-            let mut payload = payload.to_vec();
-            change(extents_count, at.end, &mut frame, &mut payload);
-            frame.payload_bytes = u32::try_from(payload.len()).expect("small");
-            frame.payload_crc = crc32c::crc32c(&payload);
+            change(&mut frame);
             frames_crc = crc32c::crc32c_append(frames_crc, &frame.encode());
             frames.extend_from_slice(&frame.encode());
-            frames.extend_from_slice(&payload);
+            frames.extend_from_slice(payload);
         }
         let header = ExtentHeader {
             lsn: at.end,
@@ -55,104 +43,20 @@ fn rewrite_log(
         let bytes = [&encoded[..], &frames].concat();
         file[offset..offset + bytes.len()].copy_from_slice(&bytes);
         (at.end, at.prev_lsn, at.prev_header_crc) = (header.end(), header.lsn, crc);
-        extents_count += 1;
     });
     scanned.expect("the log is intact");
     let mut rewritten = MemoryDisk::default();
     rewritten.segments.insert(SegmentNo(1), file);
-    (rewritten, extents_count)
-}
-
-/// Re-encodes an entry in format 1.
-fn to_format_1(lsn: Lsn, frame: &FrameHeader, payload: &mut Vec<u8>) {
-    if frame.kind != FrameKind::Entry {
-        return;
-    }
-    let entry = EntryPayload::decode(payload).expect("an entry");
-    let mut w = Writer::new();
-    w.u64(entry.term).u64(entry.index);
-    match entry.descriptor {
-        Some(descriptor) => w.u32(16).u64(lsn.0).u32(descriptor.frames_count).u32(descriptor.frames_crc),
-        None => w.u32(0),
-    };
-    *payload = w.finish();
-}
-
-fn name(stream: usize) -> String {
-    format!("s-{stream}")
-}
-
-fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
-    let reply = rig.append(stream, &[body]);
-    assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
-}
-
-fn trim(rig: &mut Rig, stream: &str, up_to: u64) {
-    let reply = rig.request(Op::Append(append_op(stream, command("trim", &up_to.to_be_bytes()))));
-    assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
-
-    /// After an upgrade, every data directory has format 1 extents followed by format 2 extents for a while.
-    #[test]
-    fn log_has_the_same_records_in_either_format_and_in_both(
-        appends in prop::collection::vec((0..3usize, 1..3000usize), 1..30),
-        trim_to in 0..4u64,
-        part in 0..=4usize,
-    ) {
-        let mut rig = Rig::new();
-        for (at, (stream, body_bytes)) in appends.iter().enumerate() {
-            append(&mut rig, &name(*stream), &vec![u8::try_from(at).expect("few"); *body_bytes]);
-        }
-        trim(&mut rig, &name(appends[0].0), trim_to);
-        let (_, extents_count) = rewrite_log(&rig.disk, FORMAT, |_, _, _, _| {});
-        let (old, _) = rewrite_log(&rig.disk, 1, |extent, lsn, frame, payload| {
-            if extent * 4 < extents_count * part {
-                to_format_1(lsn, frame, payload);
-            }
-        });
-        let (mut old, _) = Rig::recover(old).expect("format 1 is read");
-        for _ in 0..2 {
-            for (stream, _) in &appends {
-                prop_assert_eq!(old.read_all(&name(*stream), 0), rig.read_all(&name(*stream), 0));
-                append(&mut rig, &name(*stream), b"more");
-                append(&mut old, &name(*stream), b"more");
-            }
-            old = Rig::recover(old.disk).expect("both formats are read").0;
-        }
-    }
-}
-
-#[test]
-fn format_1_disappears_once_its_segments_are_recycled() {
-    let mut rig = Rig::new();
-    append(&mut rig, "kept", b"of format 1");
-    let (disk, _) = rewrite_log(&rig.disk, 1, |_, lsn, frame, payload| to_format_1(lsn, frame, payload));
-    let formats = |disk: &MemoryDisk| inspect(&config(), disk).segments.iter().map(|s| s.format).collect::<Vec<_>>();
-    assert_eq!(formats(&disk), [Some(1)]);
-    let (mut rig, _) = Rig::recover(disk).expect("format 1 is read");
-    let body = vec![b'x'; 500_000];
-    for _ in 0..12 {
-        for _ in 0..15 {
-            append(&mut rig, "bulk", &body);
-        }
-        trim(&mut rig, "bulk", u64::MAX >> 1);
-        rig.advance_time(1000);
-    }
-    let formats = formats(&rig.disk);
-    assert!(formats.iter().all(|format| *format == Some(FORMAT)), "{formats:?}");
-    assert_eq!(rig.read_all("kept", 0)[0].1, b"of format 1", "the record was relocated");
+    rewritten
 }
 
 #[test]
 fn frames_of_a_newer_version_fail_recovery_without_truncation() {
     let mut rig = Rig::new();
-    append(&mut rig, "s", b"acknowledged");
+    assert!(matches!(rig.append("s", &[b"acknowledged"]), Reply::Appended(_)));
     let is_batch = |frame: &FrameHeader| frame.kind == FrameKind::Batch;
     let recovery_error = |change: &dyn Fn(&mut FrameHeader)| {
-        let (disk, _) = rewrite_log(&rig.disk, FORMAT, |_, _, frame, _| {
+        let disk = rewrite_log(&rig.disk, |frame| {
             if is_batch(frame) {
                 change(frame);
             }
