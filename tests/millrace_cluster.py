@@ -50,8 +50,7 @@ class Cluster:
         """Starts a node and returns once it is waiting to join a cluster."""
         node.spawn()
         deadline = time.monotonic() + READY_SECONDS_MAX
-        # Version 0.2.0 prints "waits on".
-        while not re.search("waiting on|waits on", node.log_end()):
+        while "waiting on" not in node.log_end():
             self.sleep_and_check(deadline)
 
     def command(self, *arguments):

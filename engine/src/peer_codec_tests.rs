@@ -413,7 +413,7 @@ proptest! {
 }
 
 #[test]
-fn health_report_for_many_groups_is_encoded_once_and_withheld_from_old_peers() {
+fn health_report_for_many_groups_is_encoded_once() {
     let report = PeerMessage::Health(crate::event::HealthReport {
         conditions: [crate::event::Condition::LogFull].into_iter().collect(),
         recent: crate::event::Conditions::default(),
@@ -425,5 +425,4 @@ fn health_report_for_many_groups_is_encoded_once_and_withheld_from_old_peers() {
     let bytes = PeerFrame::Envelope(envelope.clone()).encode().head;
     assert!(bytes.len() < 200, "{} bytes", bytes.len());
     assert!(matches!(PeerFrame::decode(&bytes.into()), Ok(PeerFrame::Envelope(decoded)) if decoded == envelope));
-    assert_eq!(envelope.without_health_reports(), None);
 }

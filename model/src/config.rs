@@ -208,7 +208,7 @@ impl StreamConfig {
         (self != Self::default()).then_some(self)
     }
 
-    /// Returns true if a field is set that nodes of version 0.2 cannot decode.
+    /// Returns true if a field is set that needs feature level 1.
     #[must_use]
     pub const fn needs_feature_level(&self) -> bool {
         self.retention_bytes.is_some() || self.compaction.is_some()
@@ -309,7 +309,7 @@ impl StreamReconfiguration {
         ResolvedStreamConfig { partition: config.partition, ..changed.resolve(&defaults) }
     }
 
-    /// Returns true if the patch changes a field that nodes of version 0.2 cannot decode.
+    /// Returns true if the patch changes a field that needs feature level 1.
     #[must_use]
     pub const fn needs_feature_level(&self) -> bool {
         !matches!((&self.retention_bytes, &self.compaction), (Patch::Keep, Patch::Keep))
@@ -341,7 +341,7 @@ pub struct BasinConfig {
 }
 
 impl BasinConfig {
-    /// Returns true if a default is set that nodes of version 0.2 cannot decode.
+    /// Returns true if a default is set that needs feature level 1.
     #[must_use]
     pub fn needs_feature_level(&self) -> bool {
         self.default_stream_config.as_ref().is_some_and(StreamConfig::needs_feature_level)

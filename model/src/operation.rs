@@ -109,7 +109,7 @@ impl Operation {
         Self::ALL.into_iter().find(|op| op.as_str() == name)
     }
 
-    /// Returns true if version 0.2.0 does not know the operation, so that storing it needs the feature level.
+    /// Returns true if storing the operation needs feature level 1.
     #[must_use]
     pub const fn needs_feature_level(self) -> bool {
         self as u8 > Self::SetDefaultLocation as u8

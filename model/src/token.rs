@@ -337,7 +337,7 @@ impl AccessToken {
     /// Returns true if the token permits every operation on every resource, from every address.
     ///
     /// A token cannot issue a broader token, so the server stays fully administrable only while one such token exists.
-    /// Operations added after version 0.2.0 are not required, because an upgrade must not demote an administrator.
+    /// Operations that need a feature level are not required, because raising it must not demote an administrator.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
         let everything = Some(ResourceSet::all());

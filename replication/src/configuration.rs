@@ -124,17 +124,17 @@ impl PeerFilter {
     /// Decides whether to accept a connection from `peer`, whose handshake contained `theirs`.
     ///
     /// The decision can later change only through fencing, so an open connection needs only [`PeerFilter::is_member`].
-    /// Version 0.2.0 sends no configurations, and is checked for membership only.
     ///
     /// # Errors
     ///
     /// A [`PeerRejection`] if the peer's votes and acknowledgements must not be counted.
-    pub fn admit(&self, peer: ReplicaId, theirs: Option<AcceptedConfigurations>) -> Result<(), PeerRejection> {
+    pub fn admit(&self, peer: ReplicaId, theirs: AcceptedConfigurations) -> Result<(), PeerRejection> {
         if !self.is_member(peer) {
             return Err(PeerRejection::NotMember);
         }
-        let is_unchecked = Mutation::ConfigurationsNotCompared.is_on() || Mutation::RemovedNodeNotFenced.is_on();
-        let Some(theirs) = theirs.filter(|_| !is_unchecked) else { return Ok(()) };
+        if Mutation::ConfigurationsNotCompared.is_on() || Mutation::RemovedNodeNotFenced.is_on() {
+            return Ok(());
+        }
         let ours = self.accepted;
         if ours.active == theirs.active || ours.next == Some(theirs.active) || theirs.next == Some(ours.active) {
             Ok(())
@@ -170,8 +170,8 @@ mod tests {
 
     /// Whether nodes 2 and 3 accept each other's connections.
     fn connects(second: &PeerFilter, third: &PeerFilter) -> bool {
-        let inbound = second.admit(ReplicaId(3), Some(third.accepted())).is_ok();
-        assert_eq!(inbound, third.admit(ReplicaId(2), Some(second.accepted())).is_ok(), "the rule is symmetric");
+        let inbound = second.admit(ReplicaId(3), third.accepted()).is_ok();
+        assert_eq!(inbound, third.admit(ReplicaId(2), second.accepted()).is_ok(), "the rule is symmetric");
         inbound
     }
 
@@ -189,11 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn recording_a_removal_fences_the_node_even_if_it_sends_no_configuration() {
+    fn recording_a_removal_fences_the_node() {
         let base = configuration(0, &[1, 2, 3, 4]);
-        assert_eq!(filter(&base, None).admit(ReplicaId(4), None), Ok(()));
+        let theirs = filter(&base, None).accepted();
+        assert_eq!(filter(&base, None).admit(ReplicaId(4), theirs), Ok(()));
         let recorded = filter(&base, Some(&configuration(1, &[1, 2, 3])));
-        assert_eq!(recorded.admit(ReplicaId(4), None), Err(PeerRejection::NotMember));
+        assert_eq!(recorded.admit(ReplicaId(4), theirs), Err(PeerRejection::NotMember));
     }
 
     #[test]

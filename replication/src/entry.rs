@@ -14,7 +14,7 @@
 pub struct Descriptor {
     /// Number of frames, at least one.
     pub frames_count: u32,
-    /// Total size of the frames in bytes, including headers. Zero means that the writer did not record the size.
+    /// Total size of the frames in bytes, including headers.
     pub frames_bytes: u32,
     /// CRC-32C of the frame headers, each of which contains the checksum of its payload.
     pub frames_crc: u32,

@@ -1,4 +1,4 @@
-"""Kafka state across changes of the cluster: growth, nodes of version 0.2.0, and the placement of leaders."""
+"""Kafka state across changes of the cluster: growth, and the placement of leaders."""
 
 import subprocess
 import time

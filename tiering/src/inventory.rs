@@ -60,7 +60,7 @@ pub struct CatalogObject {
 pub struct CatalogSummary {
     /// The number of data groups.
     pub groups_count: u32,
-    /// The segment size of the writer in bytes. Version 0.2.0 did not record it.
+    /// The segment size of the writer in bytes, if the catalog records it.
     pub segment_bytes: Option<u64>,
     /// The chunks that the catalog lists.
     pub chunks: Vec<Chunk>,

@@ -79,7 +79,9 @@ impl fmt::Display for StartError {
             Self::InUse { dir, process: None } => {
                 write!(f, "data directory {} is in use by another process", dir.display())
             }
-            Self::Directory { dir, reason } | Self::UnsupportedVersion { dir, reason } | Self::Corrupt { dir, reason } => {
+            Self::Directory { dir, reason }
+            | Self::UnsupportedVersion { dir, reason }
+            | Self::Corrupt { dir, reason } => {
                 write!(f, "data directory {}: {reason}", dir.display())
             }
             Self::Io { operation, path, source } => write!(f, "cannot {operation} {}: {source}", path.display()),

@@ -295,19 +295,6 @@ impl GroupEnvelope {
         }
     }
 
-    /// Removes the health reports, for a peer whose protocol version predates them. Returns `None` if nothing is left.
-    #[must_use]
-    pub fn without_health_reports(self) -> Option<Self> {
-        match self {
-            Self::Replica(_, PeerMessage::Health(_), _) => None,
-            Self::Replica(..) | Self::Group(..) => Some(self),
-            Self::Batch(mut messages) => {
-                messages.retain(|(_, message)| !matches!(message, PeerMessage::Health(_)));
-                (!messages.is_empty()).then(|| Self::from_messages(messages))
-            }
-        }
-    }
-
     /// Splits the envelope by destination shard. Returns `None` if it addresses a group that no shard holds.
     #[must_use]
     pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {

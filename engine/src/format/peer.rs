@@ -7,14 +7,12 @@
 //! 17 rows             from cursor, has next u8, [next cursor], applied_index u64, checkpoint pieces
 //! 18 fetch records    stream u64, from_seq_num u64
 //! 19 records          the same fields; the accompanying frames hold the records from that position
-//! 20 fetch records or placeholders
-//!                     the same fields; frames without records suffice for data in the tier
-//! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*                   since protocol 7
-//! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*   since protocol 7
-//! 32 health report    see `HealthReport`                                                            since protocol 7
+//! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*
+//! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*
+//! 32 health report    see `HealthReport`
 //! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
-//!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64 (since protocol 7)
-//!         | 6 keyed rows, after key bytes (empty: all; since protocol 8)
+//!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64
+//!         | 6 keyed rows, after key bytes (empty: all)
 //! ```
 
 use bytes::Bytes;
@@ -52,10 +50,8 @@ pub enum SnapshotMessage {
         /// The page, encoded as checkpoint pieces.
         pieces: Bytes,
     },
-    /// Requests the records of a stream, starting at this sequence number.
+    /// Requests the records of a stream for read repair, starting at this sequence number.
     FetchRecords(StreamId, u64),
-    /// Like [`SnapshotMessage::FetchRecords`], but placeholders suffice for records that are in the tier.
-    FetchRecordsOrPlaceholders(StreamId, u64),
     /// The response to a request for records, which are in the accompanying frames. There are no frames if the stream
     /// no longer exists, has no records, or does not start at that position.
     Records(StreamId, u64),
@@ -87,7 +83,7 @@ pub const RANGES_MAX: usize = 256;
 /// A position in a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotCursor {
-    /// The group's own state.
+    /// The group's own state, in a backup or catalog. A replica requests [`SnapshotCursor::FIRST_PAGE`] instead.
     Start,
     /// The basins after this name.
     Basins(Option<BasinName>),
@@ -141,30 +137,6 @@ impl SnapshotCursor {
 }
 
 impl PeerMessage {
-    /// Translates the message for a peer with a protocol version below 7. Returns `None` if it has no equivalent.
-    ///
-    /// The shard accepts the peer's responses to the translated requests, so it does not need to know peer versions.
-    #[must_use]
-    pub fn for_protocol_6(self) -> Option<Self> {
-        let Self::Snapshot(snapshot) = self else { return Some(self) };
-        Some(Self::Snapshot(match snapshot {
-            SnapshotMessage::FetchRows(SnapshotCursor::Chunks { position: 0, .. }) => {
-                SnapshotMessage::FetchRows(SnapshotCursor::Start)
-            }
-            SnapshotMessage::FetchRanges(ranges) => {
-                ranges.first().map(|first| SnapshotMessage::FetchRecordsOrPlaceholders(first.stream, first.from))?
-            }
-            SnapshotMessage::FetchRows(SnapshotCursor::Chunks { .. })
-            | SnapshotMessage::Rows { from: SnapshotCursor::Chunks { .. }, .. }
-            | SnapshotMessage::Ranges { .. } => return None,
-            SnapshotMessage::FetchRows(_)
-            | SnapshotMessage::Rows { .. }
-            | SnapshotMessage::FetchRecords(..)
-            | SnapshotMessage::FetchRecordsOrPlaceholders(..)
-            | SnapshotMessage::Records(..) => snapshot,
-        }))
-    }
-
     /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -181,9 +153,6 @@ impl PeerMessage {
             }
             Self::Snapshot(SnapshotMessage::FetchRecords(stream, from)) => {
                 w.u8(FETCH_RECORDS).u64(stream.0).u64(*from);
-            }
-            Self::Snapshot(SnapshotMessage::FetchRecordsOrPlaceholders(stream, from)) => {
-                w.u8(FETCH_RECORDS_OR_PLACEHOLDERS).u64(stream.0).u64(*from);
             }
             Self::Snapshot(SnapshotMessage::Records(stream, from)) => drop(w.u8(RECORDS).u64(stream.0).u64(*from)),
             Self::Snapshot(SnapshotMessage::FetchRanges(ranges)) => {
@@ -228,7 +197,6 @@ impl PeerMessage {
                 return Ok(Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }));
             }
             FETCH_RECORDS => SnapshotMessage::FetchRecords(StreamId(r.u64()?), r.u64()?),
-            FETCH_RECORDS_OR_PLACEHOLDERS => SnapshotMessage::FetchRecordsOrPlaceholders(StreamId(r.u64()?), r.u64()?),
             RECORDS => SnapshotMessage::Records(StreamId(r.u64()?), r.u64()?),
             FETCH_RANGES => {
                 let count = Some(usize::from(r.u16()?)).filter(|count| (1..=RANGES_MAX).contains(count));
@@ -250,7 +218,6 @@ const FETCH_ROWS: u8 = 16;
 const ROWS: u8 = 17;
 const FETCH_RECORDS: u8 = 18;
 const RECORDS: u8 = 19;
-const FETCH_RECORDS_OR_PLACEHOLDERS: u8 = 20;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
 const HEALTH: u8 = 32;
@@ -296,8 +263,6 @@ mod tests {
                     pieces: pieces.into()
                 }),
             any::<(u64, u64)>().prop_map(|(stream, from)| SnapshotMessage::FetchRecords(StreamId(stream), from)),
-            any::<(u64, u64)>()
-                .prop_map(|(stream, from)| SnapshotMessage::FetchRecordsOrPlaceholders(StreamId(stream), from)),
             any::<(u64, u64)>().prop_map(|(stream, from)| SnapshotMessage::Records(StreamId(stream), from)),
         ]
     }

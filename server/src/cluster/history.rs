@@ -1,6 +1,4 @@
 //! The metric history of the whole cluster: each node serves its samples to the other members, which merge them.
-//!
-//! Version 0.2.0 does not know the request and closes the connection. Such a node is reported as missing.
 
 use std::io;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use engine::event::{Append, LeadershipCommand, Op, Reply, SessionId};
 use engine::peer_codec::PeerFrame;
-use model::{Failure, GroupId, Rejected, ShardId, Unavailable};
+use model::{GroupId, ShardId};
 use replication::{PeerRejection, ReplicaId};
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, TcpStream};
@@ -185,7 +185,7 @@ impl PeerServer {
                 let Peers { me, membership, .. } = &self.peers;
                 let negotiated = ProtocolVersions::SUPPORTED.negotiate(protocol);
                 let feature_level = self.router.cluster_view().feature_level();
-                let admitted = self.peers.reconfiguration.filter().admit(from.into(), configurations.map(Into::into));
+                let admitted = self.peers.reconfiguration.filter().admit(from.into(), configurations.into());
                 let reason = if cluster != membership.cluster {
                     format!("the node belongs to cluster {}, not to cluster {cluster}", membership.cluster)
                 } else if to.0 != me.0 {
@@ -201,35 +201,32 @@ impl PeerServer {
                     )
                 } else if from.0 == me.0 || !self.is_from(caller, from) {
                     format!("the caller did not authenticate as node {from} of this cluster")
-                } else if let Err(PeerRejection::Conflict { local, peer }) = admitted {
+                } else if let (Some(_), Err(PeerRejection::Conflict { local, peer })) = (negotiated, admitted) {
                     format!(
                         "conflicting cluster configurations: node {to} has {local} and node {from} has {peer}. Run \
                          `millrace cluster status`, and finish the interrupted membership change"
                     )
-                } else if let Some(reason) = rejection_reason(from, protocol.feature_level(), feature_level) {
+                } else if let Some(reason) =
+                    negotiated.and(rejection_reason(from, protocol.feature_level(), feature_level))
+                {
                     reason
                 } else if let Some(protocol) = negotiated {
-                    if let Some(incarnations) = incarnations
-                        && let Some(incarnation) = self.peers.check_incarnations(from, &incarnations).await
-                    {
+                    if let Some(incarnation) = self.peers.check_incarnations(from, &incarnations).await {
                         return send_handshake(&mut stream, &HandshakeResponse::StaleDirectory { incarnation }).await;
                     }
                     if let Caller::Authenticated(key) = caller {
                         source_addresses::record(key, source);
                     }
-                    let (time, class_shards) =
-                        (Some(ClockReading::now()), Some(self.shard_client.class_shards_count()));
+                    let (time, class_shards) = (ClockReading::now(), self.shard_client.class_shards_count());
                     send_handshake(&mut stream, &HandshakeResponse::Connected { protocol, time, class_shards }).await?;
                     self.unauthenticated.unregister(connection_id);
                     return match lane {
-                        ConnectionKind::Replication => self.serve_replication((from.into(), protocol), stream).await,
-                        ConnectionKind::Forwarding => {
-                            self.serve_forwarded_requests((from.into(), protocol), stream).await
-                        }
+                        ConnectionKind::Replication => self.serve_replication(from.into(), stream).await,
+                        ConnectionKind::Forwarding => self.serve_forwarded_requests(from.into(), stream).await,
                     };
                 } else {
                     format!(
-                        "version {version} is incompatible with version {}: upgrade one version at a time",
+                        "version {version} is incompatible with version {}: upgrade one minor version at a time",
                         version::FULL
                     )
                 };
@@ -309,14 +306,14 @@ impl PeerServer {
     }
 
     /// Serves a replication connection, on which this end sends only keepalives.
-    async fn serve_replication(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
+    async fn serve_replication(&self, from: ReplicaId, stream: Channel) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let (keepalive, outbox) = (Keepalive::default(), self.peers.outbox(from));
         outbox.set_connected(true);
         tokio::select! {
             received = self.receive_raft_messages(from, keepalive.watch(read)) => received,
             written = outbox.write_to(write, None) => written,
-            error = keepalive.run(protocol, &outbox) => Err(error),
+            error = keepalive.run(&outbox) => Err(error),
         }
     }
 
@@ -341,7 +338,7 @@ impl PeerServer {
     }
 
     /// Serves the client requests that a peer forwards on this connection.
-    async fn serve_forwarded_requests(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
+    async fn serve_forwarded_requests(&self, from: ReplicaId, stream: Channel) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let (responses, open) = (Rc::new(self.peers.outbox(from)), Rc::new(OpenRequests::default()));
         responses.set_connected(true);
@@ -358,7 +355,7 @@ impl PeerServer {
                             .for_each(|(shard, session)| self.shard_client.end_local_session(shard, session));
                     }
                     Ok(PeerFrame::Request(token, op)) => {
-                        self.dispatch_request((from, protocol), (token, op), &responses, &open).await?
+                        self.dispatch_request(from, (token, op), &responses, &open).await?
                     }
                     Ok(PeerFrame::Cancel(token)) => {
                         open.follows.borrow_mut().remove(&token).iter().for_each(AbortHandle::abort);
@@ -372,7 +369,7 @@ impl PeerServer {
         let ended = tokio::select! {
             written = responses.write_to(write, None) => written,
             result = receive_requests => result,
-            error = keepalive.run(protocol, &responses) => Err(error),
+            error = keepalive.run(&responses) => Err(error),
         };
         responses.set_connected(false);
         open.follows.take().into_values().for_each(|follow| follow.abort());
@@ -383,7 +380,7 @@ impl PeerServer {
 
     async fn dispatch_request(
         &self,
-        (from, protocol): (ReplicaId, u16),
+        from: ReplicaId,
         (token, mut op): (u64, Op),
         responses: &Rc<Outbox>,
         open: &Rc<OpenRequests>,
@@ -405,32 +402,13 @@ impl PeerServer {
             if is_follow {
                 open_requests.follows.borrow_mut().remove(&token);
             }
-            responses.enqueue(PeerFrame::Response(token, downgrade_reply(protocol, reply)).encode());
+            responses.enqueue(PeerFrame::Response(token, reply).encode());
         });
         if is_follow {
             open.follows.borrow_mut().insert(token, task.abort_handle());
         }
         Ok(())
     }
-}
-
-/// Replaces a failure that the peer's protocol version does not define with the closest older one.
-fn downgrade_reply(protocol: u16, reply: Reply) -> Reply {
-    let Reply::Failed(failure) = &reply else { return reply };
-    let downgraded = if protocol < ProtocolVersions::CLASSES && matches!(failure, Failure::Redirect(_)) {
-        Unavailable::NotLeader.into()
-    } else if protocol >= 4 {
-        return reply;
-    } else if let Failure::Rejected(reason @ Rejected::TooManyStreams) = failure {
-        Rejected::Invalid(reason.to_string()).into()
-    } else if matches!(failure, Failure::Unavailable(Unavailable::TierUnreachable)) {
-        Unavailable::Busy { retry_after_ms: 250 }.into()
-    } else if matches!(failure, Failure::Unavailable(Unavailable::TierTimeout)) {
-        Unavailable::LeaderUnreachable.into()
-    } else {
-        return reply;
-    };
-    Reply::Failed(downgraded)
 }
 
 fn undecodable_message() -> io::Error {

@@ -314,8 +314,8 @@ async fn fill_batch(
     let (until, mut held_bytes) = (Instant::now() + FILL_TIME_MAX, reply_bytes(&reply));
     let mut batch = reply.batches.pop()?;
     limits.consume(&batch);
-    // Only whole frames distinguish a gap from a trim. Nodes below feature level 1 cannot return them.
-    limits.whole_frames = caller.services.router.cluster_view().feature_level() > 0;
+    // Only whole frames distinguish a gap from a trim.
+    limits.whole_frames = true;
     while !reply.done && reply.next_seq_num < reply.tail.seq_num && !limits.is_exhausted() && Instant::now() < until {
         let Some(more) = charge.budget_client().try_charge_optional(charge.category(), BATCH_BYTES_MAX) else { break };
         charge.merge(more);

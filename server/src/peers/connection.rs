@@ -70,21 +70,7 @@ impl PeerConnectionPool {
         let is_supported =
             |outbox: &Outbox| !matches!(envelope, GroupEnvelope::Group(group, _) if outbox.is_unknown_group(group));
         if let Some(outbox) = self.replication.get(&to).filter(|outbox| outbox.has_capacity() && is_supported(outbox)) {
-            let envelope = match envelope {
-                GroupEnvelope::Replica(group, message, frames)
-                    if outbox.protocol.get() < ProtocolVersions::BATCHED_SNAPSHOTS =>
-                {
-                    let Some(message) = message.for_protocol_6() else { return };
-                    GroupEnvelope::Replica(group, message, frames)
-                }
-                GroupEnvelope::Replica(..) | GroupEnvelope::Group(..) | GroupEnvelope::Batch(_) => envelope,
-            };
-            let envelope = if outbox.protocol.get() >= ProtocolVersions::HEALTH {
-                Some(envelope)
-            } else {
-                envelope.without_health_reports()
-            };
-            envelope.into_iter().for_each(|envelope| outbox.enqueue(PeerFrame::Envelope(envelope).encode()));
+            outbox.enqueue(PeerFrame::Envelope(envelope).encode());
         }
     }
 
@@ -166,9 +152,8 @@ impl PeerConnectionPool {
                     outbox.class_shards.set(Some(class_shards));
                     outbox.protocol.set(protocol);
                     self.peers.connectivity.opened(to);
-                    let delta = (kind == ConnectionKind::Replication && protocol >= ProtocolVersions::DELTA_ENCODING)
-                        .then(DeltaCodec::default);
-                    let ended = run_connection(stream, protocol, outbox, delta, &on_frame).await;
+                    let delta = (kind == ConnectionKind::Replication).then(DeltaCodec::default);
+                    let ended = run_connection(stream, outbox, delta, &on_frame).await;
                     outbox.set_connected(false);
                     self.peers.connectivity.closed(to);
                     on_disconnect();
@@ -207,16 +192,14 @@ impl PeerConnectionPool {
             to: NodeId(to.0),
             protocol: ProtocolVersions::SUPPORTED,
             version: version::FULL.to_owned(),
-            incarnations: Some(self.peers.incarnations.own_history()),
-            configurations: Some(self.peers.reconfiguration.filter().accepted().into()),
+            incarnations: self.peers.incarnations.own_history(),
+            configurations: self.peers.reconfiguration.filter().accepted().into(),
         };
         let sent_at = Instant::now();
         send_handshake(&mut stream, &request).await?;
         match receive_handshake(&mut stream).await? {
             HandshakeResponse::Connected { time, protocol, class_shards } => {
-                let class_shards = class_shards.unwrap_or(u8::from(protocol >= ProtocolVersions::CLASSES));
-                let clock_check =
-                    time.map_or(Ok(()), |time| self.peers.clocks.record_and_check(node.id, time, sent_at.elapsed()));
+                let clock_check = self.peers.clocks.record_and_check(node.id, time, sent_at.elapsed());
                 clock_check.map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
                 let (supported, active) =
                     (ProtocolVersions::feature_level_of(protocol), self.directory.view().feature_level());
@@ -243,7 +226,6 @@ impl PeerConnectionPool {
 /// Writes queued messages and receives responses until the connection fails.
 async fn run_connection(
     stream: Channel,
-    protocol: u16,
     outbox: &Outbox,
     delta: Option<DeltaCodec>,
     on_frame: impl Fn(PeerFrame),
@@ -263,7 +245,7 @@ async fn run_connection(
     tokio::select! {
         written = outbox.write_to(write, delta) => written,
         received = receiving => received,
-        error = keepalive.run(protocol, outbox) => Err(error),
+        error = keepalive.run(outbox) => Err(error),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The feature levels that peers support, and the rejection of nodes that are too old for their cluster.
 //!
-//! A feature level names a set of stored formats. Level 0 is that of version 0.2.0, and [`FeatureLevel`] lists the
-//! later ones. A node shows its support through the peer protocol version of its handshake.
+//! A feature level names a set of stored formats. Data that version 0.4.0 created starts at level 0, and
+//! [`FeatureLevel`] lists the later ones. A node shows its support through the peer protocol version of its handshake.
 
 use anyhow::bail;
 
@@ -14,9 +14,7 @@ pub(crate) const FEATURE_LEVEL: u32 = ProtocolVersions::SUPPORTED.feature_level(
 /// A set of features whose stored formats older versions cannot read. Each level includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FeatureLevel {
-    /// Since version 0.3.0.
     Kafka = 1,
-    /// Since version 0.4.0.
     Transactions = 2,
 }
 
@@ -72,6 +70,10 @@ pub(crate) fn rejection_reason(node: NodeId, supported: u32, active: u32) -> Opt
 /// A message for the operator, if a node is too old.
 pub(crate) fn require_feature_support<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
     let nodes: Vec<_> = nodes.into_iter().collect();
+    // Version 0.4.0 is the first with this level.
+    if let Some(old) = nodes.iter().find(|node| node.feature_level_max < FeatureLevel::Transactions as u32) {
+        bail!("node {} runs version {}, but versions before 0.4.0 are not supported", old.id, old.version);
+    }
     let active = nodes.iter().map(|node| node.feature_level).max().unwrap_or(0);
     if let Some(reason) = nodes.iter().find_map(|node| rejection_reason(node.id, node.feature_level_max, active)) {
         bail!(reason);
@@ -85,12 +87,9 @@ mod tests {
 
     #[test]
     fn a_peer_allows_only_the_levels_that_its_protocol_supports() {
-        let (node, old) = (NodeId(7), ProtocolVersions::FEATURE_LEVEL_1);
-        let (kafka, transactions) = (FeatureLevel::Kafka, FeatureLevel::Transactions);
+        let (node, kafka, transactions) = (NodeId(7), FeatureLevel::Kafka, FeatureLevel::Transactions);
         assert_eq!(UnsupportedPeer::of(node, 0, kafka), Some(UnsupportedPeer::Unreachable(node, kafka)));
-        assert_eq!(UnsupportedPeer::of(node, 6, kafka), Some(UnsupportedPeer::Outdated(node, kafka)));
-        assert_eq!(UnsupportedPeer::of(node, old, kafka), None);
-        assert_eq!(UnsupportedPeer::of(node, old, transactions), Some(UnsupportedPeer::Outdated(node, transactions)));
+        assert_eq!(UnsupportedPeer::of(node, 8, transactions), Some(UnsupportedPeer::Outdated(node, transactions)));
         assert_eq!(UnsupportedPeer::of(node, ProtocolVersions::FEATURE_LEVEL_2, transactions), None);
     }
 

@@ -12,7 +12,7 @@ use engine::driver::Leaders;
 use engine::event::{Append, AppendTimes, Op, Origin, Reply, SessionId};
 use engine::peer_codec::PeerFrame;
 use model::claim::Redirect;
-use model::{Failure, GroupId, Rejected, Unavailable};
+use model::{Failure, GroupId, Unavailable};
 use replication::ReplicaId;
 use tokio::sync::Notify;
 
@@ -125,27 +125,8 @@ impl Forwarder {
     pub(crate) fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> ForwardResult {
         let outbox = self.outboxes.get(&to).filter(|outbox| outbox.is_connected());
         let Some(outbox) = outbox else { return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into())) };
-        if let Op::Probe { group, .. } = op
-            && outbox.protocol.get() < ProtocolVersions::PROBE
-        {
-            // An older leader cannot report its commit quorum. A ReadIndex request is the closest check it supports.
-            op = Op::AppliedIndex { group };
-        }
-        if matches!(op, Op::Coordinator { .. }) && outbox.protocol.get() < ProtocolVersions::FEATURE_LEVEL_1 {
-            // An older leader would close the connection.
-            return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
-        }
         if matches!(op, Op::ListGroupStreams { .. }) && outbox.protocol.get() < ProtocolVersions::GROUP_LISTINGS {
             return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into()));
-        }
-        if matches!(op, Op::DescribeStream { .. }) && outbox.protocol.get() < ProtocolVersions::FEATURE_LEVEL_1 {
-            let reason =
-                "the stream's leader runs a version of Millrace that cannot describe streams; upgrade that node";
-            return ForwardResult::Replied(Reply::Failed(Rejected::Invalid(reason.to_owned()).into()));
-        }
-        if matches!(op, Op::Backup(_)) && outbox.protocol.get() < ProtocolVersions::FEATURE_LEVEL_1 {
-            let reason = "a node of this cluster runs a version of Millrace without backups; finish the upgrade first";
-            return ForwardResult::Replied(Reply::Failed(Rejected::Invalid(reason.to_owned()).into()));
         }
         let group = op.group();
         if let Some(missing_group) = group.filter(|group| outbox.is_unknown_group(*group)) {

@@ -2,7 +2,7 @@
 //!
 //! The handshake identifies the caller, states its purpose and negotiates the protocol version. It uses JSON so that
 //! later versions can add fields. The serialized names are part of the protocol and must not change. After the
-//! handshake, a peer connection carries the binary messages of `engine::wire`.
+//! handshake, a peer connection carries the binary messages of `engine::peer_codec`.
 
 use std::io;
 use std::net::IpAddr;
@@ -56,9 +56,9 @@ pub(crate) enum HandshakeRequest {
     /// Requests the node's usage counts. The query follows in a separate message. Members only.
     #[serde(rename = "count")]
     UsageQuery,
-    /// Requests the node's metric history, which follows the response. Members only. Unknown to version 0.2.0.
+    /// Requests the node's metric history, which follows the response. Members only.
     History,
-    /// Opens a peer connection between two members. Older versions send no incarnations.
+    /// Opens a peer connection between two members.
     #[serde(rename = "link")]
     Connect {
         lane: ConnectionKind,
@@ -67,16 +67,16 @@ pub(crate) enum HandshakeRequest {
         to: NodeId,
         protocol: ProtocolVersions,
         version: String,
-        #[serde(rename = "lives")]
-        incarnations: Option<Vec<Incarnation>>,
-        /// Version 0.2.0 neither sends nor reads this field.
+        /// This field and the next have defaults, so that a node that is too old can be told the reason.
+        #[serde(default, rename = "lives")]
+        incarnations: Vec<Incarnation>,
         #[serde(default)]
-        configurations: Option<Configurations>,
+        configurations: Configurations,
     },
 }
 
 /// The wire form of [`AcceptedConfigurations`]. Each configuration is a number and a hash.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Configurations {
     active: (u32, u64),
     next: Option<(u32, u64)>,
@@ -108,15 +108,10 @@ pub(crate) enum ConnectionKind {
     Forwarding,
 }
 
-/// The range of peer protocol versions that a node supports. A version covers `engine::wire` and the framing.
+/// The range of peer protocol versions that a node supports. A version covers `engine::peer_codec` and the framing.
 ///
-/// - 2: messages may be compressed.
-/// - 3: appends identify the node that forwarded them.
-/// - 4: responses can report an unavailable tier or too many streams.
-/// - 5: Raft messages may be delta-encoded.
-/// - 6: storage classes have shards.
-/// - 7: keepalives, health reports, probes and batched snapshots.
-/// - 8: feature level 1, with requests to the cluster coordinator and keyed rows in snapshots.
+/// - 9: Millrace 0.4.0.
+/// - 10: listings can be forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProtocolVersions {
     min: u16,
@@ -125,24 +120,10 @@ pub(crate) struct ProtocolVersions {
 
 impl ProtocolVersions {
     /// The versions that this build supports.
-    pub(crate) const SUPPORTED: Self = Self { min: 3, max: 10 };
-    /// The first version in which both ends send empty frames as keepalives.
-    pub(crate) const KEEPALIVE: u16 = 7;
-    /// The first version with [`engine::event::HealthReport`].
-    pub(crate) const HEALTH: u16 = 7;
-    /// The first version with [`model::claim`].
-    pub(crate) const CLASSES: u16 = 6;
-    /// The first version with [`engine::peer_codec::DeltaCodec`].
-    pub(crate) const DELTA_ENCODING: u16 = 5;
-    /// The first version with [`engine::event::Op::Probe`].
-    pub(crate) const PROBE: u16 = 7;
-    /// The first version whose snapshots batch streams and page the chunk list.
-    pub(crate) const BATCHED_SNAPSHOTS: u16 = 7;
+    pub(crate) const SUPPORTED: Self = Self { min: 9, max: 10 };
     /// The first version with [`engine::event::Op::ListGroupStreams`].
     pub(crate) const GROUP_LISTINGS: u16 = 10;
 
-    /// The first version whose nodes can read the formats of feature level 1.
-    pub(crate) const FEATURE_LEVEL_1: u16 = 8;
     /// The first version whose nodes can read the formats of feature level 2.
     pub(crate) const FEATURE_LEVEL_2: u16 = 9;
 
@@ -155,11 +136,7 @@ impl ProtocolVersions {
     /// Returns the highest feature level that a node with this protocol version supports.
     #[must_use]
     pub(crate) const fn feature_level_of(protocol: u16) -> u32 {
-        match protocol {
-            Self::FEATURE_LEVEL_2.. => 2,
-            Self::FEATURE_LEVEL_1 => 1,
-            _ => 0,
-        }
+        if protocol >= Self::FEATURE_LEVEL_2 { 2 } else { 0 }
     }
 
     /// Returns the highest version that both sides support.
@@ -186,10 +163,9 @@ pub(crate) enum HandshakeResponse {
     Joined,
     /// The request has been carried out or is under way.
     Done,
-    /// The peer connection is accepted with this protocol version. Older versions send neither their time nor their
-    /// number of shards per storage class.
+    /// The peer connection is accepted with this protocol version. `class_shards` is per storage class.
     #[serde(rename = "linked")]
-    Connected { protocol: u16, time: Option<ClockReading>, class_shards: Option<u8> },
+    Connected { protocol: u16, time: ClockReading, class_shards: u8 },
     /// The caller's data directory is stale: it has no record of this incarnation, which the responder has seen.
     #[serde(rename = "forgotten")]
     StaleDirectory {
@@ -244,13 +220,13 @@ pub(crate) struct NodeStatus {
     /// The reason why `/readyz` fails on this node, if it does.
     #[serde(default)]
     pub(crate) not_ready: Option<String>,
-    /// Seconds since the node stopped being ready. `None` if it is ready or has never been. Not sent by version 0.2.0.
+    /// Seconds since the node stopped being ready. `None` if it is ready or has never been.
     #[serde(default)]
     pub(crate) not_ready_secs: Option<u64>,
     /// Peers to which this node has no working connection.
     #[serde(default)]
     pub(crate) unreachable: Vec<NodeId>,
-    /// Seconds since each unreachable peer was disconnected, if it was ever connected. Not sent by version 0.2.0.
+    /// Seconds since each unreachable peer was disconnected, if it was ever connected.
     #[serde(default)]
     pub(crate) unreachable_secs: Vec<(NodeId, u64)>,
     /// The IP address from which each peer last connected to this node. Not sent before version 0.5.0.
@@ -267,13 +243,13 @@ pub(crate) struct NodeStatus {
     #[serde(default)]
     #[serde(rename = "copied")]
     pub(crate) installing_snapshots: Vec<u32>,
-    /// The feature level that the node's data may need. Not sent by version 0.2.0.
+    /// The feature level that the node's data may need.
     #[serde(default)]
     pub(crate) feature_level: u32,
-    /// The highest feature level that the node supports. Not sent by version 0.2.0.
+    /// The highest feature level that the node supports.
     #[serde(default)]
     pub(crate) feature_level_max: u32,
-    /// The start time of the process, in Unix milliseconds. Version 0.2.0 sends neither this nor the next four fields.
+    /// The start time of the process, in Unix milliseconds.
     #[serde(default)]
     pub(crate) started_at_ms: Option<u64>,
     #[serde(default)]
@@ -395,6 +371,20 @@ mod tests {
         assert_eq!(versions(1, 1).negotiate(versions(1, 1)), Some(1));
         assert_eq!(versions(1, 2).negotiate(versions(3, 4)), None);
         assert_eq!(versions(3, 4).negotiate(versions(1, 2)), None);
+    }
+
+    /// The peer server must get as far as the negotiation to give such a node the reason for its rejection.
+    #[test]
+    fn a_node_from_before_version_0_4_is_understood_but_has_no_common_protocol() {
+        let connect = |max: u16| {
+            let request = serde_json::json!({
+                "hello": "link", "lane": "mail", "cluster": ClusterId(1), "from": NodeId(2), "to": NodeId(3),
+                "protocol": { "min": 3, "max": max }, "version": "",
+            });
+            let Ok(HandshakeRequest::Connect { protocol, .. }) = serde_json::from_value(request) else { panic!() };
+            ProtocolVersions::SUPPORTED.negotiate(protocol)
+        };
+        assert_eq!([6, 8, 9].map(connect), [None, None, Some(9)]);
     }
 
     #[tokio::test]

@@ -158,7 +158,7 @@ impl JoinCode {
     /// Returns the code as the operator passes it on the command line.
     ///
     /// A leading `-` would be parsed as a flag, so it is written as `+`, the same digit in standard base64. The peer
-    /// protocol uses the [`fmt::Display`] form, which version 0.2.0 can parse.
+    /// protocol uses the [`fmt::Display`] form.
     #[must_use]
     pub(crate) fn to_argument(self) -> String {
         let text = self.to_string();

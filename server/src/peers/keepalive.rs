@@ -16,7 +16,6 @@ use std::time::Duration;
 use engine::peer_codec::EncodedFrame;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::handshake::ProtocolVersions;
 use super::outbox::Outbox;
 
 /// The keepalive state of one end of a connection.
@@ -33,12 +32,7 @@ impl Keepalive {
     }
 
     /// Sends keepalives through `outbox` until the connection is dead, and returns the reason.
-    ///
-    /// Never returns if the negotiated `protocol` has no keepalives.
-    pub(crate) async fn run(&self, protocol: u16, outbox: &Outbox) -> io::Error {
-        if protocol < ProtocolVersions::KEEPALIVE {
-            return std::future::pending().await;
-        }
+    pub(crate) async fn run(&self, outbox: &Outbox) -> io::Error {
         while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
             tokio::time::sleep(TICK).await;
             outbox.enqueue(EncodedFrame::default());
@@ -79,13 +73,13 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    async fn idle_end(stream: DuplexStream, protocol: u16) -> io::Error {
+    async fn idle_end(stream: DuplexStream) -> io::Error {
         let (keepalive, outbox) = (Keepalive::default(), Outbox::new(PeerCompression::Never, Arc::default()));
         outbox.set_connected(true);
         let (read, write) = split(stream);
         let mut inbox = Inbox::new(keepalive.watch(read));
         tokio::select! {
-            error = keepalive.run(protocol, &outbox) => error,
+            error = keepalive.run(&outbox) => error,
             written = outbox.write_to(write, None) => panic!("the writer ended: {written:?}"),
             message = inbox.next() => panic!("a keepalive was delivered: {message:?}"),
         }
@@ -96,18 +90,16 @@ mod tests {
         let (near, far) = duplex(4096);
         let both = async {
             tokio::select! {
-                error = idle_end(near, ProtocolVersions::KEEPALIVE) => error,
-                error = idle_end(far, ProtocolVersions::KEEPALIVE) => error,
+                error = idle_end(near) => error,
+                error = idle_end(far) => error,
             }
         };
         assert!(timeout(MINUTE, both).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_connection_is_closed_only_if_the_peer_supports_keepalives() {
-        for (protocol, is_closed) in [(ProtocolVersions::KEEPALIVE, true), (ProtocolVersions::KEEPALIVE - 1, false)] {
-            let (near, _far) = duplex(4096);
-            assert_eq!(timeout(MINUTE, idle_end(near, protocol)).await.is_ok(), is_closed);
-        }
+    async fn silent_connection_is_closed() {
+        let (near, _far) = duplex(4096);
+        assert!(timeout(MINUTE, idle_end(near)).await.is_ok());
     }
 }

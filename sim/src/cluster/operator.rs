@@ -77,7 +77,7 @@ impl Cluster {
     /// Returns whether the handshake lets node `to` receive messages from node `from`.
     pub(super) fn accepts(&self, from: usize, to: usize) -> bool {
         let sender = &self.nodes[from];
-        let admitted = self.nodes[to].filter.admit(sender.config.voters.local_id, Some(sender.filter.accepted()));
+        let admitted = self.nodes[to].filter.admit(sender.config.voters.local_id, sender.filter.accepted());
         admitted.is_ok() && !self.runs_on_old_backup(from)
     }
 

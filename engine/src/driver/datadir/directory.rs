@@ -97,13 +97,8 @@ impl DataDirectory {
         check_version(dir)?;
         let lock = DirectoryLock::acquire_read_only(dir)?;
         let superblock = parse(&bytes).map_err(|error| error.into_start_error(dir))?;
-        let directory = Self {
-            dir: dir.to_owned(),
-            superblock,
-            warnings: Vec::new(),
-            lock,
-            created: CreatedPaths::default(),
-        };
+        let directory =
+            Self { dir: dir.to_owned(), superblock, warnings: Vec::new(), lock, created: CreatedPaths::default() };
         for log in directory.log_dirs() {
             directory.check_presence(&log)?;
         }

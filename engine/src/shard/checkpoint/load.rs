@@ -111,10 +111,7 @@ pub(super) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>
     Ok((GroupId(p.u32()?), p.u64()?, get_chunks(p)?))
 }
 
-pub(super) fn get_rows(
-    p: &mut Reader<'_>,
-    streams: &mut Vec<(GroupId, u64, Box<Stream>)>,
-) -> Result<(), Malformed> {
+pub(super) fn get_rows(p: &mut Reader<'_>, streams: &mut Vec<(GroupId, u64, Box<Stream>)>) -> Result<(), Malformed> {
     let (group, applied_index) = (GroupId(p.u32()?), p.u64()?);
     for _ in 0..p.u32()? {
         streams.push((group, applied_index, Box::new(get_row(p)?)));

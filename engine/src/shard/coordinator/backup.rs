@@ -33,7 +33,6 @@ impl Shard {
             }
             SnapshotMessage::FetchRanges(_)
             | SnapshotMessage::FetchRecords(..)
-            | SnapshotMessage::FetchRecordsOrPlaceholders(..)
             | SnapshotMessage::Rows { .. }
             | SnapshotMessage::Records(..)
             | SnapshotMessage::Ranges { .. } => invalid_reply("the message is not a valid backup request"),

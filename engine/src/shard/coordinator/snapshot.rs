@@ -209,11 +209,7 @@ impl Shard {
         (message, frames): (SnapshotMessage, &Bytes),
         effects: &mut Effects,
     ) {
-        if let SnapshotMessage::Records(stream, first) = message {
-            self.on_repair_response((at, stream, first), frames, effects);
-        }
         let is_exact = self.groups[at].is_exact();
-        let open_range = |stream, from| vec![RecordRange { stream, from, end: u64::MAX }];
         match message {
             SnapshotMessage::FetchRows(cursor) if is_exact => self.replicator.send_snapshot_rows(
                 &mut self.cx,
@@ -226,35 +222,18 @@ impl Shard {
             SnapshotMessage::FetchRanges(ranges) if is_exact => {
                 self.replicator.begin_response(&self.groups, now, (from, at), RequestKind::Ranges, ranges)
             }
-            SnapshotMessage::FetchRecordsOrPlaceholders(stream, first) if is_exact => {
-                self.replicator.begin_response(
-                    &self.groups,
-                    now,
-                    (from, at),
-                    RequestKind::Placeholders,
-                    open_range(stream, first),
-                );
-            }
             SnapshotMessage::FetchRecords(stream, first) if is_exact => {
-                self.replicator.begin_response(
-                    &self.groups,
-                    now,
-                    (from, at),
-                    RequestKind::Records,
-                    open_range(stream, first),
-                );
+                let ranges = vec![RecordRange { stream, from: first, end: u64::MAX }];
+                self.replicator.begin_response(&self.groups, now, (from, at), RequestKind::Records, ranges);
             }
-            SnapshotMessage::FetchRows(_)
-            | SnapshotMessage::FetchRanges(_)
-            | SnapshotMessage::FetchRecords(..)
-            | SnapshotMessage::FetchRecordsOrPlaceholders(..) => {}
-            SnapshotMessage::Rows { .. } | SnapshotMessage::Records(..) | SnapshotMessage::Ranges { .. }
-                if self.replicator.snapshots().is_installing_group(at) =>
-            {
+            SnapshotMessage::FetchRows(_) | SnapshotMessage::FetchRanges(_) | SnapshotMessage::FetchRecords(..) => {}
+            SnapshotMessage::Records(stream, first) => self.on_repair_response((at, stream, first), frames, effects),
+            SnapshotMessage::Rows { .. } | SnapshotMessage::Ranges { .. } => {
                 // Late and duplicate responses are ignored.
-                self.on_snapshot_response(now, from, (message, frames), effects);
+                if self.replicator.snapshots().is_installing_group(at) {
+                    self.on_snapshot_response(now, from, (message, frames), effects);
+                }
             }
-            SnapshotMessage::Rows { .. } | SnapshotMessage::Records(..) | SnapshotMessage::Ranges { .. } => {}
         }
     }
 

@@ -155,7 +155,7 @@ impl Health {
         self.replicas.entry((group, peer)).or_default().report = Some((status, now_us));
     }
 
-    /// Returns whether `peer` reports its health. Version 0.2.0 does not.
+    /// Returns whether `peer` has reported its health recently.
     pub(crate) fn has_report(&self, now_us: u64, group: usize, peer: ReplicaId) -> bool {
         self.reported(now_us, group, peer).is_some()
     }

@@ -229,7 +229,7 @@ impl Replicator {
         if hint == HINT_PINNED {
             return self.leader_transfer.pin(now, at);
         }
-        // The hint stands in for the health report of a version 0.2.0 node.
+        // The hint stands in for a missing health report.
         let seconds = if self.health.has_report(now.mono_us, at, from) { 0 } else { hint.min(LONG_BACKOFF_SECONDS) };
         self.health.links.back_off(from, now.mono_us + seconds * 1_000_000);
         if let Some(pending_transfer) =
@@ -457,6 +457,6 @@ const SLOW_FOLLOWER_US: u64 = 20_000;
 /// The range of [`Backoff::length_us`].
 const BACKOFF_US_MIN: u64 = 3_000_000;
 const BACKOFF_US_MAX: u64 = 30_000_000;
-/// The hints that keep a version 0.2.0 node from returning a group: after a slow disk, and after any other fault.
+/// The hints that keep a node without our health report from returning a group: after a slow disk, and after other faults.
 const SHORT_BACKOFF_SECONDS: u64 = 5;
 const LONG_BACKOFF_SECONDS: u64 = 60;

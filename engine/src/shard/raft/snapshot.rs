@@ -256,8 +256,7 @@ impl SnapshotInstall {
 
     /// Returns true if rows from this cursor are the response to the outstanding request.
     fn awaits(&self, from: &SnapshotCursor) -> bool {
-        // A peer with protocol version 6 sends the whole chunk list instead of its first page.
-        self.requested.as_ref() == Some(if *from == SnapshotCursor::Start { &SnapshotCursor::FIRST_PAGE } else { from })
+        self.requested.as_ref() == Some(from)
     }
 
     /// Prepares to repeat the outstanding requests, at the replica `next` where possible.
@@ -507,15 +506,10 @@ impl Replicator {
             SnapshotMessage::Ranges { first, unavailable } => {
                 self.receive_snapshot_records(groups, now, first, &unavailable, frames)?
             }
-            // A peer with protocol version 6 responds to the first range of a request only.
-            SnapshotMessage::Records(stream, from) => {
-                let unavailable = frames.is_empty().then_some((stream, from));
-                self.receive_snapshot_records(groups, now, (stream, from), unavailable.as_slice(), frames)?;
-            }
             SnapshotMessage::FetchRows(_)
             | SnapshotMessage::Rows { .. }
             | SnapshotMessage::FetchRecords(..)
-            | SnapshotMessage::FetchRecordsOrPlaceholders(..)
+            | SnapshotMessage::Records(..)
             | SnapshotMessage::FetchRanges(_) => return None,
         }
         Some(SnapshotResponse::Records)

@@ -205,17 +205,6 @@ fn a_snapshot_transfers_the_state_of_idempotent_producers() {
 }
 
 #[test]
-fn a_replica_catches_up_from_a_leader_with_protocol_6() {
-    let mut pair = Pair::new(&config(), 8);
-    pair.link = PeerMessage::for_protocol_6;
-    pair.append_unseen(50);
-    // The leader's responses reach beyond the tails of the rows, because every stream is written in each round trip.
-    pair.catch_up(1500, Pair::append);
-    assert_eq!(pair.snapshots_count(), 1);
-    pair.assert_replicas_match();
-}
-
-#[test]
 fn a_snapshot_completes_while_a_stream_is_trimmed_faster_than_a_round_trip() {
     let mut pair = Pair::new(&config(), 8);
     pair.append_unseen(50);

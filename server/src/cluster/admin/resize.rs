@@ -126,10 +126,6 @@ pub(crate) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
     let staying: Vec<Member> = next.nodes.iter().filter(is_survivor).cloned().collect();
     wait_until_serving(&cluster, &staying, false).await?;
     record_membership(participants(), &me, &next).await?;
-    if is_up {
-        // The node is fenced and stops by itself, so this may fail. Only version 0.2.0 needs the request.
-        let _ = send_admin_request(departing, &me, &HandshakeRequest::Restart).await;
-    }
     rolling_restart(&next, &staying, &me).await?;
     Ok(format!("node {} was removed from the cluster; {}", departing.id, describe_fault_tolerance(&next)))
 }

@@ -20,8 +20,6 @@ use crate::stream::index::ENTRY_GAP_S_MAX;
 pub(crate) enum RequestKind {
     /// [`SnapshotMessage::FetchRanges`].
     Ranges,
-    /// [`SnapshotMessage::FetchRecordsOrPlaceholders`], which gets the result of a single read.
-    Placeholders,
     /// [`SnapshotMessage::FetchRecords`], which gets the result of a single read, and no placeholders.
     Records,
 }
@@ -166,7 +164,7 @@ impl RecordsResponse {
         let has_result = !frames.is_empty() || !unavailable.is_empty();
         let message = match self.kind {
             RequestKind::Ranges => SnapshotMessage::Ranges { first, unavailable },
-            RequestKind::Placeholders | RequestKind::Records => SnapshotMessage::Records(first.0, first.1),
+            RequestKind::Records => SnapshotMessage::Records(first.0, first.1),
         };
         has_result.then_some((message, frames))
     }

@@ -107,7 +107,7 @@ impl Replicator {
         );
     }
 
-    /// Sends the group's row with a page of its chunk list, or with the whole list for [`SnapshotCursor::Start`].
+    /// Sends the group's row with a page of its chunk list.
     fn send_snapshot_head(
         &mut self,
         cx: &mut Context,
@@ -123,11 +123,8 @@ impl Replicator {
         if !group.replica.is_leader() {
             return;
         }
-        let (index, position, chunks_max) = if let SnapshotCursor::Chunks { index, position } = from {
-            (index, usize::try_from(position).unwrap_or(usize::MAX), PAGE_CHUNKS)
-        } else {
-            (0, 0, UNPAGED_CHUNKS_MAX)
-        };
+        let SnapshotCursor::Chunks { index, position } = from else { return };
+        let position = usize::try_from(position).unwrap_or(usize::MAX);
         let (id, tiered) = (group.id, &group.applied.tiered);
         if position == 0 {
             let head = SnapshotHead {
@@ -141,14 +138,13 @@ impl Replicator {
         }
         let is_requested = |head: &&SnapshotHead| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
         let Some(head) = self.snapshots.source.heads.get(&(to, at)).filter(is_requested) else { return };
-        let (applied_index, end) = (head.row.applied_index, position.saturating_add(chunks_max));
-        let next = match (end < head.chunks.len(), &from) {
-            (false, _) => first_rows(id, head.has_keyed_rows),
-            // The list does not fit into a message. The receiver can install this snapshot once it is upgraded.
-            (true, SnapshotCursor::Start) => return,
-            (true, _) => SnapshotCursor::Chunks { index: applied_index, position: end as u64 },
+        let (applied_index, end) = (head.row.applied_index, position.saturating_add(PAGE_CHUNKS));
+        let next = if end < head.chunks.len() {
+            SnapshotCursor::Chunks { index: applied_index, position: end as u64 }
+        } else {
+            first_rows(id, head.has_keyed_rows)
         };
-        let page: Vec<Chunk> = head.chunks.iter_from(position).take(chunks_max).copied().collect();
+        let page: Vec<Chunk> = head.chunks.iter_from(position).take(PAGE_CHUNKS).copied().collect();
         let mut pieces = PieceWriter::default();
         pieces.push(PieceKind::Group, head.row.encode());
         put_tiered(&mut pieces, id, head.tiered_up_to, &page);
@@ -343,5 +339,3 @@ fn tier_placeholder((group, stream): (GroupId, StreamId), row: &IndexEntry, end:
 const RESPONSES_MAX: usize = 16;
 /// Outstanding reads of all responses, beyond the first read of each.
 const READS_MAX: usize = 32;
-/// The most chunks that fit into one message, for a receiver that does not page.
-const UNPAGED_CHUNKS_MAX: usize = 520_000;
