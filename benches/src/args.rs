@@ -26,7 +26,7 @@ pub struct BenchArgs {
     pub json: Option<PathBuf>,
     /// Directory on the disk to measure, for the temporary server and the disk baseline [default: the first of the
     /// current directory, $TMPDIR and /var/tmp that is writable and not in memory].
-    #[arg(long, aliases = ["baseline-dir", "floor-dir"])]
+    #[arg(long)]
     pub dir: Option<PathBuf>,
     /// PEM file with the certificate of an `https://` endpoint, or with its CA certificate.
     #[arg(long, requires = "endpoint")]
@@ -73,7 +73,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
     pub session_http: u8,
     /// Skip the disk and loopback baselines.
-    #[arg(long, alias = "no-floors")]
+    #[arg(long)]
     pub no_baselines: bool,
     /// Size of the stream that `catch-up` and `busy-readers` read [default: 2GiB, with --quick 128MiB].
     #[arg(long, value_parser = parse_bytes)]

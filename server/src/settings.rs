@@ -45,15 +45,13 @@ use crate::telemetry::log::LogFormat;
 /// environment variables, and the keys of the settings file.
 ///
 /// The doc comment of a setting is its help text. It must be a single paragraph that stands alone and gives the unit.
-/// A renamed setting lists its old flag and variable after `formerly`, and they remain as hidden aliases.
 macro_rules! settings {
     ($(
         [$heading:literal]
         $(
             $(#[doc = $doc:literal])+
             $(#[arg($($arg:tt)*)])*
-            $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal
-            $(, formerly $old_flag:literal, $old_env:literal)?;
+            $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal;
         )+
     )+) => {
         /// Every setting with its final value.
@@ -73,7 +71,7 @@ macro_rules! settings {
         struct Flags {
             $($(
                 $(#[doc = $doc])+
-                #[arg(long = $flag, $(alias = $old_flag,)? env = $env, help_heading = $heading, $($($arg)*)*)]
+                #[arg(long = $flag, env = $env, help_heading = $heading, $($($arg)*)*)]
                 $name: Option<OsString>,
             )+)+
         }
@@ -82,7 +80,7 @@ macro_rules! settings {
         #[derive(Debug, Default, Deserialize)]
         #[serde(deny_unknown_fields, rename_all = "kebab-case")]
         struct File {
-            $($($(#[serde(alias = $old_flag)])? $name: Option<$type>,)+)+
+            $($($name: Option<$type>,)+)+
         }
 
         impl File {
@@ -92,14 +90,11 @@ macro_rules! settings {
             }
         }
 
-        /// The old flags and file keys of the renamed settings.
-        const OLD_KEYS: &[&str] = &[$($($($old_flag,)?)+)+];
-
         /// Returns the metadata of every setting.
         fn setting_infos() -> Vec<SettingInfo> {
             vec![$($(SettingInfo {
                 id: stringify!($name),
-                variables: &[$env $(, $old_env)?],
+                variable: $env,
                 default: <$type as ToToml>::to_toml(&$default),
                 choices: <$type as ParseSetting>::choices(),
             },)+)+]
@@ -113,10 +108,10 @@ macro_rules! settings {
         ) -> anyhow::Result<(Settings, Vec<ResolvedSetting>)> {
             let mut resolved = Vec::new();
             $($(
-                // clap also reads the variable, but it supports only one name for each flag.
+                // clap also reads the variable, but it does not treat an empty one as unset.
                 let is_flag = matches.value_source(stringify!($name)) == Some(ValueSource::CommandLine);
                 let flag = flags.$name.filter(|_| is_flag).map(|raw| (raw, Source::Flag(concat!("--", $flag))));
-                let (value, source) = match (flag.or_else(|| environment.find(&[$env $(, $old_env)?])), file.$name) {
+                let (value, source) = match (flag.or_else(|| environment.find($env)), file.$name) {
                     (Some((raw, source)), _) => (parse::parse_setting::<$type>($flag, &raw, source)?, source),
                     (None, Some(value)) => (value, Source::File),
                     (None, None) => ($default, Source::Default),
@@ -176,12 +171,10 @@ settings! {
     proxy_protocol_from: ProxyRanges = ProxyRanges::default(), "proxy-protocol-from", "MILLRACE_PROXY_PROTOCOL_FROM";
     /// Serve /metrics without an access token even if tokens are required
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH",
-        formerly "open-metrics", "MILLRACE_OPEN_METRICS";
+    metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH";
     /// Number of worker threads, which serve client requests, at most 256. 0 means one per available core (half as many
     /// with the `glommio` driver), as far as memory allows
-    workers: u16 = 0, "workers", "MILLRACE_WORKERS",
-        formerly "fronts", "MILLRACE_FRONTS";
+    workers: u16 = 0, "workers", "MILLRACE_WORKERS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
@@ -272,8 +265,7 @@ settings! {
     tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
     /// Age in seconds after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At
     /// least 300
-    tier_orphan_age_secs: u64 = 86_400, "tier-orphan-age-secs", "MILLRACE_TIER_ORPHAN_AGE_SECS",
-        formerly "tier-strays-age-secs", "MILLRACE_TIER_STRAYS_AGE_SECS";
+    tier_orphan_age_secs: u64 = 86_400, "tier-orphan-age-secs", "MILLRACE_TIER_ORPHAN_AGE_SECS";
     /// JSON file in S2's resource spec format. At every start, the server creates or reconfigures the basins and
     /// streams in it before it serves requests
     init_file: PathBuf = PathBuf::new(), "init-file", "MILLRACE_INIT_FILE";
@@ -298,8 +290,7 @@ settings! {
     /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit, and at
     /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if
     /// --memory-bytes-max requires it
-    worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX",
-        formerly "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
+    worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX";
     /// Maximum number of readers per shard that wait at the tail of a stream. Further readers get status 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
@@ -325,8 +316,7 @@ settings! {
     /// Enable TLS with a self-signed certificate, which the server generates and stores in the data directory. For
     /// development
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    tls_self_signed: bool = false, "tls-self-signed", "MILLRACE_TLS_SELF_SIGNED",
-        formerly "tls-self", "MILLRACE_TLS_SELF";
+    tls_self_signed: bool = false, "tls-self-signed", "MILLRACE_TLS_SELF_SIGNED";
     /// PEM certificate chain that this node presents to other nodes instead of its self-signed certificate. Reloaded
     /// when the file changes and on SIGHUP
     peer_cert: PathBuf = PathBuf::new(), "peer-cert", "MILLRACE_PEER_CERT";
@@ -365,8 +355,7 @@ settings! {
     ["Log"]
     /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
     /// as `millrace=debug,warn`
-    log_filter: String = LOG_FILTER_DEFAULT.to_owned(), "log-filter", "MILLRACE_LOG_FILTER",
-        formerly "log", "MILLRACE_LOG";
+    log_filter: String = LOG_FILTER_DEFAULT.to_owned(), "log-filter", "MILLRACE_LOG_FILTER";
     /// Format of the server log: `text`, or `json` for one object per line
     log_format: LogFormat = LogFormat::Text, "log-format", "MILLRACE_LOG_FORMAT";
 }
@@ -477,8 +466,7 @@ impl Args for ServeArgs {
 /// The metadata of a setting that is needed for its help text and its environment variable.
 struct SettingInfo {
     id: &'static str,
-    /// The environment variable, followed by its old name if the setting was renamed.
-    variables: &'static [&'static str],
+    variable: &'static str,
     default: String,
     choices: Vec<String>,
 }
@@ -687,11 +675,8 @@ pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
 
 fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {
     let infos = setting_infos();
-    let known: Vec<&str> = infos.iter().map(|info| info.variables[0]).chain(OTHER_VARIABLES).collect();
-    // Old names are left out of `known`, so that they are never suggested.
-    let is_old = |name: &OsString| infos.iter().flat_map(|info| &info.variables[1..]).any(|old| name == old);
-    let mut warnings = warnings::unknown_variables(environment.variables().filter(|(name, _)| !is_old(name)), &known);
-    warnings.extend(infos.iter().filter_map(|info| environment.conflict_warning(info.variables)));
+    let known: Vec<&str> = infos.iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
+    let mut warnings = warnings::unknown_variables(environment.variables(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),
         ("peer-key", Some(settings.peer_key.as_path())),

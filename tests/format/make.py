@@ -39,7 +39,9 @@ def main(binary, out):
 
 
 def fill(account):
-    basin = account.create_basin({"create_stream_on_append": True, "default_stream_config": FOREVER}, name="golden-data")
+    basin = account.create_basin(
+        {"create_stream_on_append": True, "default_stream_config": FOREVER}, name="golden-data"
+    )
     deleted = account.create_basin(name="golden-data-gone")
     deleted.create_stream(name="lost").append("x")
     expect_success(account.send("DELETE", "/basins/golden-data-gone"))

@@ -67,7 +67,7 @@ pub(crate) enum HandshakeRequest {
         to: NodeId,
         protocol: ProtocolVersions,
         version: String,
-        /// This field and the next have defaults, so that a node that is too old can be told the reason.
+        /// This field and the next have defaults, so that a node that is too old gets a clear rejection.
         #[serde(default, rename = "lives")]
         incarnations: Vec<Incarnation>,
         #[serde(default)]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 
-use super::{File, LOG_FILTER_DEFAULT, OLD_KEYS};
+use super::{File, LOG_FILTER_DEFAULT};
 
 /// Reads and parses a settings file.
 ///
@@ -25,8 +25,6 @@ fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
     let key = text.lines().nth(index).and_then(|line| line.split('=').next()).unwrap_or_default();
     let is_secret = key.trim().trim_matches(['"', '\'']) == "root-token";
     let reason = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
-    // serde lists aliases among the expected keys.
-    let reason = OLD_KEYS.iter().fold(reason.to_owned(), |reason, old| reason.replace(&format!(", `{old}`"), ""));
     format!("line {}: {reason}", index + 1)
 }
 

@@ -26,5 +26,5 @@ fn setting_row(arg: &Arg, info: &SettingInfo) -> [String; 5] {
         description += &format!(" Values: {}.", code_list(&info.choices));
     }
     let default = info.default_text().map_or_else(|| "none".to_owned(), |default| format!("`{default}`"));
-    [format!("`--{key}`"), format!("`{}`", info.variables[0]), format!("`{key}`"), default, description]
+    [format!("`--{key}`"), format!("`{}`", info.variable), format!("`{key}`"), default, description]
 }

@@ -57,49 +57,6 @@ fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
 }
 
 #[test]
-fn old_names_are_hidden_aliases() {
-    let help = ServeArgs::augment_args(Command::new("serve")).render_long_help().to_string();
-    let (_dir, unknown_key) = file("unknown = 1\n");
-    let known_keys = error_text(load(&["--config", &unknown_key]));
-    for (old, new, toml) in [
-        ("fronts", "workers", "3"),
-        ("front-bytes-max", "worker-bytes-max", "\"48MiB\""),
-        ("log", "log-filter", "\"debug\""),
-        ("open-metrics", "metrics-no-auth", "true"),
-        ("tier-strays-age-secs", "tier-orphan-age-secs", "777"),
-        ("tls-self", "tls-self-signed", "true"),
-    ] {
-        let (text, variable) = (toml.trim_matches('"'), format!("MILLRACE_{}", old.to_uppercase().replace('-', "_")));
-        let (_dir, path) = file(&format!("{old} = {toml}\n"));
-        for loaded in
-            [load(&[&format!("--{old}={text}")]), load_with(&[], &[(&variable, text)]), load(&["--config", &path])]
-        {
-            let loaded = loaded.expect(old);
-            assert_eq!(loaded.resolved.iter().find(|s| s.name == new).expect(new).value, toml, "{old}");
-            assert!(!loaded.warnings.iter().any(|warning| warning.contains(&variable)), "{:?}", loaded.warnings);
-        }
-        assert!(!help.split([' ', '[', '=', ']', '\n']).any(|word| word == format!("--{old}") || word == variable));
-        assert!(known_keys.contains(&format!("`{new}`")) && !known_keys.contains(&format!("`{old}`")), "{known_keys}");
-    }
-}
-
-#[test]
-fn new_variable_overrides_the_old_one_with_a_warning() {
-    let loaded = load_with(&[], &[("MILLRACE_FRONTS", "2"), ("MILLRACE_WORKERS", "3")]).expect("valid");
-    assert_eq!((loaded.settings.workers, source_of(&loaded, "workers")), (3, Source::Environment("MILLRACE_WORKERS")));
-    assert!(loaded.warnings.iter().any(|warning| warning.contains("MILLRACE_FRONTS is ignored, because")));
-    let loaded = load_with(&[], &[("MILLRACE_FRONTS", "2"), ("MILLRACE_WORKERS", "")]).expect("valid");
-    assert_eq!((loaded.settings.workers, source_of(&loaded, "workers")), (2, Source::Environment("MILLRACE_FRONTS")));
-}
-
-#[test]
-fn both_names_as_flags_or_as_keys_are_rejected() {
-    assert!(error_text(load(&["--fronts", "2", "--workers", "3"])).contains("multiple times"));
-    let (_dir, path) = file("fronts = 2\nworkers = 3\n");
-    assert!(error_text(load(&["--config", &path])).contains("duplicate field `workers`"));
-}
-
-#[test]
 fn unknown_key_error_lists_the_known_keys() {
     let (_dir, path) = file("lisen = \"127.0.0.1:9000\"\n");
     let error = error_text(load(&["--config", &path]));
