@@ -50,7 +50,7 @@ def free_port():
         return port
 
 
-def wait_until(condition, what, seconds=30, interval=0.05):
+def wait_until(condition, what="the condition", seconds=30, interval=0.05):
     """Polls `condition` and returns its first true value. Fails with the description `what` after `seconds`."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):

@@ -20,6 +20,7 @@ import raw_h2
 import millrace_process
 import raw_http
 from markers import full_except_first
+from millrace_process import wait_until
 from raw_http import Session, append_input
 
 pytestmark = pytest.mark.millrace_only
@@ -294,17 +295,12 @@ def all_bodies(stream):
     return bodies
 
 
-def wait_until(condition, seconds_max=30):
-    deadline = time.monotonic() + seconds_max
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.01)
-
-
 def wait_for_progress(appenders):
     """Waits until every appender has received several more acks."""
     acked = {worker: len(worker.acked) for worker in appenders}
-    wait_until(lambda: all(len(worker.acked) > acked[worker] + 5 or worker.violation for worker in appenders))
+    wait_until(
+        lambda: all(len(worker.acked) > acked[worker] + 5 or worker.violation for worker in appenders), interval=0.01
+    )
 
 
 def test_restart_under_load_loses_nothing_and_rejects_explicitly(server):
@@ -334,7 +330,9 @@ def test_restart_under_load_loses_nothing_and_rejects_explicitly(server):
             worker.stopped.set()
         for worker in appenders:
             worker.join(30)
-        wait_until(lambda: all(len(r.acked) == r.stream.tail()["seq_num"] or r.violation for r in readers))
+        wait_until(
+            lambda: all(len(r.acked) == r.stream.tail()["seq_num"] or r.violation for r in readers), interval=0.01
+        )
     finally:
         for worker in workers:
             worker.stopped.set()
@@ -354,7 +352,9 @@ def hold_drain_open(server):
     assert session.read_head() == 200
     server.process.send_signal(signal.SIGTERM)
     # Each worker notices the drain independently, and a connection may reach any worker.
-    wait_until(lambda: all(raw_http.request(server.target, "GET", "/health").status == 503 for _ in range(10)))
+    wait_until(
+        lambda: all(raw_http.request(server.target, "GET", "/health").status == 503 for _ in range(10)), interval=0.01
+    )
     return stream, session
 
 
@@ -378,7 +378,10 @@ def test_incomplete_upload_and_waiting_read_get_server_draining(server):
         head = {"s2-basin": basin.name, "content-type": "application/json", "content-length": "100"}
         upload.send_head("POST", "/v1" + stream.path + "/records", head)
         waiting.send_head("GET", "/v1" + stream.path + "/records?seq_num=0&wait=60", {"s2-basin": basin.name})
-        wait_until(lambda: b"millrace_requests_open 3" in raw_http.request(server.target, "GET", "/metrics").body)
+        wait_until(
+            lambda: b"millrace_requests_open 3" in raw_http.request(server.target, "GET", "/metrics").body,
+            interval=0.01,
+        )
         server.process.send_signal(signal.SIGTERM)
         for pending in (waiting, upload):
             assert pending.read_head() == 503 and b"server_draining" in pending.received_body()
@@ -435,7 +438,7 @@ def test_new_connections_are_served_rejected_or_refused_but_never_reset(server):
     clients = [ReconnectingClient(server.target) for _ in range(8)]
     for client in clients:
         client.start()
-    wait_until(lambda: all(client.outcomes for client in clients))
+    wait_until(lambda: all(client.outcomes for client in clients), interval=0.01)
     assert server.terminate() == 0
     for client in clients:
         client.join(10)

@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 import raw_http
 from millrace_cluster import Cluster
-from millrace_process import binary
+from millrace_process import binary, wait_until
 
 pytestmark = pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") == "glommio", reason="independent of the I/O driver")
 
@@ -54,17 +54,10 @@ class CertificateAuthority:
         return ["--peer-ca", self.folder / "ca.pem"]
 
 
-def wait_for(condition):
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def restart(cluster, node):
     node.terminate()
     node.spawn()
-    wait_for(lambda: cluster.command("status", node.peer).returncode == 0)
+    wait_until(lambda: cluster.command("status", node.peer).returncode == 0, seconds=20)
 
 
 def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
@@ -95,7 +88,7 @@ def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
                 assert "requires a valid certificate" in cluster.command(*command, first.peer).stderr
         with socket.create_connection(first.peer.split(":")) as plaintext:
             plaintext.sendall(b"m")
-            wait_for(lambda: "the caller does not use TLS" in first.log_end())
+            wait_until(lambda: "the caller does not use TLS" in first.log_end(), seconds=20)
 
 
 def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
@@ -114,13 +107,13 @@ def test_certificates_and_ca_are_renewed_without_a_restart(tmp_path):
         ):
             issue_invalid(first.host)
             first.process.send_signal(signal.SIGHUP)
-            wait_for(lambda: reason in cluster.command("status", first.peer).stdout)
+            wait_until(lambda: reason in cluster.command("status", first.peer).stdout, seconds=20)
             assert days_left() == [2, 2, 2]
 
         new.trust()
         for host in ["127.0.0.1", *(node.host for node in cluster.nodes)]:
             new.issue(host)
-        wait_for(lambda: days_left() == [90, 90, 90])
+        wait_until(lambda: days_left() == [90, 90, 90], seconds=20)
         restart(cluster, first)
 
 
@@ -134,11 +127,14 @@ def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
     with cluster:
         first, _, expired = cluster.nodes
         ca.issue(expired.host, days=6 / 86400)
-        wait_for(
-            lambda: "because of a certificate error, but may be serving" in cluster.command("status", first.peer).stdout
+        wait_until(
+            lambda: (
+                "because of a certificate error, but may be serving" in cluster.command("status", first.peer).stdout
+            ),
+            seconds=20,
         )
         assert b"peer-cert has expired" in raw_http.request(expired.target, "GET", "/health").body
-        wait_for(lambda: "open connections could not be re-established" in first.log_end())
+        wait_until(lambda: "open connections could not be re-established" in first.log_end(), seconds=20)
 
         new = cluster.node(4)
         cluster.nodes.append(new)
@@ -146,7 +142,7 @@ def test_node_with_an_expired_certificate_is_not_considered_lost(tmp_path):
         cluster.spawn_new(new)
         assert "may be running" in cluster.command("replace", "--data", first.data, expired.peer, new.peer).stderr
         ca.issue(expired.host)
-        wait_for(lambda: cluster.command("status", first.peer).returncode == 0)
+        wait_until(lambda: cluster.command("status", first.peer).returncode == 0, seconds=20)
 
 
 def test_node_with_corrupt_certificate_files_can_be_removed(tmp_path):
@@ -158,7 +154,7 @@ def test_node_with_corrupt_certificate_files_can_be_removed(tmp_path):
         (tmp_path / f"{leaving.host}.pem").write_text("no certificate")
         removed = cluster.command("remove", "--data", first.data, leaving.peer)
         assert removed.returncode == 0 and "its 4 voters tolerate" in removed.stdout, removed
-        wait_for(lambda: not leaving.alive())
+        wait_until(lambda: not leaving.alive(), seconds=20)
 
 
 def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
@@ -167,11 +163,12 @@ def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
         intended.kill()
         intended.data = tmp_path / "impostor"
         intended.spawn()
-        wait_for(
+        wait_until(
             lambda: (
                 "it is a different node, or the connection is intercepted"
                 in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr
-            )
+            ),
+            seconds=20,
         )
 
 

@@ -20,6 +20,7 @@ import pytest
 import millrace_process
 import raw_http
 from millrace_cluster import Cluster
+from millrace_process import wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
 # Enough streams that each node leads some.
@@ -39,19 +40,12 @@ def basins(cluster, name="some-basin"):
     return [raw_http.Basin(node.target, name) for node in cluster.nodes]
 
 
-def wait_until(condition, seconds=60):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.05)
-
-
 def leads(cluster):
     return [len(node["leads"]) for node in cluster.status()["nodes"]]
 
 
 def wait_until_healthy(cluster):
-    wait_until(cluster.is_healthy, 60)
+    wait_until(cluster.is_healthy, seconds=60)
 
 
 class AppendPipeline(threading.Thread):
@@ -132,7 +126,7 @@ def test_an_init_file_waits_for_a_majority(cluster, tmp_path):
     for is_stopped in (True, False):
         first.log_path.unlink()
         first.spawn()
-        wait_until(lambda: "waiting for a quorum" in first.log_end())
+        wait_until(lambda: "waiting for a quorum" in first.log_end(), seconds=60)
         assert not is_stopped or first.terminate() == 0
     second.spawn()
     cluster.wait([first, second])
@@ -153,11 +147,11 @@ def test_leadership_follows_clients(cluster):
     """A group moves if it gets at least 10 requests per second. One session achieves that even on a busy machine."""
     client, first = basins(cluster)[0], cluster.nodes[0]
     client.create_basin(name=client.name)
-    wait_until(lambda: all(count >= 10 for count in leads(cluster)), LEAD_SECONDS)
+    wait_until(lambda: all(count >= 10 for count in leads(cluster)), seconds=LEAD_SECONDS)
     name = next(name for name in STREAMS if not cluster.leads(first, f"{client.name}/{name}"))
     pipeline = AppendPipeline(client.create_stream(name=name))
     pipeline.start()
-    wait_until(lambda: cluster.leads(first, f"{client.name}/{name}"), LEAD_SECONDS)
+    wait_until(lambda: cluster.leads(first, f"{client.name}/{name}"), seconds=LEAD_SECONDS)
     pipeline.stop()
 
 
@@ -195,7 +189,7 @@ def stop_each_under_load(cluster, client, names):
         time.sleep(0.3)
         node.spawn()
         wait_until_healthy(cluster)
-        wait_until(lambda: leads(cluster)[at] > 0, LEAD_SECONDS)
+        wait_until(lambda: leads(cluster)[at] > 0, seconds=LEAD_SECONDS)
     for pipeline in pipelines:
         pipeline.stop()
     for pipeline in pipelines:
@@ -224,11 +218,12 @@ def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
         pipeline.start()
     with Writer(client, "w") as writer:
         for node in others:
-            wait_until(lambda: leads(cluster)[0] == 0)
+            wait_until(lambda: leads(cluster)[0] == 0, seconds=60)
             acked = [len(pipeline.acks) for pipeline in pipelines]
             node.kill()
             wait_until(
-                lambda: all(len(pipeline.acks) > count_before + 10 for pipeline, count_before in zip(pipelines, acked))
+                lambda: all(len(pipeline.acks) > count_before + 10 for pipeline, count_before in zip(pipelines, acked)),
+                seconds=60,
             )
             node.spawn()
             wait_until_healthy(cluster)
@@ -247,7 +242,7 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
     assert stream.append("kept").status == 200
     for node in cluster.nodes[1:]:
         node.kill()
-    wait_until(lambda: not cluster.ready(cluster.nodes[0]))
+    wait_until(lambda: not cluster.ready(cluster.nodes[0]), seconds=60)
     response = stream.append("maybe")
     assert response.status in (502, 503), response
     assert stream.send("GET", "/records/tail").status in (502, 503)
@@ -306,7 +301,7 @@ def test_a_revoked_token_is_rejected_by_every_node_at_once(tmp_path):
         assert send(cluster.nodes[0], "a-root-token-for-tests", "DELETE", "/access-tokens/last").status == 204
         paused.process.send_signal(signal.SIGCONT)
         assert {append().status for _ in range(20)} <= {401, 502}
-        wait_until(lambda: append().status == 401)
+        wait_until(lambda: append().status == 401, seconds=60)
 
 
 def metric_sets(basin):
@@ -359,7 +354,8 @@ def test_metric_sets_aggregate_all_nodes(cluster):
                 lambda: (
                     reported.append([metric_sets(basin) for basin in clients])
                     or reported[-1] == [expected] * len(clients)
-                )
+                ),
+                seconds=60,
             )
         except AssertionError:
             assert reported[-1] == [expected] * len(clients)
@@ -449,12 +445,12 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
     client.create_basin(name=client.name)
     data, ids = ["--data", str(second.data)], [node["id"] for node in cluster.status()["nodes"]]
     with Writer(client) as writer:
-        wait_until(lambda: leads(cluster)[0] > 0, LEAD_SECONDS)
+        wait_until(lambda: leads(cluster)[0] > 0, seconds=LEAD_SECONDS)
         assert "is drained" in cluster.command("drain", *data, ids[0]).stdout
         count_before = writer.count
-        wait_until(lambda: writer.count > count_before + 200)
+        wait_until(lambda: writer.count > count_before + 200, seconds=60)
         time.sleep(1)
-        wait_until(lambda: leads(cluster)[0] == 0)
+        wait_until(lambda: leads(cluster)[0] == 0, seconds=60)
         assert cluster.status()["nodes"][0]["is_drained"]
         assert first.terminate() == 0
         needed = cluster.command("drain", *data, ids[2])
@@ -462,10 +458,10 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
         time.sleep(1)
         first.spawn()
         wait_until_healthy(cluster)
-        wait_until(lambda: leads(cluster)[0] > 0, LEAD_SECONDS)
+        wait_until(lambda: leads(cluster)[0] > 0, seconds=LEAD_SECONDS)
         assert not cluster.status()["nodes"][0]["is_drained"]
         # Move a single group away from its clients.
-        wait_until(lambda: move_leader_and_check(cluster, data, ids[2]), 40)
+        wait_until(lambda: move_leader_and_check(cluster, data, ids[2]), seconds=40)
         assert "group 3000 does not exist" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
     writer.verify(third)
 
@@ -478,12 +474,12 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
         (group["in_sync_replicas"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]
     ]
     metric_sum = lambda name: sum(node.metric(name) for node in cluster.nodes)
-    wait_until(lambda: replication_state() == [(3, 0, 0)] * 31)
+    wait_until(lambda: replication_state() == [(3, 0, 0)] * 31, seconds=60)
     for stage in ("local_sync", "quorum", "read_index"):
-        wait_until(lambda: metric_sum(f'millrace_replication_seconds_count{{stage="{stage}"') > 0)
+        wait_until(lambda: metric_sum(f'millrace_replication_seconds_count{{stage="{stage}"') > 0, seconds=60)
     assert 0 < metric_sum("millrace_peer_round_trip_seconds") < 30
     third.kill()
-    wait_until(lambda: replication_state() == [(2, 0, 0)] * 31)
+    wait_until(lambda: replication_state() == [(2, 0, 0)] * 31, seconds=60)
     group_table = cluster.command("status", "--groups", first.peer).stdout.split("in sync\n")[1].split("\n\n")[0]
     assert len(group_table.splitlines()) == 31
 
@@ -515,9 +511,9 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
         third.kill()
         third.arguments = arguments[: -len(right)] + wrong
         third.spawn()
-        wait_until(lambda: "use different tier buckets" in cluster.command("status", peers[0]).stdout, 60)
+        wait_until(lambda: "use different tier buckets" in cluster.command("status", peers[0]).stdout, seconds=60)
         assert cluster.command("status", peers[0]).returncode == 1
-        wait_until(lambda: "use different tier buckets" in third.log_end())
+        wait_until(lambda: "use different tier buckets" in third.log_end(), seconds=60)
     finally:
         cluster.__exit__()
 

@@ -8,7 +8,8 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, Writer, wait_until_healthy, wait_until
+from millrace_process import wait_until
+from test_cluster import ARGUMENTS, Writer, wait_until_healthy
 
 BODY = "x" * 900_000
 
@@ -49,12 +50,12 @@ def test_deletion_frees_space_in_full_logs(cluster):
         "two nodes should continue without the smallest"
     )
     for stream in streams:
-        wait_until(lambda: stream.send("DELETE").status in (202, 404))
+        wait_until(lambda: stream.send("DELETE").status in (202, 404), seconds=60)
     wait_until_healthy(cluster)
     large.kill()
     cluster.wait([small, middle])
     via_small = raw_http.Basin(small.target, "some-basin")
     for number in range(4):
-        wait_until(lambda: via_small.stream(f"large-{number}").send("PUT", value={}).status in (200, 201))
-        wait_until(lambda: via_small.stream(f"large-{number}").append(BODY).status == 200)
+        wait_until(lambda: via_small.stream(f"large-{number}").send("PUT", value={}).status in (200, 201), seconds=60)
+        wait_until(lambda: via_small.stream(f"large-{number}").append(BODY).status == 200, seconds=60)
     writer.verify(small)

@@ -7,7 +7,8 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import Writer, wait_until_healthy, wait_until
+from millrace_process import wait_until
+from test_cluster import Writer, wait_until_healthy
 
 # A small cache, so that old records are read from disk.
 ARGUMENTS = [
@@ -55,7 +56,7 @@ def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
             marker = f"to be corrupted {attempt}".encode()
             assert basin.stream("s0").append(marker.decode()).status == 200
             count = writer.count
-            wait_until(lambda count=count: writer.count > count + 50)
+            wait_until(lambda count=count: writer.count > count + 50, seconds=60)
             corrupted.kill()
             found = [(path, path.read_bytes().find(marker)) for path in segments(corrupted)]
             path, offset = next((path, offset) for path, offset in found if offset >= 0)
@@ -100,5 +101,7 @@ def test_corrupt_old_records_are_read_from_another_replica(cluster):
     print("reads served by another replica:", peer_served)
     assert peer_served > 0
     # Read repair rewrites the corrupt records.
-    wait_until(lambda: sum(each.metric("millrace_shard_repaired_rows_total") for each in cluster.nodes) > 30, 60)
+    wait_until(
+        lambda: sum(each.metric("millrace_shard_repaired_rows_total") for each in cluster.nodes) > 30, seconds=60
+    )
     read_all()

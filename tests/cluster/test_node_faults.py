@@ -11,7 +11,8 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, wait_until_healthy, leads, wait_until
+from millrace_process import wait_until
+from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, wait_until_healthy, leads
 
 DAY_SECONDS = 86_400
 needs_fault_injection = pytest.mark.skipif(
@@ -54,7 +55,7 @@ def test_node_with_a_stale_directory_is_non_voting_until_it_catches_up(cluster, 
         node.spawn()
     time.sleep(4)
     assert not cluster.ready(behind), "two stale nodes serve without the up-to-date node"
-    wait_until(lambda: "stale data directory" in restored.log_end(20_000))
+    wait_until(lambda: "stale data directory" in restored.log_end(20_000), seconds=60)
     first.spawn()
     wait_until_healthy(cluster)
     first.kill()
@@ -77,8 +78,8 @@ def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster)
         node.data.with_suffix(".copy").rename(node.data)
     for node in restored:
         node.spawn()
-    wait_until(lambda: all("stale data directory" in node.log_end(20_000) for node in restored))
-    wait_until(lambda: "no quorum: too few voters" in status_text(cluster, first))
+    wait_until(lambda: all("stale data directory" in node.log_end(20_000) for node in restored), seconds=60)
+    wait_until(lambda: "no quorum: too few voters" in status_text(cluster, first), seconds=60)
     restored[-1].kill()
     (restored[-1].data / "damaged").unlink()
     restored[-1].spawn()
@@ -115,13 +116,13 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     if from_its_start:
         skewed.spawn()
         cluster.wait()
-        wait_until(lambda: leads(cluster) == [31, 0, 0], LEAD_SECONDS)
+        wait_until(lambda: leads(cluster) == [31, 0, 0], seconds=LEAD_SECONDS)
     time.sleep(3)
     assert stream.append("after").status == 200
     records = stream.read(seq_num=0).json()["records"]
     assert [record["body"] for record in records] == ["before", "after"]
     assert abs(records[1]["timestamp"] / 1000 - time.time()) < 60
-    wait_until(lambda: "s ahead of the other nodes" in status_text(cluster, skewed))
+    wait_until(lambda: "s ahead of the other nodes" in status_text(cluster, skewed), seconds=60)
     assert skewed.metric("millrace_peer_clock_offset_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
     fault.unlink()
     wait_until_healthy(cluster)
@@ -138,7 +139,7 @@ def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
     fault.touch()
     for node in (skewed, correct):
         node.spawn()
-    wait_until(lambda: "no majority confirms either" in correct.log_end())
+    wait_until(lambda: "no majority confirms either" in correct.log_end(), seconds=60)
     time.sleep(2)
     assert not cluster.ready(correct)
     third.spawn()
@@ -154,10 +155,10 @@ def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     large = basin.create_stream(name="large")
     cluster.move_leader("some-basin/large", small, seconds=20)
     for _ in range(200):
-        wait_until(lambda: large.append("x" * 900_000).status == 200)
-    wait_until(lambda: leads(cluster)[0] == 0)
+        wait_until(lambda: large.append("x" * 900_000).status == 200, seconds=60)
+    wait_until(lambda: leads(cluster)[0] == 0, seconds=60)
     assert "the log is full" in status_text(cluster, other)
-    wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["in_sync_replicas"] == 2)
+    wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["in_sync_replicas"] == 2, seconds=60)
     for _ in range(100):
         writer.append()
     small.kill_running()
@@ -177,7 +178,7 @@ def test_partitioned_node_accepts_no_appends_and_serves_no_stale_reads(cluster):
     via_majority = raw_http.Basin(other.target, "some-basin").stream("s")
     cluster.move_all_leaders_to(isolated)
     partition.touch()
-    wait_until(lambda: via_majority.append("elsewhere", match_seq_num=0).status in (200, 412))
+    wait_until(lambda: via_majority.append("elsewhere", match_seq_num=0).status in (200, 412), seconds=60)
     assert via_isolated.send("GET", "/records/tail").status in (502, 503)
     assert via_isolated.append("there").status in (502, 503)
     assert [raw_http.request(isolated.target, "GET", path).status for path in ("/livez", "/readyz")] == [200, 503]

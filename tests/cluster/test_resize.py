@@ -9,7 +9,8 @@ import pytest
 import millrace_process
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, STREAMS, Writer, basins, wait_until, wait_until_healthy
+from millrace_process import wait_until
+from test_cluster import ARGUMENTS, STREAMS, Writer, basins, wait_until_healthy
 from test_cluster import cluster  # noqa: F401
 
 
@@ -26,7 +27,7 @@ def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
                 node.data.with_suffix(".secret"),
             ]
             node.spawn()
-        wait_until(lambda: f"{third.peer} has a different join secret" in first.log_end())
+        wait_until(lambda: f"{third.peer} has a different join secret" in first.log_end(), seconds=60)
         third.kill()
         third.data.with_suffix(".secret").write_text("a" * 32)
         third.spawn()
@@ -35,7 +36,7 @@ def test_nodes_with_the_same_join_secret_bootstrap_automatically(tmp_path):
         first.kill()
         shutil.rmtree(first.data)
         first.spawn()
-        wait_until(lambda: "some of the nodes already belong to cluster" in first.log_end())
+        wait_until(lambda: "some of the nodes already belong to cluster" in first.log_end(), seconds=60)
         join_code = first.log_end().rsplit("`replace` instead, pass ", 1)[1].split()[0]
         replaced = cluster.command("replace", "--data", third.data, first.peer, join_code)
         assert replaced.returncode == 0, replaced
@@ -66,7 +67,7 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
     assert cluster.command("replace", "--data", first.data, lost.peer, successor.peer).returncode == 0
     lost.spawn()
     wait_until_healthy(cluster)
-    wait_until(lambda: "A removed or replaced node must be stopped" in lost.log_end())
+    wait_until(lambda: "A removed or replaced node must be stopped" in lost.log_end(), seconds=60)
     lost.kill()
     first.kill()
     cluster.wait([second, successor])
@@ -102,7 +103,7 @@ def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
             successor = cluster.node(4)
             cluster.spawn_new(successor)
             replace = ("replace", "--data", first.data, third.peer, successor.peer)
-            wait_until(lambda: cluster.command(*replace).returncode == 0, 60)
+            wait_until(lambda: cluster.command(*replace).returncode == 0, seconds=60)
             third, cluster.nodes[2] = successor, successor
             wait_until_healthy(cluster)
         # The cluster now tolerates the loss of the original node.
@@ -111,7 +112,7 @@ def test_standalone_node_grows_into_a_cluster_while_serving(tmp_path):
         writer.verify(third)
         assert raw_http.Basin(third.target, basin_client.name).stream(STREAMS[0]).append("after it").status == 200
         first.spawn()
-        wait_until(cluster.is_healthy, 60)
+        wait_until(cluster.is_healthy, seconds=60)
         assert not (first.data / "first").exists(), "the status is healthy only after the last restart"
     finally:
         cluster.__exit__()
@@ -133,7 +134,7 @@ def test_node_with_data_can_join_a_cluster_during_recovery(tmp_path):
         for node in cluster.nodes[1:]:
             cluster.spawn_new(node)
         first.spawn()
-        wait_until(lambda: cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0)
+        wait_until(lambda: cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0, seconds=60)
         cluster.wait()
         assert first.alive() and stream.tail()["seq_num"] == 200
     finally:
@@ -174,7 +175,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
         removed = cluster.command("remove", "--data", data, new[0].peer)
         assert removed.returncode == 0 and "its 3 voters tolerate 1 failure" in removed.stdout, removed
         cluster.nodes.remove(new[0])
-        wait_until(lambda: new[0].process.poll() not in (None, 0))
+        wait_until(lambda: new[0].process.poll() not in (None, 0), seconds=60)
         assert "can rejoin only with an empty data directory" in new[0].log_end()
     wait_until_healthy(cluster)
     last = cluster.command("remove", "--data", data, new[1].peer)
@@ -203,7 +204,7 @@ def test_two_permanently_lost_nodes_of_five_can_be_replaced_or_removed(tmp_path)
         replaced = cluster.command("replace", "--data", data, "--also-lost", lost[1].peer, lost[0].peer, successor.peer)
         assert replaced.returncode == 0, replaced
         cluster.nodes = [*cluster.nodes[:3], successor]
-        wait_until(lambda: cluster.status()["summary"].startswith("DEGRADED: serving with 4 of 5 nodes"), 60)
+        wait_until(lambda: cluster.status()["summary"].startswith("DEGRADED: serving with 4 of 5 nodes"), seconds=60)
         removed = cluster.command("remove", "--data", data, lost[1].peer)
         assert removed.returncode == 0 and "its 4 voters tolerate 1 failure" in removed.stdout, removed
         wait_until_healthy(cluster)
@@ -221,7 +222,9 @@ def test_node_lost_while_being_added_can_be_removed_or_replaced(cluster, command
         [millrace_process.binary(), "cluster", "add", "--data", data, lost.peer], stderr=subprocess.DEVNULL
     ) as adding:
         # The change is recorded on every node, but not yet active on any.
-        wait_until(lambda: all("changes = 1" in (node.data / "cluster.toml").read_text() for node in cluster.nodes))
+        wait_until(
+            lambda: all("changes = 1" in (node.data / "cluster.toml").read_text() for node in cluster.nodes), seconds=60
+        )
         adding.kill()
     lost.kill()
     successor = cluster.node(5)

@@ -1,7 +1,6 @@
 """Shared helpers of the fault tests: a server with fault injection, exit statuses and polling."""
 
 import os
-import time
 
 from millrace_process import Millrace, binary
 
@@ -26,10 +25,3 @@ def server(directory, driver, plan, arguments=()):
     node.binary = BINARY
     node.environment["MILLRACE_FAULTS"] = plan
     return node
-
-
-def until(seconds_max, condition, message):
-    deadline = time.monotonic() + seconds_max
-    while not condition():
-        expect(time.monotonic() < deadline, message)
-        time.sleep(0.02)

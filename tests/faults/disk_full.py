@@ -8,7 +8,8 @@ import re
 import time
 
 import raw_http
-from common import expect, server, until
+from common import expect, server
+from millrace_process import wait_until
 
 # The server retries every second, but a loaded machine takes longer.
 RECOVERY_SECONDS_MAX = 60
@@ -86,8 +87,8 @@ def resource_exhaustion(directory, driver, errno, errno_message):
                 expect(log.append(), "the log is full")
             log.trim()
         expect(node.metric("millrace_shard_segments{") <= 8, "more segments than the limit allows")
-        until(
-            30, lambda: segments_count(node) == node.metric("millrace_shard_segments{"), "the server has lost a segment"
+        wait_until(
+            lambda: segments_count(node) == node.metric("millrace_shard_segments{"), "the server has lost a segment"
         )
         expect(node.terminate() == 0, "the server did not stop cleanly")
     log.verify_after_restart(server(directory, driver, ""))

@@ -18,7 +18,7 @@ import crash
 import disk_full
 import raw_http
 import torn_writes
-from common import BINARY, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server, until
+from common import BINARY, EXIT_CORRUPT, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server
 from markers import full_except_first
 from millrace_process import binary, wait_until
 
@@ -117,7 +117,7 @@ def check_fatal_fault(directory, driver, plan, logged, seed):
     clients = run.make_clients(basin, 0, stop)
     for worker in clients:
         worker.start()
-    until(60, lambda: not node.alive(), "the fault does not end the process")
+    wait_until(lambda: not node.alive(), "the fault does not end the process", 60)
     stop.set()
     for worker in clients:
         worker.join(30)

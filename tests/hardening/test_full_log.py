@@ -1,17 +1,9 @@
 """A full log and its recovery are reported in log lines, `/health`, `/readyz` and the metrics."""
 
-import time
-
 import raw_http
+from millrace_process import wait_until
 
 MIB = 1 << 20
-
-
-def eventually(check, seconds=30):
-    deadline = time.monotonic() + seconds
-    while not (found := check()) and time.monotonic() < deadline:
-        time.sleep(0.2)
-    return found
 
 
 def test_the_smallest_log_recovers_although_its_only_closed_segment_has_a_live_record(serve):
@@ -21,7 +13,7 @@ def test_the_smallest_log_recovers_although_its_only_closed_segment_has_a_live_r
     assert kept.append("old").status == 200
     assert any(filler.append("x" * 200_000).status == 502 for _ in range(1000))
     assert filler.send("DELETE").status == 202
-    assert eventually(lambda: kept.append("new").status == 200)
+    wait_until(lambda: kept.append("new").status == 200, interval=0.2)
     assert [record["body"] for record in kept.read(seq_num=0).json()["records"]] == ["old", "new"]
 
 
@@ -41,16 +33,16 @@ def test_full_log_is_reported_everywhere(serve):
         if response.status != 200:
             break
     assert (response.status, response.code) == (502, "hot_server")
-    assert eventually(lambda: server.metric("millrace_shard_log_full") == 1)
+    wait_until(lambda: server.metric("millrace_shard_log_full") == 1, interval=0.2)
     assert server.metric("millrace_shard_log_bytes_used") > 0.7 * 32 * MIB
     for path in ("/health", "/readyz"):
         response = health(path)
         assert response.status == 200 and response.body.startswith(b"OK\nshard 0: the log is full"), response
     assert health("/livez").body == b"OK"
-    assert eventually(lambda: "WARN" in server.log_end() and "shard 0: the log is full" in server.log_end())
+    wait_until(lambda: "WARN" in server.log_end() and "shard 0: the log is full" in server.log_end(), interval=0.2)
     assert stream.read(seq_num=0, count=1).status == 200
     assert stream.trim(stream.tail()["seq_num"]).status == 200
-    assert eventually(lambda: "the log has free space again" in server.log_end())
+    wait_until(lambda: "the log has free space again" in server.log_end(), interval=0.2)
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
     assert stream.append("after").status == 200
     assert server.log_end(100_000).count("shard 0: the log is full") == 1, "the condition should be logged once"

@@ -22,15 +22,9 @@ import boto3
 import botocore.exceptions
 
 import raw_http
+from millrace_process import wait_until
 
 BUCKET = "records"
-
-
-def wait_for(what, seconds_max, condition):
-    deadline = time.monotonic() + seconds_max
-    while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {seconds_max} s"
-        time.sleep(0.2)
 
 
 class Emulator:
@@ -42,7 +36,7 @@ class Emulator:
         self.process = subprocess.Popen(
             program, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, **(environment or {})}
         )
-        wait_for(program[0], 30, self.try_create_bucket)
+        wait_until(self.try_create_bucket, program[0])
 
     def try_create_bucket(self):
         try:

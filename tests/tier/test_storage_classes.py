@@ -14,10 +14,10 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, FaultyProxy, wait_for
+from buckets import BUCKET, S3, FaultyProxy
 from markers import full_except_first
 from millrace_cluster import Cluster
-from millrace_process import Millrace
+from millrace_process import Millrace, wait_until
 from test_tier import DRIVER, SMALL, reopen, append, check
 
 CLASSES = ["standard", "express"]
@@ -89,7 +89,7 @@ class Writers:
 
     def wait_for_progress(self):
         count = len(self.acknowledged) + 10
-        wait_for("appends are acknowledged", 60, lambda: len(self.acknowledged) >= count)
+        wait_until(lambda: len(self.acknowledged) >= count, "appends are acknowledged", 60)
 
     def __enter__(self):
         return self
@@ -137,12 +137,11 @@ def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     )
     assert journal_bytes() < 16 * (16 << 20)
     assert stream.basin.send("DELETE", f"/basins/{stream.basin.name}").status == 202
-    wait_for(
-        "the streams are deleted with their basin",
-        30,
+    wait_until(
         lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0,
+        "the streams are deleted with their basin",
     )
-    wait_for("the basin is deleted", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
+    wait_until(lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404, "the basin is deleted")
 
 
 def test_concurrent_creates_with_different_classes_yield_one_stream(server):
@@ -166,8 +165,8 @@ def test_concurrent_creates_with_different_classes_yield_one_stream(server):
             assert changed.status == 422 and "copy the records" in changed.json()["message"], changed
             assert stream.send("DELETE").status == 202
             assert stream.append("late").status in (404, 409)
-            wait_for(
-                "the stream is deleted", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False)
+            wait_until(
+                lambda: stream.send("GET").status == 404 and names(basin) == ([], False), "the stream is deleted"
             )
 
 
@@ -186,13 +185,13 @@ def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
             {"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None},
             f"s{n:02}",
         )
-    wait_for("the empty streams are deleted", 60, lambda: names(basin) == (["s00", "s04", "s08"], False))
+    wait_until(lambda: names(basin) == (["s00", "s04", "s08"], False), "the empty streams are deleted", 60)
     assert names(basin, "?limit=2") == (["s00", "s04"], True) and names(basin, "?limit=1&start_after=s00") == (
         ["s04"],
         True,
     )
     assert basin.create_stream({"storage_class": "native"}, "s01").append("x").status == 200
-    wait_for("the remaining claims are removed without any request", 90, lambda: metric(server, "streams", 0) == 4)
+    wait_until(lambda: metric(server, "streams", 0) == 4, "the remaining claims are removed without any request", 90)
 
 
 def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
@@ -226,7 +225,7 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
     _, tier, _, zones = buckets(tmp_path)
     stream = basin_of(server, storage_class).create_stream()
     append(stream, range(20))
-    wait_for("the tier has all records", 30, lambda: metric(server, "tier_bytes_total", storage_class) > 20 * 700_000)
+    wait_until(lambda: metric(server, "tier_bytes_total", storage_class) > 20 * 700_000, "the tier has all records")
     # The catalog follows within seconds.
     time.sleep(3)
     assert server.terminate() == 0 and tool("verify", tier).returncode == 0
@@ -269,7 +268,7 @@ def test_bucket_faults_lose_no_journal_record(tmp_path):
                 with Writers(stream, [server] * 3) as writers:
                     writers.wait_for_progress()
                     proxy.always = "403"
-                    wait_for("appends are rejected", 60, lambda: writers.rejected)
+                    wait_until(lambda: writers.rejected, "appends are rejected", 60)
                     assert native.append("as ever").status == 200
                     proxy.always = None
                     writers.wait_for_progress()
@@ -288,7 +287,7 @@ def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, st
 
         def owner():
             owners = lambda: [node for node in cluster.nodes if metric(node, "streams", storage_class) > 0]
-            wait_for("one node owns the class", 30, lambda: len(owners()) == 1)
+            wait_until(lambda: len(owners()) == 1, "one node owns the class")
             return (owners() or [owner()])[0]
 
         with Writers(stream, cluster.nodes * 2) as writers:
@@ -312,10 +311,9 @@ def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, st
         # Sessions reach the shard through another node. Pin the shard first, because a move would end them.
         cluster.move_all_leaders_to(cluster.nodes[0])
         node = cluster.nodes[1]
-        wait_for(
-            "the shard settles on the first node",
-            30,
+        wait_until(
             lambda: owner() is cluster.nodes[0] and reopen(stream, node).send("GET").status == 200,
+            "the shard settles on the first node",
         )
         with (
             raw_http.Session.read(reopen(stream, node), tail_offset=0) as reader,
@@ -347,20 +345,19 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
                 cluster.wait()
                 writers.wait_for_progress()
                 for n in range(4 if number < 2 else 0):
-                    wait_for(
-                        "the stream is created",
-                        30,
+                    wait_until(
                         lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201),
+                        "the stream is created",
                     )
         writers.verify(old)
         all_names = [f"s{n:02}" for n in range(40)]
         for name in all_names:
-            wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
+            wait_until(lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201), "the stream is created")
         is_spread = lambda: all(sum(map(bool, line)) == 1 for line in [*counts(), *zip(*counts())])
-        wait_for("each node owns one shard", 60, is_spread)
+        wait_until(is_spread, "each node owns one shard", 60)
         assert names(basin, "?prefix=s") == (all_names, False)
         # Shards publish their gauges periodically.
-        wait_for("the gauges count all streams", 30, lambda: sum(map(sum, counts())) == 49)
+        wait_until(lambda: sum(map(sum, counts())) == 49, "the gauges count all streams")
 
         # Every stream is reachable through every node, even after the owner of its shard is lost.
         lost = cluster.nodes[counts()[2].index(max(counts()[2]))]
@@ -381,8 +378,8 @@ def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
         assert lowered.returncode == 2 and "Set --class-shards to at least 3" in lowered.stderr, lowered
         lost.spawn()
         cluster.wait()
-        wait_for("each node owns one shard again", 60, is_spread)
+        wait_until(is_spread, "each node owns one shard again", 60)
         assert basin.send("DELETE", f"/basins/{basin.name}").status == 202
-        wait_for("the basin is deleted", 60, lambda: basin.send("GET", f"/basins/{basin.name}").status == 404)
-        wait_for("all streams are deleted", 30, lambda: sum(map(sum, counts())) == 0)
+        wait_until(lambda: basin.send("GET", f"/basins/{basin.name}").status == 404, "the basin is deleted", 60)
+        wait_until(lambda: sum(map(sum, counts())) == 0, "all streams are deleted")
         assert not any(re.search("this version (cannot decode|does not)", node.log_end()) for node in cluster.nodes)

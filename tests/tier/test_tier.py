@@ -20,9 +20,9 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, Azure, Google, PrivateS3, FaultyProxy, wait_for
+from buckets import BUCKET, S3, Azure, Google, PrivateS3, FaultyProxy
 from millrace_cluster import Cluster
-from millrace_process import Millrace
+from millrace_process import Millrace, wait_until
 
 DRIVER = os.environ.get("MILLRACE_DRIVER", "auto")
 LOG_MIB = 128
@@ -97,7 +97,7 @@ def wait_until_restorable(bucket, count, environment=None):
             shards = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["shards"]
         return sum(stream["tail"] for shard in shards for stream in shard["streams"]) == count
 
-    wait_for("the tier has every record", 120, is_restorable)
+    wait_until(is_restorable, "the tier has every record", 120)
 
 
 def new_stream(server, name="s"):
@@ -163,8 +163,8 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
         server.start()
         stream = reopen(stream, server)
         check(stream, 0, count)
-        wait_for("everything is uploaded", 30, lambda: is_uploaded(server, tmp_path / "bucket"))
-        wait_for("the upload lag is zero", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
+        wait_until(lambda: is_uploaded(server, tmp_path / "bucket"), "everything is uploaded")
+        wait_until(lambda: server.metric("millrace_shard_tier_lag_seconds") == 0, "the upload lag is zero")
         wait_until_restorable(bucket, count)
         server.kill()
 
@@ -209,7 +209,9 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
         check(stream, 0, count)
         append(retained, range(3))
         assert stream.trim(count).status == 200
-        wait_for("no live record is only in the tier", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
+        wait_until(
+            lambda: server.metric("millrace_shard_tier_only_bytes") == 0, "no live record is only in the tier", 60
+        )
         assert server.terminate() == 0
     shutil.rmtree(second)
     with Millrace(tmp_path / "data", DRIVER, large_log) as server:
@@ -225,18 +227,17 @@ def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
         dead, live = new_stream(server), new_stream(server)
         append(dead, range(LOG_MIB))
         append(live, range(20))
-        wait_for(
-            "chunks are uploaded",
-            30,
+        wait_until(
             lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0 and objects(tmp_path / "bucket"),
+            "chunks are uploaded",
         )
         before = sum(path.stat().st_size for path in objects(tmp_path / "bucket"))
         assert dead.send("DELETE").status in (200, 202)
         held = 60 << 20
-        wait_for(
+        wait_until(
+            lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held,
             "the chunks are deleted",
             240,
-            lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held,
         )
         assert before > held
         check(live, 0, 20)
@@ -264,10 +265,10 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
         check(stream, 0, 2 * LOG_MIB)
         # A restore works while the server runs. The restored server takes over the tier when it starts.
         bucket, other = f"s3://{BUCKET}/some/prefix", tmp_path / "other"
-        wait_for(
+        wait_until(
+            lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0,
             "the restore succeeds",
             60,
-            lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0,
         )
         successor = Millrace(other, DRIVER, server.arguments)
         successor.environment = s3.environment
@@ -279,10 +280,9 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
             check(inherited, 0, held + 20)
             # The old server continues until its next ownership check.
             extra = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
-            wait_for(
-                "the old server notices the takeover",
-                30,
+            wait_until(
                 lambda: append(stream, [next(extra)]) or "belongs to another server" in server.log_end(),
+                "the old server notices the takeover",
             )
         server.kill()
         with pytest.raises(RuntimeError, match="belongs to another server"):
@@ -320,7 +320,7 @@ def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
                 for fault, start in (("403", 0), ("404", 20), ("no response", 40)):
                     proxy.always = fault
                     append(stream, range(start, start + 20))
-                    wait_for(f"the health check reports {fault}", 60, lambda: "tier uploads are failing" in health())
+                    wait_until(lambda: "tier uploads are failing" in health(), f"the health check reports {fault}", 60)
                     server.kill()
                     stream, proxy.always = reopen(stream, server.start()), None
                 append(stream, range(60, count), seconds_max=120)
@@ -527,7 +527,7 @@ def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
         assert replaced.returncode == 0, replaced
         cluster.wait()
         append(stream, range(count, count + 20))
-        wait_for("the new node catches up", 60, cluster.is_healthy)
+        wait_until(cluster.is_healthy, "the new node catches up", 60)
         second.kill()
         cluster.wait([first, successor])
         check(reopen(stream, successor), 0, count + 20)
@@ -544,13 +544,13 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
     assert restored.returncode == 0 and "skips 1000 sequence numbers" in restored.stdout, restored
     with cluster:
         # The first node restarts while it promotes the others, and the status is healthy only after the last time.
-        wait_for("the cluster has formed", 60, cluster.is_healthy)
+        wait_until(cluster.is_healthy, "the cluster has formed", 60)
         stream, resume_at = reopen(stream, cluster.nodes[0]), count + 1000
         assert stream.tail()["seq_num"] == resume_at
         assert stream.read(seq_num=count + 1).json() == {"records": []}, "the skipped range has no records"
         assert stream.read(seq_num=resume_at).json()["tail"]["seq_num"] == resume_at
         append(stream, range(resume_at, resume_at + 3))
-        wait_for("all nodes catch up", 60, cluster.is_healthy)
+        wait_until(cluster.is_healthy, "all nodes catch up", 60)
         cluster.nodes[0].kill()
         cluster.wait(cluster.nodes[1:])
         stream = reopen(stream, cluster.nodes[1])
@@ -679,10 +679,10 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
         stream = new_stream(server)
         append(stream, range(count))
         check(stream, 0, 1)
-        wait_for("a read from the tier", 10, lambda: server.metric("millrace_shard_tier_reads_total") > 0)
+        wait_until(lambda: server.metric("millrace_shard_tier_reads_total") > 0, "a read from the tier", 10)
         # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
         stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
-        wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
+        wait_until(lambda: stored_bytes() >= count * RANDOM_BYTES, "all records are uploaded")
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         response = stream.read(seq_num=30, count=1)
@@ -694,12 +694,12 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
             health = raw_http.request(server.target, "GET", "/health").body.decode()
             return "tier uploads are failing" in health and "tier reads are failing" in health
 
-        wait_for("the health check reports the outage", 60, reports_both_failures)
+        wait_until(reports_both_failures, "the health check reports the outage", 60)
         assert not objects(bucket) and not (bucket / "owner").exists()
         shutil.rmtree(bucket)
         (tmp_path / "not-mounted").rename(bucket)
         check(stream, 0, count + 20)
-        wait_for("the server is healthy", 10, lambda: raw_http.request(server.target, "GET", "/health").body == b"OK")
+        wait_until(lambda: raw_http.request(server.target, "GET", "/health").body == b"OK", "the server is healthy", 10)
     with pytest.raises(RuntimeError, match="the right bucket"):
         Millrace(tmp_path / "data", DRIVER, arguments(tmp_path / "another")).start()
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
@@ -721,4 +721,4 @@ def test_standard_append_is_acknowledged_only_once_it_is_in_the_tier(tmp_path):
         assert not objects(bucket)
         bucket.rmdir()
         (tmp_path / "not-mounted").rename(bucket)
-        wait_for("appends are acknowledged again", 30, lambda: stream.append("third").status == 200)
+        wait_until(lambda: stream.append("third").status == 200, "appends are acknowledged again")
