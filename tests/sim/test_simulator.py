@@ -59,7 +59,7 @@ class TestExhaustively:
         "arguments",
         [
             "--seeds 1..7 --minutes 2 --twice",
-            "--list sim/seeds.txt",
+            "--list crates/sim/seeds.txt",
             f"--seeds 1..501 --minutes 2 {ALL_CORES} --within 80",
             f"--nodes 3 --seeds 1..501 --minutes 1 {ALL_CORES} --within 80",
             "--nodes 5 --seeds 1..11 --minutes 1 --twice",

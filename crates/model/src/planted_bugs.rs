@@ -327,26 +327,26 @@ mutations! {
     ProducersNotInCheckpoint, "producers-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the state of idempotent producers";
     PendingBatchesIgnored, "pending-batches-ignored", "engine/src/stream/pending.rs", "A retried batch is appended again while its first attempt is pending";
     ProducersNotRebuilt, "producers-not-rebuilt", "engine/src/shard/recovery/restore.rs", "A restore keeps the producer state of the catalog, whichever batches it restores";
-    CommittedOffsetRegresses, "committed-offset-regresses", "coordinators/src/groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
+    CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
     CoordinatorRespondsEarly, "coordinator-responds-early", "engine/src/shard/groups/coordinator_host.rs", "A coordinator's response is sent before its writes are committed";
     KeyedRowsNotInCheckpoint, "keyed-rows-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits keyed rows";
     KeyedRowsNotInSnapshot, "keyed-rows-not-in-snapshot", "engine/src/shard/raft/snapshot.rs", "A snapshot install ignores the keyed rows that it receives";
     RowsOutliveBasin, "rows-outlive-basin", "engine/src/shard/groups/keyed_rows.rs", "A coordinator accepts a request for a deleted basin, whose rows then stay forever";
     CompactionDropsUnmappedKey, "compaction-drops-unmapped-key", "engine/src/compaction/rewrite.rs", "Compaction removes the last value of a key that has no newer record";
     TombstoneRemovedEarly, "tombstone-removed-early", "engine/src/shard/groups/compaction.rs", "Compaction removes a tombstone before its retention has ended";
-    AbortedRangeForgotten, "aborted-range-forgotten", "coordinators/src/producers/transactions.rs", "An abort marker closes a transaction without recording its range, so its records are read as committed";
-    OpenTransactionIsStable, "open-transaction-is-stable", "coordinators/src/producers.rs", "The last stable offset ignores open transactions";
-    RepeatedEndTxnRefused, "repeated-end-txn-refused", "coordinators/src/transactions/transaction.rs", "The retry of a successful EndTxn gets a definite error";
-    PreparedTransactionForgotten, "prepared-transaction-forgotten", "coordinators/src/transactions/active.rs", "A new coordinator does not send the markers of a transaction that its predecessor has decided";
-    StaleMarkerApplied, "stale-marker-applied", "coordinators/src/producers/admission.rs", "A delayed copy of a marker ends the next transaction of its producer";
-    StaleEndTxnAccepted, "stale-end-txn-accepted", "coordinators/src/transactions/transaction.rs", "A delayed EndTxn of an earlier epoch ends the current transaction";
-    UnverifiedBatchAccepted, "unverified-batch-accepted", "coordinators/src/producers/admission.rs", "A batch that a marker has overtaken opens a transaction that nothing ends";
-    SequencesSurviveEpoch, "sequences-survive-epoch", "coordinators/src/producers/producer.rs", "A batch of a new epoch is taken for a duplicate of an aborted batch with the same sequence number";
-    UnstableOffsetReturned, "unstable-offset-returned", "coordinators/src/groups/pending.rs", "OffsetFetch returns the previous offset while a transaction has a pending one";
-    TransactionTimeoutIgnored, "transaction-timeout-ignored", "coordinators/src/transactions/scan.rs", "A new coordinator never aborts an abandoned transaction, so the last stable offset stops";
+    AbortedRangeForgotten, "aborted-range-forgotten", "crates/kafka-coordinators/src/producers/transactions.rs", "An abort marker closes a transaction without recording its range, so its records are read as committed";
+    OpenTransactionIsStable, "open-transaction-is-stable", "crates/kafka-coordinators/src/producers.rs", "The last stable offset ignores open transactions";
+    RepeatedEndTxnRefused, "repeated-end-txn-refused", "crates/kafka-coordinators/src/transactions/transaction.rs", "The retry of a successful EndTxn gets a definite error";
+    PreparedTransactionForgotten, "prepared-transaction-forgotten", "crates/kafka-coordinators/src/transactions/active.rs", "A new coordinator does not send the markers of a transaction that its predecessor has decided";
+    StaleMarkerApplied, "stale-marker-applied", "crates/kafka-coordinators/src/producers/admission.rs", "A delayed copy of a marker ends the next transaction of its producer";
+    StaleEndTxnAccepted, "stale-end-txn-accepted", "crates/kafka-coordinators/src/transactions/transaction.rs", "A delayed EndTxn of an earlier epoch ends the current transaction";
+    UnverifiedBatchAccepted, "unverified-batch-accepted", "crates/kafka-coordinators/src/producers/admission.rs", "A batch that a marker has overtaken opens a transaction that nothing ends";
+    SequencesSurviveEpoch, "sequences-survive-epoch", "crates/kafka-coordinators/src/producers/producer.rs", "A batch of a new epoch is taken for a duplicate of an aborted batch with the same sequence number";
+    UnstableOffsetReturned, "unstable-offset-returned", "crates/kafka-coordinators/src/groups/pending.rs", "OffsetFetch returns the previous offset while a transaction has a pending one";
+    TransactionTimeoutIgnored, "transaction-timeout-ignored", "crates/kafka-coordinators/src/transactions/scan.rs", "A new coordinator never aborts an abandoned transaction, so the last stable offset stops";
     CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/mapping.rs", "Compaction lets an aborted value replace a committed one";
     CompactionKeepsMarkers, "compaction-keeps-markers", "engine/src/compaction/rewrite.rs", "Compaction never removes the markers of transactions";
-    PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "coordinators/src/groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
+    PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
 }
 
 #[cfg(feature = "mutations")]

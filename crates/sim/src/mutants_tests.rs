@@ -5,7 +5,7 @@ use model::planted_bugs::{Mutation, choose};
 #[test]
 fn each_bug_is_planted_in_its_declared_file() {
     for mutation in Mutation::ALL {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(mutation.file());
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(mutation.file());
         let source = std::fs::read_to_string(&path).expect("the declared file exists");
         let forms = [format!("Mutation::{mutation:?}.is_on()"), format!("{mutation:?} =>")];
         assert!(forms.iter().any(|form| source.contains(form)), "{mutation:?} is not in {path:?}");
