@@ -14,8 +14,8 @@ mod read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::cluster::{PartitionAction, SettingRevisions, StreamChange};
 use coordinators::producers::{Guard, ProducerStatus};
+use coordinators::registry::{PartitionAction, SettingRevisions, StreamChange};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{

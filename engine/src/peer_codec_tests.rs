@@ -1,6 +1,6 @@
 //! Tests of the peer codec: round trips, and rejection of malformed input.
 
-use coordinators::cluster::{ClusterRequest, ClusterResponse};
+use coordinators::registry::{RegistryRequest, RegistryResponse};
 use model::record::Span;
 use model::{BatchBuilder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
@@ -183,7 +183,7 @@ fn ops() -> Vec<Op> {
         Op::Leadership(LeadershipCommand::Transfer(GroupId(3), ReplicaId(4))),
         Op::ResolveForwarded { origin, sent_us: 9 },
         Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, create_token: CreateToken(8), ..target() } },
-        Op::cluster(ClusterRequest::RaiseFeatureLevel { level: 1 }),
+        Op::cluster(RegistryRequest::RaiseFeatureLevel { level: 1 }),
         Op::Class { group: GroupId::STANDARD, request: ClassRequest::CreateToken },
         Op::Class { group: GroupId::STANDARD, request: ClassRequest::Storage(UsageScope::Basin(BasinId(1))) },
         Op::Class {
@@ -286,7 +286,7 @@ fn replies() -> Vec<Reply> {
         Reply::Applied(6),
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),
-        Reply::Coordinator(Box::new(CoordinatorResponse::Cluster(ClusterResponse::ProducerId(7)))),
+        Reply::Coordinator(Box::new(CoordinatorResponse::Registry(RegistryResponse::ProducerId(7)))),
         Reply::Failed(
             Redirect::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), create_token: CreateToken(8) }).into(),
         ),

@@ -3,9 +3,9 @@
 //! A shard hosts them on the leader of a Raft group. They use no I/O, clock or randomness, and know nothing of the wire
 //! format, so the simulator runs the same code as the server.
 
-pub mod cluster;
-pub mod groups;
+pub mod consumer_groups;
 pub mod producers;
+pub mod registry;
 mod request;
 mod serde_remote;
 pub mod share;

@@ -1,8 +1,8 @@
-//! The cluster coordinator: topics, brokers, producer IDs, network policies and the feature level. It has the role of
+//! The registry: topics, brokers, producer IDs, network policies and the feature level. It has the role of
 //! Kafka's controller.
 //!
 //! Its state is the keyed rows of the metadata group, and [`handle`] is the only code that changes them. Every node
-//! decodes the applied rows into a [`ClusterView`], from which its workers serve lookups.
+//! decodes the applied rows into a [`RegistryView`], from which its workers serve lookups.
 //!
 //! A topic row states what the topic should be. The partitions are streams in other Raft groups, so a reconciler brings
 //! them up to date and then records the revision that it has reached (see [`SyncPlan`]).
@@ -25,7 +25,7 @@ use model::kafka::ErrorCode;
 use prost::Message as _;
 
 pub use self::config::{ConfigEdit, EditKind, TopicConfig};
-pub use self::message::{ClusterRequest, ClusterResponse, PolicyOutcome, TopicChange, TopicRequest};
+pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 pub use self::network_policies::has_policy;
 pub use self::refusal::Refusal;
 use self::restore::detect_restore;
@@ -38,41 +38,41 @@ pub use self::stream_change::{SettingRevisions, StreamChange};
 pub use self::sync::{PartitionAction, SyncPlan};
 pub use self::topic::{PARTITIONS_MAX, Topic};
 pub use self::topic_changes::shortens_retention;
-pub use self::view::ClusterView;
+pub use self::view::RegistryView;
 use crate::Time;
 use crate::store::RowStore;
 
 /// Executes a request on the leader of the metadata group. A refused request has no effect.
-pub fn handle(store: &mut dyn RowStore, now: Time, request: ClusterRequest) -> ClusterResponse {
+pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> RegistryResponse {
     let wall_ms = now.wall_ms;
     let result = match request {
-        ClusterRequest::RaiseFeatureLevel { level } => raise_feature_level(store, level),
-        ClusterRequest::AllocateProducerId => detect_restore(store, now)
+        RegistryRequest::RaiseFeatureLevel { level } => raise_feature_level(store, level),
+        RegistryRequest::AllocateProducerId => detect_restore(store, now)
             .and_then(|()| next_counter(store, wall_ms))
-            .map(|id| ClusterResponse::ProducerId(id.cast_signed())),
-        ClusterRequest::RegisterBroker { node, host, port, rack } => {
+            .map(|id| RegistryResponse::ProducerId(id.cast_signed())),
+        RegistryRequest::RegisterBroker { node, host, port, rack } => {
             register_broker(store, Broker { node, id: 0, host, port, rack })
         }
-        ClusterRequest::Topic(request) => {
+        RegistryRequest::Topic(request) => {
             detect_restore(store, now).and_then(|()| topic_changes::handle(store, wall_ms, request))
         }
-        ClusterRequest::CreatePolicy { id, cidrs } => {
-            Ok(ClusterResponse::Policy(network_policies::create(store, wall_ms, &id, &cidrs)))
+        RegistryRequest::CreatePolicy { id, cidrs } => {
+            Ok(RegistryResponse::Policy(network_policies::create(store, wall_ms, &id, &cidrs)))
         }
-        ClusterRequest::DeletePolicy { id } => Ok(ClusterResponse::Policy(network_policies::delete(store, &id))),
+        RegistryRequest::DeletePolicy { id } => Ok(RegistryResponse::Policy(network_policies::delete(store, &id))),
     };
-    result.unwrap_or_else(ClusterResponse::Refused)
+    result.unwrap_or_else(RegistryResponse::Refused)
 }
 
-fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<ClusterResponse, Refusal> {
+fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryResponse, Refusal> {
     if read::<u32>(store, &feature_level_key())?.unwrap_or(0) < level {
         store.put(feature_level_key(), level.encode_to_vec().into());
     }
-    Ok(ClusterResponse::Done)
+    Ok(RegistryResponse::Done)
 }
 
 /// Stores a node's address. A node keeps its broker ID, and a new node gets one that was never used.
-fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<ClusterResponse, Refusal> {
+fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<RegistryResponse, Refusal> {
     let rows = store.scan(&broker_prefix(), None, BROKERS_MAX);
     let known: Option<Vec<_>> = rows.iter().map(|(_, value)| Broker::decode(value)).collect();
     let known = known.ok_or_else(Refusal::undecodable_row)?;
@@ -88,7 +88,7 @@ fn register_broker(store: &mut dyn RowStore, broker: Broker) -> Result<ClusterRe
     if !known.contains(&broker) {
         store.put(broker_key(broker.node), broker.encode());
     }
-    Ok(ClusterResponse::Done)
+    Ok(RegistryResponse::Done)
 }
 
 /// The maximum number of nodes that can register during the life of a cluster, including replaced ones.

@@ -2,15 +2,15 @@
 
 use model::BasinId;
 
-use crate::cluster::{ClusterRequest, ClusterResponse};
-use crate::groups::{GroupOp, GroupRequest, GroupResponse};
+use crate::consumer_groups::{GroupOp, GroupRequest, GroupResponse};
+use crate::registry::{RegistryRequest, RegistryResponse};
 use crate::transactions::{TransactionOp, TransactionRequest, TransactionResponse};
 
 /// A request to one of the coordinators of a Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoordinatorRequest {
-    /// For the cluster coordinator, in the metadata group.
-    Cluster(ClusterRequest),
+    /// For the registry, in the metadata group.
+    Registry(RegistryRequest),
     /// For the group coordinator, in a data group.
     Groups(GroupRequest),
     /// For the transaction coordinator, in a data group.
@@ -20,8 +20,8 @@ pub enum CoordinatorRequest {
 /// The response to a [`CoordinatorRequest`] of the same variant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoordinatorResponse {
-    /// From the cluster coordinator.
-    Cluster(ClusterResponse),
+    /// From the registry.
+    Registry(RegistryResponse),
     /// From the group coordinator.
     Groups(GroupResponse),
     /// From the transaction coordinator.
@@ -33,7 +33,7 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn basin(&self) -> Option<BasinId> {
         match self {
-            Self::Cluster(request) => request.basin(),
+            Self::Registry(request) => request.basin(),
             Self::Groups(request) => request.basin(),
             Self::Transactions(request) => request.basin(),
         }
@@ -43,7 +43,7 @@ impl CoordinatorRequest {
     /// that decision itself, because it can distinguish new rows from replaced ones.
     #[must_use]
     pub const fn needs_memory(&self) -> bool {
-        matches!(self, Self::Cluster(request) if request.may_grow())
+        matches!(self, Self::Registry(request) if request.may_grow())
     }
 
     /// Returns true if clients can write without limit by repeating the request. It must then leave the end of a full
@@ -51,8 +51,8 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn needs_log_space(&self) -> bool {
         match self {
-            Self::Cluster(ClusterRequest::RaiseFeatureLevel { .. } | ClusterRequest::RegisterBroker { .. }) => false,
-            Self::Cluster(request) => !request.reclaims_space(),
+            Self::Registry(RegistryRequest::RaiseFeatureLevel { .. } | RegistryRequest::RegisterBroker { .. }) => false,
+            Self::Registry(request) => !request.reclaims_space(),
             // The coordinator refuses such writes itself, because the same requests can also end a transaction.
             Self::Transactions(_) => false,
             Self::Groups(GroupRequest::Group(_, GroupOp::ConsumerHeartbeat(heartbeat))) => heartbeat.changes_member(),
@@ -98,7 +98,7 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn counts_as_load(&self) -> bool {
         match self {
-            Self::Cluster(_) => true,
+            Self::Registry(_) => true,
             Self::Groups(request) => {
                 !matches!(request, GroupRequest::WriteMarker(..) | GroupRequest::ListTokens { .. })
             }
@@ -112,7 +112,7 @@ impl CoordinatorRequest {
     #[must_use]
     pub const fn may_be_forwarded(&self) -> bool {
         match self {
-            Self::Cluster(_) => true,
+            Self::Registry(_) => true,
             Self::Groups(request) => matches!(request, GroupRequest::WriteMarker(..)),
             Self::Transactions(request) => request.may_be_forwarded(),
         }
@@ -122,7 +122,7 @@ impl CoordinatorRequest {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Cluster(request) => [vec![CLUSTER_TAG], request.encode()].concat(),
+            Self::Registry(request) => [vec![CLUSTER_TAG], request.encode()].concat(),
             Self::Groups(request) => [vec![GROUPS_TAG], request.encode()].concat(),
             Self::Transactions(request) => postcard::to_extend(request, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
         }
@@ -132,7 +132,7 @@ impl CoordinatorRequest {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
-            (&CLUSTER_TAG, body) => ClusterRequest::decode(body).map(Self::Cluster),
+            (&CLUSTER_TAG, body) => RegistryRequest::decode(body).map(Self::Registry),
             (&GROUPS_TAG, body) => GroupRequest::decode(body).map(Self::Groups),
             (&TRANSACTIONS_TAG, body) => postcard::from_bytes(body).ok().map(Self::Transactions),
             _ => None,
@@ -145,7 +145,7 @@ impl CoordinatorResponse {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Cluster(response) => [vec![CLUSTER_TAG], response.encode()].concat(),
+            Self::Registry(response) => [vec![CLUSTER_TAG], response.encode()].concat(),
             Self::Groups(response) => [vec![GROUPS_TAG], response.encode()].concat(),
             Self::Transactions(response) => postcard::to_extend(response, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
         }
@@ -155,7 +155,7 @@ impl CoordinatorResponse {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
-            (&CLUSTER_TAG, body) => ClusterResponse::decode(body).map(Self::Cluster),
+            (&CLUSTER_TAG, body) => RegistryResponse::decode(body).map(Self::Registry),
             (&GROUPS_TAG, body) => GroupResponse::decode(body).map(Self::Groups),
             (&TRANSACTIONS_TAG, body) => postcard::from_bytes(body).ok().map(Self::Transactions),
             _ => None,
@@ -163,7 +163,7 @@ impl CoordinatorResponse {
     }
 }
 
-/// The first byte of a message of the cluster coordinator.
+/// The first byte of a message of the registry.
 const CLUSTER_TAG: u8 = 1;
 /// The first byte of a message of the transaction coordinator.
 const TRANSACTIONS_TAG: u8 = 70;

@@ -327,7 +327,7 @@ mutations! {
     ProducersNotInCheckpoint, "producers-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits the state of idempotent producers";
     PendingBatchesIgnored, "pending-batches-ignored", "engine/src/stream/pending.rs", "A retried batch is appended again while its first attempt is pending";
     ProducersNotRebuilt, "producers-not-rebuilt", "engine/src/shard/recovery/restore.rs", "A restore keeps the producer state of the catalog, whichever batches it restores";
-    CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
+    CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/consumer_groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
     CoordinatorRespondsEarly, "coordinator-responds-early", "engine/src/shard/groups/coordinator_host.rs", "A coordinator's response is sent before its writes are committed";
     KeyedRowsNotInCheckpoint, "keyed-rows-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits keyed rows";
     KeyedRowsNotInSnapshot, "keyed-rows-not-in-snapshot", "engine/src/shard/raft/snapshot.rs", "A snapshot install ignores the keyed rows that it receives";
@@ -342,11 +342,11 @@ mutations! {
     StaleEndTxnAccepted, "stale-end-txn-accepted", "crates/kafka-coordinators/src/transactions/transaction.rs", "A delayed EndTxn of an earlier epoch ends the current transaction";
     UnverifiedBatchAccepted, "unverified-batch-accepted", "crates/kafka-coordinators/src/producers/admission.rs", "A batch that a marker has overtaken opens a transaction that nothing ends";
     SequencesSurviveEpoch, "sequences-survive-epoch", "crates/kafka-coordinators/src/producers/producer.rs", "A batch of a new epoch is taken for a duplicate of an aborted batch with the same sequence number";
-    UnstableOffsetReturned, "unstable-offset-returned", "crates/kafka-coordinators/src/groups/pending.rs", "OffsetFetch returns the previous offset while a transaction has a pending one";
+    UnstableOffsetReturned, "unstable-offset-returned", "crates/kafka-coordinators/src/consumer_groups/pending.rs", "OffsetFetch returns the previous offset while a transaction has a pending one";
     TransactionTimeoutIgnored, "transaction-timeout-ignored", "crates/kafka-coordinators/src/transactions/scan.rs", "A new coordinator never aborts an abandoned transaction, so the last stable offset stops";
     CompactionMapsAbortedRecords, "compaction-maps-aborted-records", "engine/src/compaction/mapping.rs", "Compaction lets an aborted value replace a committed one";
     CompactionKeepsMarkers, "compaction-keeps-markers", "engine/src/compaction/rewrite.rs", "Compaction never removes the markers of transactions";
-    PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
+    PartitionAssignedBeforeRevocation, "partition-assigned-before-revocation", "crates/kafka-coordinators/src/consumer_groups/consumer/reconcile.rs", "A member receives a partition that its previous owner has not revoked";
 }
 
 #[cfg(feature = "mutations")]

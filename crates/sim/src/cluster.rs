@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use coordinators::groups::GroupConfig;
+use coordinators::consumer_groups::GroupConfig;
 use engine::event::{
     Effect, Effects, Event, GroupMessage, LeadershipCommand, Now, Op, PeerMessage, Reply, Request, TierDone, TierJob,
 };

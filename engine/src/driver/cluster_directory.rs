@@ -6,20 +6,20 @@
 use std::fmt;
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use coordinators::cluster::ClusterView;
+use coordinators::registry::RegistryView;
 
 use crate::event::RowChange;
 
 /// The decoded keyed rows of the metadata group.
 #[derive(Default)]
 pub struct ClusterDirectory {
-    view: RwLock<ClusterView>,
+    view: RwLock<RegistryView>,
     listeners: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 impl ClusterDirectory {
     /// Returns the current view. The guard blocks the shard, so it must never be held across an await.
-    pub fn view(&self) -> RwLockReadGuard<'_, ClusterView> {
+    pub fn view(&self) -> RwLockReadGuard<'_, RegistryView> {
         self.view.read().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use coordinators::groups::GroupConfig;
+use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::MeteredClass;
 use model::placement::Placement;

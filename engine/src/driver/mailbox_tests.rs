@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use coordinators::groups::{GroupKey, GroupOp, GroupRequest, Membership, SyncRequest};
+use coordinators::consumer_groups::{GroupKey, GroupOp, GroupRequest, Membership, SyncRequest};
 use model::{BasinId, BasinName, GroupId, StreamName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use coordinators::CoordinatorRequest;
-use coordinators::cluster::{ClusterRequest, PartitionAction};
-use coordinators::groups::GroupRequest;
+use coordinators::consumer_groups::GroupRequest;
 use coordinators::producers::Guard;
+use coordinators::registry::{PartitionAction, RegistryRequest};
 use coordinators::transactions::TransactionRequest;
 use model::claim::CreateToken;
 use model::config::{BasinConfig, BasinReconfiguration, Cipher, ResolvedStreamConfig, StreamReconfiguration};
@@ -366,10 +366,10 @@ macro_rules! target_of {
 }
 
 impl Op {
-    /// Returns the operation for a request to the cluster coordinator.
+    /// Returns the operation for a request to the registry.
     #[must_use]
-    pub fn cluster(request: ClusterRequest) -> Self {
-        Self::Coordinator { group: GroupId::METADATA, request: Box::new(CoordinatorRequest::Cluster(request)) }
+    pub fn cluster(request: RegistryRequest) -> Self {
+        Self::Coordinator { group: GroupId::METADATA, request: Box::new(CoordinatorRequest::Registry(request)) }
     }
 
     /// Returns the operation for a request to the coordinator of the consumer groups in `group`.

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use coordinators::groups::GroupConfig;
+use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::{MeteredClass, ResolvedStreamConfig};
 use model::{GroupId, Routes, ShardId};

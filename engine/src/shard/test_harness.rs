@@ -137,7 +137,7 @@ pub(crate) struct Rig {
     /// The messages sent to other replicas.
     pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
     /// The rows of the metadata group, as published to the workers.
-    pub(crate) view: coordinators::cluster::ClusterView,
+    pub(crate) view: coordinators::registry::RegistryView,
     known: tiering::ChunkRegistry,
     partial_checkpoint: Option<Vec<u8>>,
     rows: Vec<Row>,
@@ -263,7 +263,7 @@ impl Rig {
             upload_read_bytes: 0,
             read_bytes: 0,
             to_peers: vec![],
-            view: coordinators::cluster::ClusterView::default(),
+            view: coordinators::registry::RegistryView::default(),
             known: tiering::ChunkRegistry::default(),
             partial_checkpoint: None,
             rows: vec![],

@@ -19,7 +19,7 @@ use crate::connection::timeouts::ClientConnection;
 use crate::http::Worker;
 use crate::http::control::stream_name;
 use crate::kafka::aborted_records::list_aborted;
-use crate::kafka::groups::inspect::{describe_group, list_groups};
+use crate::kafka::consumer_groups::inspect::{describe_group, list_groups};
 use crate::kafka::inspect::{Inspector, describe_topic, list_topics};
 use crate::kafka::transactions::inspect::list_transactions;
 use crate::route::{AdminRoute, KafkaRoute, Route, decode_segment};

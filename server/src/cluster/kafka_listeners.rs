@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::cluster::{Broker, ClusterRequest, ClusterResponse};
+use coordinators::registry::{Broker, RegistryRequest, RegistryResponse};
 use engine::event::{LeadershipCommand, Op};
 
 use crate::peers::Peers;
@@ -57,7 +57,7 @@ pub(super) fn address_conflict(peers: &Peers, router: &Router) -> Option<String>
 
 /// Returns the registered listener of this node, and those of the other members.
 fn listeners(peers: &Peers, router: &Router) -> (Option<Arc<Broker>>, Vec<Arc<Broker>>) {
-    let view = router.cluster_view();
+    let view = router.registry_view();
     let listener = |node: u64| view.broker(node).filter(|broker| broker.has_listener()).cloned();
     let others = peers.membership.ids().filter(|id| *id != peers.me).filter_map(|id| listener(id.0)).collect();
     (listener(peers.me.0), others)
@@ -77,8 +77,8 @@ async fn set_lacking(services: &Services, is_lacking: bool) {
 /// Removes the port from this node's registration. Returns false if the call must be repeated.
 async fn withdraw(services: &Services, own: &Broker) -> bool {
     let request =
-        ClusterRequest::RegisterBroker { node: own.node, host: own.host.clone(), port: 0, rack: own.rack.clone() };
-    matches!(services.cluster_request(request).await, Ok(ClusterResponse::Done))
+        RegistryRequest::RegisterBroker { node: own.node, host: own.host.clone(), port: 0, rack: own.rack.clone() };
+    matches!(services.registry_request(request).await, Ok(RegistryResponse::Done))
 }
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

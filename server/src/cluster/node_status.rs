@@ -76,7 +76,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),
-        feature_level: router.cluster_view().feature_level(),
+        feature_level: router.registry_view().feature_level(),
         started_at_ms: process::started_at_ms(),
         streams_count: Some(shards.iter().map(|shard| shard.streams_count).sum()),
         disk: Some(disk_usage(&shards, health.is_disk_stalled())),

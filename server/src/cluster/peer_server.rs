@@ -184,7 +184,7 @@ impl PeerServer {
             HandshakeRequest::Connect { lane, cluster, from, to, protocol, version, incarnations, configurations } => {
                 let Peers { me, membership, .. } = &self.peers;
                 let negotiated = ProtocolVersions::SUPPORTED.negotiate(protocol);
-                let feature_level = self.router.cluster_view().feature_level();
+                let feature_level = self.router.registry_view().feature_level();
                 let admitted = self.peers.reconfiguration.filter().admit(from.into(), configurations.into());
                 let reason = if cluster != membership.cluster {
                     format!("the node belongs to cluster {}, not to cluster {cluster}", membership.cluster)

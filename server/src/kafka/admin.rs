@@ -1,6 +1,6 @@
 //! The APIs that describe and change topics and the cluster. Any node serves them.
 //!
-//! `changes` sends a change to the cluster coordinator and waits for the reconciler. The other modules each translate
+//! `changes` sends a change to the registry and waits for the reconciler. The other modules each translate
 //! one family of requests.
 
 pub(super) mod abort;

@@ -84,7 +84,7 @@ apis! {
     // Transactions. Later versions of AddPartitionsToTxn are only for requests between brokers.
     AddPartitionsToTxn 0..=3 serial transactions::add_partitions_to_txn;
     AddOffsetsToTxn 0..=4 serial transactions::add_offsets_to_txn;
-    TxnOffsetCommit 0..=5 serial groups::txn_offset_commit;
+    TxnOffsetCommit 0..=5 serial consumer_groups::txn_offset_commit;
     EndTxn 0..=5 serial transactions::end_txn;
     DescribeTransactions 0..=0 waiting transactions::describe_transactions;
     ListTransactions 0..=2 waiting transactions::list_transactions;
@@ -95,18 +95,18 @@ apis! {
     OffsetForLeaderEpoch 2..=4 waiting leader_epoch::offset_for_leader_epoch;
 
     // Consumer groups.
-    JoinGroup 0..=9 waiting groups::join_group;
-    SyncGroup 0..=5 waiting groups::sync_group;
-    Heartbeat 0..=4 serial groups::heartbeat;
-    LeaveGroup 0..=5 serial groups::leave_group;
-    ConsumerGroupHeartbeat 0..=1 waiting groups::consumer_group_heartbeat;
-    ConsumerGroupDescribe 0..=1 waiting groups::consumer_group_describe;
-    OffsetCommit 2..=9 serial groups::offset_commit;
-    OffsetFetch 1..=9 waiting groups::offset_fetch;
-    OffsetDelete 0..=0 serial groups::offset_delete;
-    ListGroups 0..=5 serial groups::list_groups;
-    DescribeGroups 0..=6 waiting groups::describe_groups;
-    DeleteGroups 0..=2 waiting groups::delete_groups;
+    JoinGroup 0..=9 waiting consumer_groups::join_group;
+    SyncGroup 0..=5 waiting consumer_groups::sync_group;
+    Heartbeat 0..=4 serial consumer_groups::heartbeat;
+    LeaveGroup 0..=5 serial consumer_groups::leave_group;
+    ConsumerGroupHeartbeat 0..=1 waiting consumer_groups::consumer_group_heartbeat;
+    ConsumerGroupDescribe 0..=1 waiting consumer_groups::consumer_group_describe;
+    OffsetCommit 2..=9 serial consumer_groups::offset_commit;
+    OffsetFetch 1..=9 waiting consumer_groups::offset_fetch;
+    OffsetDelete 0..=0 serial consumer_groups::offset_delete;
+    ListGroups 0..=5 serial consumer_groups::list_groups;
+    DescribeGroups 0..=6 waiting consumer_groups::describe_groups;
+    DeleteGroups 0..=2 waiting consumer_groups::delete_groups;
 
     // Topics and the cluster.
     Metadata 0..=13 serial admin::metadata::metadata;

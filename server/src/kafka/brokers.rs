@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::cluster::{Broker, ClusterRequest, ClusterResponse, Topic};
+use coordinators::registry::{Broker, RegistryRequest, RegistryResponse, Topic};
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
 use model::{Failure, GroupId, Rejected};
@@ -48,7 +48,7 @@ impl Brokers {
     /// Returns the registered members of the cluster. Just after a start, it waits briefly for this node to register.
     pub(super) async fn load(cx: &RequestContext) -> Self {
         let router = &cx.services().router;
-        let registered = router.await_cluster_view(|| is_registered(&cx.kafka));
+        let registered = router.await_registry_view(|| is_registered(&cx.kafka));
         let _ = tokio::time::timeout(REGISTRATION_WAIT_MAX, registered).await;
         let classes = router.classes().iter().map(|(group, _)| *group);
         let leaders = router.leaders().groups().chain(classes).map(|group| match group_leader(router, group) {
@@ -58,7 +58,7 @@ impl Brokers {
         let (online, offline, recently_lost) = Default::default();
         let mut brokers = Self { online, offline, recently_lost, leaders: leaders.collect() };
         for (node, is_reachable) in members(cx.services()) {
-            let Some(broker) = router.cluster_view().broker(node.0).cloned() else { continue };
+            let Some(broker) = router.registry_view().broker(node.0).cloned() else { continue };
             let leads = brokers.leaders.values().any(|(leader, _)| *leader == Some(broker.id));
             let is_online = broker.has_listener() && (is_reachable || leads);
             if !is_online && broker.has_listener() && is_recently_lost(cx.services(), node) {
@@ -123,7 +123,7 @@ pub(crate) async fn run_registration(kafka: &KafkaWorker) {
     let services = &kafka.worker.services;
     let mut last_reason = None;
     loop {
-        services.router.await_cluster_view(|| !is_registered(kafka)).await;
+        services.router.await_registry_view(|| !is_registered(kafka)).await;
         match register(kafka).await {
             Ok(()) => last_reason = None,
             Err(Failure::Rejected(reason)) if last_reason.as_ref() != Some(&reason) => {
@@ -141,8 +141,8 @@ async fn register(kafka: &KafkaWorker) -> Result<(), Failure> {
     services.require_feature_level(FeatureLevel::Kafka).await?;
     let (node, address) = (services.router.leaders().local_id().0, &kafka.advertised);
     let rack = rack(kafka).map(str::to_owned);
-    let request = ClusterRequest::RegisterBroker { node, host: address.host.clone(), port: address.port, rack };
-    if let ClusterResponse::Refused(refusal) = services.cluster_request(request).await? {
+    let request = RegistryRequest::RegisterBroker { node, host: address.host.clone(), port: address.port, rack };
+    if let RegistryResponse::Refused(refusal) = services.registry_request(request).await? {
         return Err(Rejected::Invalid(refusal.message).into());
     }
     Ok(())
@@ -150,7 +150,7 @@ async fn register(kafka: &KafkaWorker) -> Result<(), Failure> {
 
 fn is_registered(kafka: &KafkaWorker) -> bool {
     let (router, address) = (&kafka.worker.services.router, &kafka.advertised);
-    router.cluster_view().broker(router.leaders().local_id().0).is_some_and(|broker| {
+    router.registry_view().broker(router.leaders().local_id().0).is_some_and(|broker| {
         broker.host == address.host && broker.port == address.port && broker.rack.as_deref() == rack(kafka)
     })
 }

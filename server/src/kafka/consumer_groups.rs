@@ -1,6 +1,6 @@
 //! The consumer group APIs, and the sampling of consumer lag.
 //!
-//! The handlers translate between the wire format and `coordinators::groups`, which makes the decisions. A group's
+//! The handlers translate between the wire format and `coordinators::consumer_groups`, which makes the decisions. A group's
 //! coordinator is the leader of the data group that its ID hashes to, and requests are never forwarded to it.
 //!
 //! Every operation on a group needs the `read` permission in the basin. An offset also needs it for the stream of its

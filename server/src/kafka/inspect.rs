@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use api::admin::{PartitionQuery, TopicDescription, TopicList, TopicPartition, TopicSummary};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::cluster::Topic;
+use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::limits::LIST_ITEMS_MAX;
 use model::token::ResourceSet;
@@ -55,7 +55,7 @@ impl Inspector<'_> {
 
 /// Lists a page of the topics that the client may see.
 pub(crate) fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicList {
-    let view = inspector.services.router.cluster_view();
+    let view = inspector.services.router.registry_view();
     let mut matching = view
         .topics(inspector.basin.id)
         .filter(|topic| is_in_page(query, topic.name.as_str()) && inspector.sees_topic(topic));
@@ -73,7 +73,7 @@ pub(crate) async fn describe_topic(
     query: PartitionQuery,
 ) -> Result<TopicDescription, ApiError> {
     let (Inspector { services, basin, .. }, router) = (inspector, &inspector.services.router);
-    let topic = router.cluster_view().topic(basin.id, name).filter(|topic| inspector.sees_topic(topic)).cloned();
+    let topic = router.registry_view().topic(basin.id, name).filter(|topic| inspector.sees_topic(topic)).cloned();
     let topic = topic.ok_or_else(|| {
         ApiError::new(Code::TopicNotFound, format!("topic `{name}` in basin `{}` not found", basin.name))
     })?;

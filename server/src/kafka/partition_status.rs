@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use coordinators::cluster::Topic;
+use coordinators::registry::Topic;
 use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Operation, ShardId, Unavailable};

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::cluster::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
+use coordinators::registry::{PartitionAction, SyncPlan, Topic, TopicChange, orphaned_producers};
 use coordinators::transactions::{Participant, TransactionState};
 use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
@@ -33,7 +33,7 @@ pub(crate) async fn run_reconciler(worker: Rc<Worker>) {
     let mut prepared_term = None;
     loop {
         changes.mark_unchanged();
-        let has_work = services.router.cluster_view().unsynced_topics().next().is_some();
+        let has_work = services.router.registry_view().unsynced_topics().next().is_some();
         if let Some(term) = leader_term(services) {
             if prepared_term != Some(term) && prepare_term(services, term).await {
                 prepared_term = Some(term);
@@ -67,7 +67,7 @@ impl Schedule {
     fn start_topics(self: &Rc<Self>, worker: &Rc<Worker>, term: u64) {
         let now = Instant::now();
         self.paused.borrow_mut().retain(|_, until| *until > now);
-        for topic in worker.services.router.cluster_view().unsynced_topics() {
+        for topic in worker.services.router.registry_view().unsynced_topics() {
             if self.requests_count.get() >= REQUESTS_MAX {
                 break;
             }
@@ -98,7 +98,7 @@ impl Schedule {
 /// Returns false if the call must be repeated.
 async fn prepare_term(services: &Services, term: u64) -> bool {
     // At feature level 0, the cluster has never used Kafka, so it has no topics.
-    if services.router.cluster_view().feature_level() == 0 || services.refresh_metadata(None).await.is_err() {
+    if services.router.registry_view().feature_level() == 0 || services.refresh_metadata(None).await.is_err() {
         return false;
     }
     // A request for a topic also renews the term from which the coordinator detects a restore.
@@ -106,9 +106,10 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
         let synced = topic.synced_term;
         synced > 0 && (restores_between(synced, term) > 0 || needs_renewal(synced, term))
     };
-    let stale: Vec<_> = services.router.cluster_view().all_topics().filter(is_stale).cloned().collect();
+    let stale: Vec<_> = services.router.registry_view().all_topics().filter(is_stale).cloned().collect();
     for topics in stale.chunks(TOPIC_REQUESTS_MAX as usize) {
-        let resync = |topic: &Arc<Topic>| Box::pin(services.cluster_request(topic.request(TopicChange::Resync, false)));
+        let resync =
+            |topic: &Arc<Topic>| Box::pin(services.registry_request(topic.request(TopicChange::Resync, false)));
         // A rejection means that the topic's basin is deleted.
         let results = join_all(topics.iter().map(resync).collect()).await;
         if results.iter().any(|result| matches!(result, Err(Failure::Unavailable(_)))) {
@@ -118,7 +119,7 @@ async fn prepare_term(services: &Services, term: u64) -> bool {
     true
 }
 
-/// Applies one revision to all partitions, and reports the result to the cluster coordinator.
+/// Applies one revision to all partitions, and reports the result to the registry.
 async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Result<(), Failure> {
     let basin = services.router.basins().get_by_id(topic.basin).ok_or(Unavailable::Conflict)?;
     let plan = RefCell::new(SyncPlan::new(Arc::clone(topic)));
@@ -139,12 +140,12 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
     };
     let results = join_all((0..concurrency(topic)).map(|_| Box::pin(sync_remaining())).collect()).await;
     let Some((partition, failure)) = results.into_iter().find_map(Result::err) else {
-        return services.cluster_request(plan.into_inner().finish(term)).await.map(drop);
+        return services.registry_request(plan.into_inner().finish(term)).await.map(drop);
     };
     if !is_transient(&failure) && topic.failure.is_none() {
         let (basin, stream) = (&basin.name, topic.stream(partition));
         tracing::warn!(%basin, topic = %topic.name, %stream, error = %failure, "cannot update a partition");
-        services.cluster_request(plan.into_inner().fail(format!("stream `{stream}`: {failure}"))).await?;
+        services.registry_request(plan.into_inner().fail(format!("stream `{stream}`: {failure}"))).await?;
     }
     Err(failure)
 }
@@ -194,7 +195,7 @@ async fn abort_orphaned_transactions(
     (topic, partition): (&Topic, u32),
     group: GroupId,
 ) -> Result<(), Failure> {
-    let producer_id_min = services.router.cluster_view().restored_producer_id_min();
+    let producer_id_min = services.router.registry_view().restored_producer_id_min();
     if producer_id_min == 0 || !group.is_class_group() || topic.is_deleting {
         return Ok(());
     }

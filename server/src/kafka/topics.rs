@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coordinators::cluster::{Broker, Topic};
+use coordinators::registry::{Broker, Topic};
 use engine::event::{BasinInfo, Target};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{GroupId, Operation, ShardId, Slot, StreamName};
@@ -110,7 +110,7 @@ pub(crate) fn locate_partition(
 
 /// Returns a topic in any state, even one that is not ready yet or is being deleted.
 pub(super) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<Topic>> {
-    let view = cx.services().router.cluster_view();
+    let view = cx.services().router.registry_view();
     match key {
         TopicKey::Name(name) => view.topic(cx.basin.id, name).cloned(),
         TopicKey::Id(id) => view.topic_by_id(cx.basin.id, id).cloned(),
@@ -119,7 +119,7 @@ pub(super) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<T
 
 /// Returns the ready topics that the client may see, in the order of their names.
 pub(super) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
-    let all: Vec<_> = cx.services().router.cluster_view().topics(cx.basin.id).cloned().collect();
+    let all: Vec<_> = cx.services().router.registry_view().topics(cx.basin.id).cloned().collect();
     let mut visible = Vec::new();
     for topic in all {
         pace().await;
@@ -171,7 +171,7 @@ pub(super) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionL
     // The term is read first. A leader that has just changed then gets too low an epoch, which clients correct.
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
-    let broker = router.cluster_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;
+    let broker = router.registry_view().broker(node.0).filter(|broker| broker.has_listener()).cloned()?;
     Some(PartitionLeader { broker, epoch })
 }
 

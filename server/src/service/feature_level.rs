@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::{ClusterRequest, ClusterResponse};
+use coordinators::registry::{RegistryRequest, RegistryResponse};
 use engine::event::{Op, Reply};
 use model::{Failure, Rejected};
 
@@ -37,7 +37,7 @@ impl Services {
                 Err(Rejected::Invalid(peer.to_string()).into())
             };
         }
-        self.cluster_request(ClusterRequest::RaiseFeatureLevel { level: level as u32 }).await?;
+        self.registry_request(RegistryRequest::RaiseFeatureLevel { level: level as u32 }).await?;
         self.refresh_metadata(None).await
     }
 
@@ -45,8 +45,8 @@ impl Services {
     ///
     /// This needs no handshakes, because `millrace cluster init` has checked the version of every node.
     pub(crate) async fn start_at_feature_level(&self, level: u32) {
-        while self.router.cluster_view().feature_level() < level {
-            if self.cluster_request(ClusterRequest::RaiseFeatureLevel { level }).await.is_ok() {
+        while self.router.registry_view().feature_level() < level {
+            if self.registry_request(RegistryRequest::RaiseFeatureLevel { level }).await.is_ok() {
                 return;
             }
             tokio::time::sleep(RAISE_RETRY_INTERVAL).await;
@@ -62,16 +62,16 @@ impl Services {
         if is_needed { Box::pin(self.require_feature_level(FeatureLevel::Kafka)).await } else { Ok(()) }
     }
 
-    /// Sends a request to the cluster coordinator, on whichever node leads the metadata group.
+    /// Sends a request to the registry, on whichever node leads the metadata group.
     ///
     /// # Errors
     /// Fails if the group has no leader, or has no space for the change.
-    pub(crate) async fn cluster_request(&self, request: ClusterRequest) -> Result<ClusterResponse, Failure> {
+    pub(crate) async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
         let client = self.shard_client.authorized(&Access::INTERNAL);
         let reply = client.request(self.router.metadata_shard(), Op::cluster(request)).await?;
         let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
         match *response {
-            CoordinatorResponse::Cluster(response) => Ok(response),
+            CoordinatorResponse::Registry(response) => Ok(response),
             CoordinatorResponse::Groups(_) | CoordinatorResponse::Transactions(_) => {
                 unexpected_reply("a cluster request", &Reply::Coordinator(response))
             }
@@ -80,7 +80,7 @@ impl Services {
 
     /// Returns true if this node knows that the cluster has reached `level`.
     pub(crate) fn has_feature_level(&self, level: FeatureLevel) -> bool {
-        self.router.cluster_view().feature_level() >= level as u32
+        self.router.registry_view().feature_level() >= level as u32
     }
 
     /// Returns a member that has not shown support. Waits briefly for first handshakes, as after a restart.

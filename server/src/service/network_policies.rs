@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api::network_policy::{ListNetworkPoliciesResponse, NetworkPolicyInfo};
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::cluster::{ClusterRequest, ClusterResponse, PolicyOutcome};
+use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 use model::Rejected;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicyRef, PolicySlug};
 use ring::rand::{self, SystemRandom};
@@ -20,7 +20,7 @@ impl Caller<'_> {
     /// Returns a page of the network policies.
     pub(crate) fn list_policies(&self, page: &ListQuery) -> ListNetworkPoliciesResponse {
         let is_listed = |slug: &str| slug.starts_with(page.prefix.as_str()) && slug > page.start_after.as_str();
-        let view = self.services.router.cluster_view();
+        let view = self.services.router.registry_view();
         let policies: Vec<_> = view.policies().filter(|policy| is_listed(policy.id.slug.as_str())).cloned().collect();
         drop(view);
         ListNetworkPoliciesResponse {
@@ -38,7 +38,7 @@ impl Caller<'_> {
     /// # Errors
     /// This and the following methods return the errors in docs/reference/errors.md.
     pub(crate) fn policy(&self, policy: PolicyRef) -> Result<Arc<NetworkPolicy>, ApiError> {
-        let found = self.services.router.cluster_view().policy(&policy.slug, policy.nonce).cloned();
+        let found = self.services.router.registry_view().policy(&policy.slug, policy.nonce).cloned();
         found.ok_or_else(|| Rejected::PolicyNotFound(policy).into())
     }
 
@@ -48,7 +48,7 @@ impl Caller<'_> {
         let random = rand::generate::<[u8; 8]>(&SystemRandom::new())
             .map_err(|_| ApiError::new(Code::Other, "the system random number generator failed"))?;
         let id = PolicyId { slug, nonce: u64::from_le_bytes(random.expose()) };
-        match self.change_policy(ClusterRequest::CreatePolicy { id: id.clone(), cidrs: cidrs.clone() }).await? {
+        match self.change_policy(RegistryRequest::CreatePolicy { id: id.clone(), cidrs: cidrs.clone() }).await? {
             PolicyOutcome::Created { created_at_ms } => Ok(NetworkPolicy { id, cidrs, created_at_ms }),
             PolicyOutcome::SlugTaken => {
                 Err(ApiError::new(Code::ResourceAlreadyExists, format!("network policy `{}` already exists", id.slug)))
@@ -64,7 +64,7 @@ impl Caller<'_> {
     /// Deletes a network policy, unless a token is bound to it.
     pub(crate) async fn delete_policy(&self, policy: PolicyRef) -> Result<(), ApiError> {
         let id = self.policy(policy.clone())?.id.clone();
-        let outcome = self.change_policy(ClusterRequest::DeletePolicy { id }).await?;
+        let outcome = self.change_policy(RegistryRequest::DeletePolicy { id }).await?;
         if outcome == PolicyOutcome::Deleted { Ok(()) } else { Err(Rejected::PolicyNotFound(policy).into()) }
     }
 
@@ -87,10 +87,10 @@ impl Caller<'_> {
         }
     }
 
-    async fn change_policy(&self, request: ClusterRequest) -> Result<PolicyOutcome, ApiError> {
+    async fn change_policy(&self, request: RegistryRequest) -> Result<PolicyOutcome, ApiError> {
         self.access.check()?;
-        let response = self.services.cluster_request(request).await?;
-        let ClusterResponse::Policy(outcome) = response else {
+        let response = self.services.registry_request(request).await?;
+        let RegistryResponse::Policy(outcome) = response else {
             unreachable!("unexpected response to a network policy request: {response:?}")
         };
         Ok(outcome)

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
-use coordinators::cluster::PARTITIONS_MAX;
-use coordinators::groups::GroupConfig;
-use coordinators::groups::limits::SESSION_TIMEOUT_MS_MAX;
+use coordinators::consumer_groups::GroupConfig;
+use coordinators::consumer_groups::limits::SESSION_TIMEOUT_MS_MAX;
+use coordinators::registry::PARTITIONS_MAX;
 use coordinators::transactions::TransactionConfig;
 use model::BasinName;
 use serde::Deserialize;

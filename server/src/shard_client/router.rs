@@ -3,7 +3,7 @@
 use std::sync::{Arc, RwLockReadGuard};
 
 use api::{ApiError, Code};
-use coordinators::cluster::ClusterView;
+use coordinators::registry::RegistryView;
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
 use engine::event::{BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
@@ -42,11 +42,11 @@ impl Router {
     }
 
     /// Returns the committed topics, brokers and feature level. The guard must never be held across an await.
-    pub(crate) fn cluster_view(&self) -> RwLockReadGuard<'_, ClusterView> {
+    pub(crate) fn registry_view(&self) -> RwLockReadGuard<'_, RegistryView> {
         self.cluster.view()
     }
 
-    /// Returns the directory behind [`Self::cluster_view`].
+    /// Returns the directory behind [`Self::registry_view`].
     #[must_use]
     pub(crate) const fn cluster_directory(&self) -> &Arc<ClusterDirectory> {
         &self.cluster
@@ -59,7 +59,7 @@ impl Router {
     }
 
     /// Waits until a condition on the cluster view holds.
-    pub(crate) async fn await_cluster_view(&self, condition: impl Fn() -> bool) {
+    pub(crate) async fn await_registry_view(&self, condition: impl Fn() -> bool) {
         let mut changes = self.cluster_changes();
         while !condition() {
             changes.changed().await.expect("the directory owns the sender");

@@ -10,7 +10,7 @@ use model::BasinId;
 use model::kafka::ErrorCode;
 
 use super::context::Context;
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::limits::{ACTIVE_GROUPS_MAX, PAGE_ITEMS_MAX};
 use super::response::{GroupState, MemberTokens, Page};
@@ -33,7 +33,7 @@ pub(super) struct ActiveGroups<W> {
 /// A group that was taken out of the set, and must be put back.
 #[derive(Debug)]
 pub(super) struct Entry<W> {
-    pub(super) group: Box<Group<W>>,
+    pub(super) group: Box<AnyGroup<W>>,
     /// The timer and the memory that the set has on record for the group. `None` if it was just loaded.
     recorded: Option<(u64, usize)>,
 }
@@ -54,7 +54,7 @@ impl<W: Copy> ActiveGroups<W> {
         &self.bytes
     }
 
-    pub(super) fn get(&self, key: &GroupKey) -> Option<&Group<W>> {
+    pub(super) fn get(&self, key: &GroupKey) -> Option<&AnyGroup<W>> {
         self.groups.get(key).map(|entry| &*entry.group)
     }
 
@@ -76,7 +76,7 @@ impl<W: Copy> ActiveGroups<W> {
     pub(super) fn take(&mut self, cx: &mut Context<'_, W>, key: &GroupKey) -> Result<Entry<W>, ErrorCode> {
         match self.groups.remove(key) {
             Some(entry) => Ok(entry),
-            None => Ok(Entry { group: Box::new(Group::load(cx, key.clone())?), recorded: None }),
+            None => Ok(Entry { group: Box::new(AnyGroup::load(cx, key.clone())?), recorded: None }),
         }
     }
 

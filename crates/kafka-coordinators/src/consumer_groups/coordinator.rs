@@ -5,7 +5,7 @@ use model::kafka::ErrorCode;
 
 use super::active::ActiveGroups;
 use super::context::{Context, GroupConfig};
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::request::{GroupOp, GroupRequest};
 use super::response::{GroupListing, GroupResponse, GroupState, Page};
@@ -216,7 +216,7 @@ impl<W: Copy> GroupCoordinator<W> {
 
 fn execute<W: Copy>(
     cx: &mut Context<'_, W>,
-    group: &mut Group<W>,
+    group: &mut AnyGroup<W>,
     waiter: W,
     op: GroupOp,
     bytes_max: usize,

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::context::{Context, GroupConfig};
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::TopicPartition;
 use super::offsets;
 use super::pending::PendingOffsets;
@@ -35,7 +35,7 @@ pub(super) fn scan_interval_ms(config: &GroupConfig) -> u64 {
 /// Examines at most `limit` offsets of a group after the key `after`, and removes the expired ones.
 pub(super) fn expire_offsets<W: Copy>(
     cx: &mut Context<'_, W>,
-    group: &mut Group<W>,
+    group: &mut AnyGroup<W>,
     after: Option<&[u8]>,
     limit: usize,
 ) -> Progress {
@@ -81,7 +81,7 @@ fn is_old<W>(cx: &Context<'_, W>, value: Bytes, unused_since_ms: u64) -> bool {
 
 /// Returns true if a group has no offsets and has been empty for a while. The delay keeps the scan that follows a
 /// failover from deleting a group that a client has only just left.
-fn is_abandoned<W: Copy>(cx: &Context<'_, W>, group: &Group<W>) -> bool {
+fn is_abandoned<W: Copy>(cx: &Context<'_, W>, group: &AnyGroup<W>) -> bool {
     !group.is_active()
         && group.emptied_at_ms().saturating_add(scan_interval_ms(&cx.config)) <= cx.now.wall_ms
         && offsets::scan(&*cx.store, group.key(), None, 1).is_empty()

@@ -16,7 +16,7 @@ use crate::store::RowStore;
 
 /// A group of either protocol. `Classic` also represents a group that does not exist yet, or is being deleted.
 #[derive(Debug)]
-pub(super) enum Group<W> {
+pub(super) enum AnyGroup<W> {
     Classic(ClassicGroup<W>),
     Consumer(ConsumerGroup),
 }
@@ -25,13 +25,13 @@ pub(super) enum Group<W> {
 macro_rules! either {
     ($value:expr, $group:ident => $result:expr) => {
         match $value {
-            Group::Classic($group) => $result,
-            Group::Consumer($group) => $result,
+            AnyGroup::Classic($group) => $result,
+            AnyGroup::Consumer($group) => $result,
         }
     };
 }
 
-impl<W: Copy> Group<W> {
+impl<W: Copy> AnyGroup<W> {
     /// Loads a group. If it has no row, returns an empty group that does not exist yet.
     pub(super) fn load(cx: &mut Context<'_, W>, key: GroupKey) -> Result<Self, ErrorCode> {
         let Some(value) = cx.store.get(&key.group_row()) else {

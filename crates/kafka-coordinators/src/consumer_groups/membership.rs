@@ -4,11 +4,11 @@ use model::kafka::ErrorCode;
 
 use super::consumer::{ConsumerGroup, Refusal, check_heartbeat};
 use super::context::Context;
-use super::group::Group;
+use super::group::AnyGroup;
 use super::request::{ConsumerHeartbeat, JOIN_EPOCH, JoinRequest, MemberIdentity, Membership, SyncRequest};
 use super::response::{GroupResponse, Reconciled};
 
-impl<W: Copy> Group<W> {
+impl<W: Copy> AnyGroup<W> {
     /// Handles JoinGroup. Returns the response, or `None` if the group has taken over the waiter.
     pub(super) fn join(
         &mut self,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use model::kafka::{ErrorCode, TopicId};
 
 use super::context::Context;
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::{GroupKey, TopicPartition};
 use super::limits::{OFFSET_METADATA_BYTES_MAX, PAGE_ITEMS_MAX};
 use super::pending::{self, PendingOffsets};
@@ -35,7 +35,7 @@ pub fn split_commit(offsets: Vec<CommittedOffset>) -> Vec<Vec<CommittedOffset>> 
 /// Commits offsets, and returns the result for each. A client that is not a member creates the group if necessary.
 pub(super) fn commit<W: Copy>(
     cx: &mut Context<'_, W>,
-    group: &mut Group<W>,
+    group: &mut AnyGroup<W>,
     request: CommitRequest,
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
     check_size(&request.offsets)?;
@@ -68,7 +68,7 @@ pub(super) fn check_size(offsets: &[CommittedOffset]) -> Result<(), ErrorCode> {
 /// Returns the offsets that a group has for `partitions`.
 pub(super) fn fetch<W: Copy>(
     store: &dyn RowStore,
-    group: &Group<W>,
+    group: &AnyGroup<W>,
     partitions: Vec<TopicPartition>,
 ) -> Result<GroupResponse, ErrorCode> {
     if partitions.len() > PAGE_ITEMS_MAX {
@@ -84,7 +84,7 @@ pub(super) fn fetch<W: Copy>(
 /// Returns a page of a group's offsets, ordered by topic and partition.
 pub(super) fn fetch_all<W: Copy>(
     store: &dyn RowStore,
-    group: &Group<W>,
+    group: &AnyGroup<W>,
     after: Option<&TopicPartition>,
 ) -> Result<GroupResponse, ErrorCode> {
     let key = group.key();
@@ -102,7 +102,7 @@ pub(super) fn fetch_all<W: Copy>(
 /// result for each.
 pub(super) fn delete<W: Copy>(
     store: &mut dyn RowStore,
-    group: &Group<W>,
+    group: &AnyGroup<W>,
     partitions: &[TopicPartition],
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
     if partitions.len() > PAGE_ITEMS_MAX {
@@ -133,7 +133,7 @@ pub(super) fn delete<W: Copy>(
 }
 
 /// Deletes an empty or dead group with a page of its offsets. If more remain, the group is dead until a later call.
-pub(super) fn delete_group<W: Copy>(store: &mut dyn RowStore, group: &mut Group<W>) {
+pub(super) fn delete_group<W: Copy>(store: &mut dyn RowStore, group: &mut AnyGroup<W>) {
     let mut rows = store.scan(&group.key().prefix(RowKind::PendingOffset), None, PAGE_ITEMS_MAX + 1);
     rows.extend(scan(store, group.key(), None, PAGE_ITEMS_MAX + 1 - rows.len()));
     let has_more = rows.len() > PAGE_ITEMS_MAX;

@@ -5,7 +5,7 @@
 
 use model::kafka::ErrorCode;
 
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::limits::PAGE_ITEMS_MAX;
 use super::offsets;
@@ -30,7 +30,7 @@ pub(super) fn list(
     let has_more = rows.len() == PAGE_ITEMS_MAX;
     let items = rows.into_iter().map(|(row_key, value)| {
         let key = GroupKey::of_group_row(&row_key).ok_or(UNREADABLE)?;
-        Ok(Group::<()>::without_members(key, rows::decode(value)?)?.listing())
+        Ok(AnyGroup::<()>::without_members(key, rows::decode(value)?)?.listing())
     });
     Ok(Page { items: items.collect::<Result<_, ErrorCode>>()?, has_more })
 }
@@ -38,14 +38,14 @@ pub(super) fn list(
 fn try_read(store: &dyn RowStore, read: ReplicaRead) -> Result<GroupResponse, ErrorCode> {
     let group_of = |key: GroupKey| {
         let row = store.get(&key.group_row()).map_or(Ok(GroupRow::default()), rows::decode)?;
-        Group::<()>::without_members(key, row)
+        AnyGroup::<()>::without_members(key, row)
     };
     match read {
         ReplicaRead::Offsets(key, partitions) => offsets::fetch(store, &group_of(key)?, partitions),
         ReplicaRead::AllOffsets { key, after } => offsets::fetch_all(store, &group_of(key)?, after.as_ref()),
         ReplicaRead::Describe(key) => {
             let row = store.get(&key.group_row()).ok_or(ErrorCode::GroupIdNotFound)?;
-            let mut group = Group::<()>::without_members(key, rows::decode(row)?)?;
+            let mut group = AnyGroup::<()>::without_members(key, rows::decode(row)?)?;
             if group.is_active() {
                 group.insert_stored_members(store)?;
             }

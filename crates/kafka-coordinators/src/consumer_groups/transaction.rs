@@ -10,7 +10,7 @@ use model::kafka::{ErrorCode, Marker, TransactionOutcome};
 use model::lineage::restores_between;
 
 use super::context::Context;
-use super::group::Group;
+use super::group::AnyGroup;
 use super::key::{GroupKey, TopicPartition};
 use super::limits::{OFFSET_METADATA_BYTES_MAX, PARTITION_TRANSACTIONS_MAX, TRANSACTION_OFFSETS_MAX};
 use super::offsets;
@@ -33,7 +33,7 @@ const _: () = assert!(2 * TRANSACTION_OFFSETS_MAX < WRITE_ROWS_MAX);
 /// known to be open.
 pub(super) fn commit<W: Copy>(
     cx: &mut Context<'_, W>,
-    group: &mut Group<W>,
+    group: &mut AnyGroup<W>,
     recent_markers: &RecentMarkers,
     request: TransactionalCommit,
 ) -> Result<GroupResponse, ErrorCode> {

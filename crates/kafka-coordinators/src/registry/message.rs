@@ -1,4 +1,4 @@
-//! The requests and responses of the cluster coordinator.
+//! The requests and responses of the registry.
 //!
 //! Nodes forward them to the metadata leader in postcard encoding, which numbers variants and fields by position. New
 //! variants must therefore be added at the end, and existing ones must not change.
@@ -12,9 +12,9 @@ use super::config::ConfigEdit;
 use super::refusal::Refusal;
 use crate::serde_remote::{BasinIdDef, TopicIdDef};
 
-/// A request to the cluster coordinator.
+/// A request to the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClusterRequest {
+pub enum RegistryRequest {
     /// Raises the feature level, unless it is already as high. The response is `Done`.
     RaiseFeatureLevel {
         /// A level that every node supports.
@@ -124,9 +124,9 @@ pub enum TopicChange {
     Resync,
 }
 
-/// The response of the cluster coordinator.
+/// The response of the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClusterResponse {
+pub enum RegistryResponse {
     /// The request succeeded.
     Done,
     /// A new producer ID.
@@ -157,14 +157,14 @@ pub enum PolicyOutcome {
     NotFound,
 }
 
-impl ClusterRequest {
+impl RegistryRequest {
     /// Encodes the request for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("postcard supports all field types")
     }
 
-    /// Decodes the output of [`ClusterRequest::encode`].
+    /// Decodes the output of [`RegistryRequest::encode`].
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
@@ -197,14 +197,14 @@ impl ClusterRequest {
     }
 }
 
-impl ClusterResponse {
+impl RegistryResponse {
     /// Encodes the response for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("postcard supports all field types")
     }
 
-    /// Decodes the output of [`ClusterResponse::encode`].
+    /// Decodes the output of [`RegistryResponse::encode`].
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()

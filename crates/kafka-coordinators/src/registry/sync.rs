@@ -9,7 +9,7 @@ use model::config::PartitionBinding;
 use model::kafka::TopicId;
 use model::{GroupId, ResolvedStreamConfig, StreamConfig};
 
-use super::message::{ClusterRequest, TopicChange};
+use super::message::{RegistryRequest, TopicChange};
 use super::stream_change::StreamChange;
 use super::topic::{Topic, encode_location};
 
@@ -82,7 +82,7 @@ impl SyncPlan {
     ///
     /// Every partition must have acknowledged the action.
     #[must_use]
-    pub fn finish(mut self, term: u64) -> ClusterRequest {
+    pub fn finish(mut self, term: u64) -> RegistryRequest {
         let mut locations = std::mem::take(&mut self.locations);
         if locations.iter().all(|location| *location == 0) {
             locations.clear();
@@ -93,7 +93,7 @@ impl SyncPlan {
 
     /// Returns the request that reports a partition's refusal.
     #[must_use]
-    pub fn fail(self, reason: String) -> ClusterRequest {
+    pub fn fail(self, reason: String) -> RegistryRequest {
         self.topic.request(TopicChange::MarkFailed { revision: self.topic.revision, reason }, false)
     }
 }

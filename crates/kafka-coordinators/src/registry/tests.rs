@@ -1,4 +1,4 @@
-//! Tests of the cluster coordinator, over an in-memory store.
+//! Tests of the registry, over an in-memory store.
 //!
 //! A topic *binds* one stream for each partition. It *adopts* a stream that already exists under the partition's name,
 //! and *exposes* the stream that its `millrace.stream` setting names.
@@ -15,21 +15,21 @@ use model::{BasinId, GroupId, ResolvedStreamConfig, StreamConfig};
 use super::*;
 
 #[derive(Default)]
-struct Cluster(BTreeMap<Bytes, Bytes>);
+struct Registry(BTreeMap<Bytes, Bytes>);
 
-impl Cluster {
-    fn request(&mut self, request: ClusterRequest) -> ClusterResponse {
-        let (before, request) = (self.0.clone(), ClusterRequest::decode(&request.encode()).unwrap());
+impl Registry {
+    fn request(&mut self, request: RegistryRequest) -> RegistryResponse {
+        let (before, request) = (self.0.clone(), RegistryRequest::decode(&request.encode()).unwrap());
         let response = handle(&mut self.0, at(1000), request);
-        assert!(!matches!(response, ClusterResponse::Refused(_)) || self.0 == before, "a refusal writes nothing");
-        ClusterResponse::decode(&response.encode()).unwrap()
+        assert!(!matches!(response, RegistryResponse::Refused(_)) || self.0 == before, "a refusal writes nothing");
+        RegistryResponse::decode(&response.encode()).unwrap()
     }
 
     fn change(&mut self, name: &str, id: u128, change: TopicChange) -> ErrorCode {
         let (name, id) = (name.try_into().unwrap(), TopicId(id));
         let request = TopicRequest { basin: BASIN, name, id, validate_only: false, change };
-        let response = self.request(ClusterRequest::Topic(request));
-        if let ClusterResponse::Refused(refusal) = response { refusal.code } else { ErrorCode::None }
+        let response = self.request(RegistryRequest::Topic(request));
+        if let RegistryResponse::Refused(refusal) = response { refusal.code } else { ErrorCode::None }
     }
 
     fn create(&mut self, name: &str, id: u128, partitions_count: u32, settings: &[(&str, &str)]) -> ErrorCode {
@@ -45,8 +45,8 @@ impl Cluster {
         self.change("t", 1, TopicChange::Alter { edits: vec![edit(name, kind, value)], resets_others: false })
     }
 
-    fn view(&self) -> ClusterView {
-        let mut view = ClusterView::default();
+    fn view(&self) -> RegistryView {
+        let mut view = RegistryView::default();
         self.0.iter().for_each(|(key, value)| view.apply(key, Some(value)));
         view
     }
@@ -92,7 +92,7 @@ const WEEK_SECS: u64 = 7 * 24 * 60 * 60;
 
 #[test]
 fn clients_see_partitions_only_after_the_reconciler_reports_them() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 2, &[]);
     assert!(!cluster.topic("t").is_visible());
     let mut first = cluster.plan("t");
@@ -115,16 +115,16 @@ fn a_creation_from_version_0_4_0_has_no_replication_factor() {
         let change =
             TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor };
         let name = "t".try_into().unwrap();
-        ClusterRequest::Topic(TopicRequest { basin: BASIN, name, id: TopicId(1), validate_only: false, change })
+        RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id: TopicId(1), validate_only: false, change })
     };
     let encoded = creation(Some(2)).encode();
-    assert_eq!(ClusterRequest::decode(&encoded), Some(creation(Some(2))));
-    assert_eq!(ClusterRequest::decode(encoded.strip_suffix(&[1, 2]).unwrap()), Some(creation(None)));
+    assert_eq!(RegistryRequest::decode(&encoded), Some(creation(Some(2))));
+    assert_eq!(RegistryRequest::decode(encoded.strip_suffix(&[1, 2]).unwrap()), Some(creation(None)));
 }
 
 #[test]
 fn a_name_is_free_only_after_the_partitions_are_deleted() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
     assert_eq!(cluster.create("t", 1, 1, &[]), ErrorCode::None, "a retry succeeds");
     let stale = cluster.plan("t").finish(1);
@@ -133,7 +133,7 @@ fn a_name_is_free_only_after_the_partitions_are_deleted() {
     cluster.request(stale);
     assert_eq!(cluster.create("t", 2, 1, &[]), ErrorCode::TopicAlreadyExists);
     assert_eq!(cluster.plan("t").action(0), PartitionAction::Delete(TopicId(1)));
-    let ClusterResponse::ProducerId(old_producer) = cluster.request(ClusterRequest::AllocateProducerId) else {
+    let RegistryResponse::ProducerId(old_producer) = cluster.request(RegistryRequest::AllocateProducerId) else {
         panic!("no producer ID")
     };
     cluster.sync("t");
@@ -143,7 +143,7 @@ fn a_name_is_free_only_after_the_partitions_are_deleted() {
 
 #[test]
 fn an_adopted_stream_keeps_the_settings_that_no_client_has_set() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[("max.message.bytes", "100")]);
     assert_eq!(cluster.stream_change(), StreamReconfiguration::default());
     cluster.alter("cleanup.policy", EditKind::Set, "delete");
@@ -156,7 +156,7 @@ fn an_adopted_stream_keeps_the_settings_that_no_client_has_set() {
 
 #[test]
 fn retention_applies_to_a_compacted_topic_only_with_the_delete_policy() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[("cleanup.policy", "compact"), ("retention.bytes", "9")]);
     let change = cluster.stream_change();
     assert_eq!((change.retention, change.retention_bytes), (Patch::Set(RetentionPolicy::Infinite), Patch::Clear));
@@ -170,7 +170,7 @@ fn retention_applies_to_a_compacted_topic_only_with_the_delete_policy() {
 
 #[test]
 fn a_stream_receives_a_setting_only_when_a_client_changes_it() {
-    let (mut cluster, mut stream) = (Cluster::default(), None);
+    let (mut cluster, mut stream) = (Registry::default(), None);
     cluster.create("t", 1, 1, &[("retention.ms", "1000")]);
     assert_eq!(cluster.bind(&mut stream), Some(1));
     stream.as_mut().unwrap().retention_age_secs = Some(500);
@@ -187,11 +187,11 @@ fn a_stream_receives_a_setting_only_when_a_client_changes_it() {
 
 #[test]
 fn a_restored_topic_does_not_harm_the_streams_of_its_successor() {
-    let (mut cluster, mut stream) = (Cluster::default(), None);
+    let (mut cluster, mut stream) = (Registry::default(), None);
     cluster.create("t", 1, 1, &[("retention.ms", "1000"), ("cleanup.policy", "compact,delete")]);
-    let mut live = Cluster(cluster.0.clone());
+    let mut live = Registry(cluster.0.clone());
     cluster.change("t", 1, TopicChange::Delete);
-    let mut deleting = Cluster(cluster.0.clone());
+    let mut deleting = Registry(cluster.0.clone());
     cluster.sync("t");
     cluster.create("t", 2, 1, &[]);
     cluster.bind(&mut stream);
@@ -214,7 +214,7 @@ fn the_default_retention_shortens_only_that_of_a_stream_which_the_topic_created(
         (vec![compact], existing.clone(), None),
         (vec![compact, exposed], existing, None),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = Registry::default();
         cluster.create("t", 1, 1, &settings);
         assert_eq!(cluster.bind(&mut stream), None);
         cluster.alter("cleanup.policy", EditKind::Set, "delete");
@@ -230,7 +230,7 @@ fn the_default_retention_shortens_only_that_of_a_stream_which_the_topic_created(
 
 #[test]
 fn partitions_that_a_client_adds_without_the_right_to_adopt_do_not_inherit_it() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
     cluster.change("t", 1, TopicChange::Grow { partitions_count: 2, may_adopt: false });
     let may_adopt = |index| matches!(cluster.plan("t").action(index), PartitionAction::Bind { may_adopt: true, .. });
@@ -245,7 +245,7 @@ fn collecting_edits_stops_at_the_first_repeated_setting() {
 
 #[test]
 fn invalid_settings_are_refused() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[(STORAGE_CLASS, "express"), ("max.compaction.lag.ms", "5")]);
     for (name, kind, value) in [
         ("no.such.setting", EditKind::Set, "1"),
@@ -273,7 +273,7 @@ fn the_settings_are_sorted_and_their_defaults_are_canonical() {
 
 #[test]
 fn no_stream_belongs_to_two_topics() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     cluster.create("t", 1, 1, &[]);
     assert_eq!(cluster.create("a", 2, 1, &[(EXPOSED_STREAM, "t/5")]), ErrorCode::PolicyViolation);
     assert_eq!(cluster.create("a", 2, 2, &[(EXPOSED_STREAM, "u/5")]), ErrorCode::InvalidPartitions);
@@ -289,9 +289,9 @@ fn no_stream_belongs_to_two_topics() {
 
 #[test]
 fn a_node_keeps_its_broker_id_when_its_address_changes() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     for (node, port) in [(90, 1), (40, 2), (90, 3)] {
-        cluster.request(ClusterRequest::RegisterBroker { node, host: "h".to_owned(), port, rack: None });
+        cluster.request(RegistryRequest::RegisterBroker { node, host: "h".to_owned(), port, rack: None });
     }
     let view = cluster.view();
     assert_eq!([90, 40].map(|node| view.broker(node).map(|it| (it.id, it.port))), [Some((1, 3)), Some((2, 2))]);
@@ -299,26 +299,26 @@ fn a_node_keeps_its_broker_id_when_its_address_changes() {
 
 #[test]
 fn the_feature_level_and_the_counter_never_decrease() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Registry::default();
     for level in [2, 1] {
-        cluster.request(ClusterRequest::RaiseFeatureLevel { level });
+        cluster.request(RegistryRequest::RaiseFeatureLevel { level });
     }
     assert_eq!(cluster.view().feature_level(), 2);
-    let ids = [5, 5, 1, 6].map(|wall_ms| handle(&mut cluster.0, at(wall_ms), ClusterRequest::AllocateProducerId));
-    assert_eq!(ids, [5000, 5001, 5002, 6000].map(ClusterResponse::ProducerId));
+    let ids = [5, 5, 1, 6].map(|wall_ms| handle(&mut cluster.0, at(wall_ms), RegistryRequest::AllocateProducerId));
+    assert_eq!(ids, [5000, 5001, 5002, 6000].map(RegistryResponse::ProducerId));
 }
 
 #[test]
 fn restore_separates_earlier_producer_ids_from_later_ones() {
-    let mut cluster = Cluster::default();
-    let allocate = |cluster: &mut Cluster, term: u64| {
-        let response = handle(&mut cluster.0, Time { term, ..at(1000) }, ClusterRequest::AllocateProducerId);
-        let ClusterResponse::ProducerId(id) = response else { panic!("{response:?}") };
+    let mut cluster = Registry::default();
+    let allocate = |cluster: &mut Registry, term: u64| {
+        let response = handle(&mut cluster.0, Time { term, ..at(1000) }, RegistryRequest::AllocateProducerId);
+        let RegistryResponse::ProducerId(id) = response else { panic!("{response:?}") };
         (id.cast_unsigned(), cluster.view().restored_producer_id_min())
     };
     allocate(&mut cluster, 1);
     assert_eq!(cluster.0.len(), 2, "the row must not be written below its feature level");
-    handle(&mut cluster.0, at(1000), ClusterRequest::RaiseFeatureLevel { level: 2 });
+    handle(&mut cluster.0, at(1000), RegistryRequest::RaiseFeatureLevel { level: 2 });
 
     // Many elections are not a restore.
     let elected = [1, 2, 3].map(|thirds| allocate(&mut cluster, thirds * RESTORE_TERM_STEP / 3));

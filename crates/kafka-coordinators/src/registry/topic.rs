@@ -10,7 +10,7 @@ use model::{BasinId, GroupId, StreamName};
 use prost::Message;
 
 use super::config::TopicConfig;
-use super::message::{ClusterRequest, TopicChange, TopicRequest};
+use super::message::{RegistryRequest, TopicChange, TopicRequest};
 use super::stream_change::{SettingRevisions, StreamChange};
 
 /// The maximum number of partitions of one topic.
@@ -133,9 +133,9 @@ impl Topic {
 
     /// Returns the request that makes a change to this incarnation of the topic.
     #[must_use]
-    pub fn request(&self, change: TopicChange, validate_only: bool) -> ClusterRequest {
+    pub fn request(&self, change: TopicChange, validate_only: bool) -> RegistryRequest {
         let Self { basin, id, .. } = *self;
-        ClusterRequest::Topic(TopicRequest { basin, name: self.name.clone(), id, validate_only, change })
+        RegistryRequest::Topic(TopicRequest { basin, name: self.name.clone(), id, validate_only, change })
     }
 
     /// Returns the settings that the topic has for its existing streams.

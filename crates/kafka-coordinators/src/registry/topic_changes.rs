@@ -6,7 +6,7 @@ use model::{BasinId, ResolvedStreamConfig, StreamConfig, StreamName};
 use prost::Message as _;
 
 use super::config::{ConfigEdit, TopicConfig};
-use super::message::{ClusterResponse, TopicChange, TopicRequest};
+use super::message::{RegistryResponse, TopicChange, TopicRequest};
 use super::refusal::Refusal;
 use super::rows::{history_key, key, next_counter, read};
 use super::stream_change::{SettingRevisions, StreamChange};
@@ -29,7 +29,7 @@ pub(super) fn handle(
     store: &mut dyn RowStore,
     wall_ms: u64,
     request: TopicRequest,
-) -> Result<ClusterResponse, Refusal> {
+) -> Result<RegistryResponse, Refusal> {
     let TopicRequest { basin, name, id, validate_only, change } = request;
     let before = load(store, basin, &name)?;
     let existing = before.clone().filter(|topic| topic.id == id).ok_or_else(|| unknown_topic(&name));
@@ -54,7 +54,7 @@ pub(super) fn handle(
         TopicChange::Resync => existing?,
     };
     if validate_only || (!is_resync && before.as_ref() == Some(&after)) {
-        return Ok(ClusterResponse::Revision(after.revision));
+        return Ok(RegistryResponse::Revision(after.revision));
     }
     if is_resync || before.as_ref().is_none_or(|before| affects_partitions(before, &after)) {
         start_revision(&mut after, before.as_ref(), next_counter(store, wall_ms)?);
@@ -66,7 +66,7 @@ pub(super) fn handle(
     }
     let revision = after.revision;
     save(store, wall_ms, after)?;
-    Ok(ClusterResponse::Revision(revision))
+    Ok(RegistryResponse::Revision(revision))
 }
 
 fn create(

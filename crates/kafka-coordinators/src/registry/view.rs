@@ -18,7 +18,7 @@ use crate::store::RowKind;
 ///
 /// The lookups also return topics that are not ready yet or are being deleted; see [`Topic::is_visible`].
 #[derive(Debug, Clone, Default)]
-pub struct ClusterView {
+pub struct RegistryView {
     feature_level: u32,
     restored_producer_id_min: u64,
     topics_version: u64,
@@ -30,7 +30,7 @@ pub struct ClusterView {
     unsynced: BTreeMap<(u64, TopicId), Arc<Topic>>,
 }
 
-impl ClusterView {
+impl RegistryView {
     /// Applies the new value of a row, or its removal. Rows that workers do not need are ignored.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
         let Some((kind, basin, suffix)) = split_key(key) else { return };

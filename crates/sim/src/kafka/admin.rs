@@ -3,8 +3,8 @@
 //! Most replies are not checked, because the purpose is to make replicas diverge if keyed rows are mishandled. Once the
 //! basin has a new ID, its predecessor is purged, and no coordinator may still have a group of it.
 
-use coordinators::cluster::{ClusterRequest, TopicChange, TopicRequest};
-use coordinators::groups::{CommitRequest, GroupKey, GroupOp, GroupRequest, GroupResponse, Membership};
+use coordinators::consumer_groups::{CommitRequest, GroupKey, GroupOp, GroupRequest, GroupResponse, Membership};
+use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
 use engine::event::{Op, Reply};
 use model::config::BasinConfig;
 use model::kafka::{TopicId, TopicName};
@@ -47,7 +47,7 @@ impl Admin {
                 let op = Op::consumer_group(group, GroupRequest::List { basin: None, after: None });
                 return (AdminCall::ListGroups(self.basins.len()), op);
             }
-            8..30 => Op::cluster(ClusterRequest::Topic(topic_request(basin, rng))),
+            8..30 => Op::cluster(RegistryRequest::Topic(topic_request(basin, rng))),
             _ => Op::consumer_group(group, group_request(basin, rng)),
         };
         (AdminCall::Change, op)

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coordinators::groups::{GroupOp, GroupResponse, JoinRequest, Joined, Membership, Protocol, SyncRequest};
+use coordinators::consumer_groups::{GroupOp, GroupResponse, JoinRequest, Joined, Membership, Protocol, SyncRequest};
 use engine::event::{Op, Reply};
 use model::kafka::ErrorCode;
 

@@ -13,7 +13,7 @@ mod topics;
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::{GroupKey, GroupOp, GroupRequest, PartitionId};
+use coordinators::consumer_groups::{GroupKey, GroupOp, GroupRequest, PartitionId};
 use engine::event::{BasinInfo, Op, Reply};
 use model::{GroupId, Routes, Slot};
 

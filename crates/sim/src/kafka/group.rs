@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coordinators::CoordinatorResponse;
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CommitRequest, CommittedOffset, GroupKey, GroupOp, GroupRequest, GroupResponse, Membership, TopicPartition,
 };
 use engine::event::{BasinInfo, Op, Reply};

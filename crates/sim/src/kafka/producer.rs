@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::{ClusterRequest, ClusterResponse};
+use coordinators::registry::{RegistryRequest, RegistryResponse};
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerSequence};
 use model::{Failure, Rejected};
@@ -61,7 +61,7 @@ impl Producer {
     ) -> Vec<(ProducerCall, Op)> {
         if is_running && rng.one_in(15) {
             if self.next.is_none() {
-                return vec![(ProducerCall::AllocateId, Op::cluster(ClusterRequest::AllocateProducerId))];
+                return vec![(ProducerCall::AllocateId, Op::cluster(RegistryRequest::AllocateProducerId))];
             }
             self.start_batches(&mut partitions[self.partition], rng);
         }
@@ -121,7 +121,7 @@ impl Producer {
         response: CoordinatorResponse,
         ids: &mut BTreeSet<u64>,
     ) -> Result<(), ScenarioViolation> {
-        let CoordinatorResponse::Cluster(ClusterResponse::ProducerId(id)) = response else {
+        let CoordinatorResponse::Registry(RegistryResponse::ProducerId(id)) = response else {
             return Err(violation!("unexpected response to a request for a producer ID: {response:?}"));
         };
         let id = id.cast_unsigned();

@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::ClusterRequest;
+use coordinators::registry::RegistryRequest;
 use coordinators::transactions::{ListRequest, TransactionRequest, TransactionResponse, TransactionVersion};
 use engine::event::{BasinInfo, Op, Reply, Target};
 use model::kafka::TransactionOutcome;
@@ -103,7 +103,7 @@ impl TransactionWorkload {
 
     /// Returns the idempotent operations that must succeed before the first poll.
     pub(crate) fn setup_ops(&self) -> impl Iterator<Item = Op> {
-        let raise = Op::cluster(ClusterRequest::RaiseFeatureLevel { level: FEATURE_LEVEL });
+        let raise = Op::cluster(RegistryRequest::RaiseFeatureLevel { level: FEATURE_LEVEL });
         self.histories.partitions.iter().map(|partition| partition.history.create_op()).chain([raise])
     }
 

@@ -15,7 +15,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::cluster::ClusterView;
+use coordinators::registry::RegistryView;
 use model::{GroupId, StreamId};
 use tiering::ChunkOptions;
 
@@ -92,7 +92,7 @@ impl From<Malformed> for BackupError {
 ///
 /// Fails with the first error of `io`, or with a [`BackupError`].
 pub async fn back_up<I: BackupIo>(io: &mut I, options: ChunkOptions) -> Result<Backup, I::Error> {
-    let mut job = Job { io, options, groups_count: 1, segment_bytes: 0, cluster: ClusterView::default() };
+    let mut job = Job { io, options, groups_count: 1, segment_bytes: 0, cluster: RegistryView::default() };
     // Every server has the data group 1, whose response has the number of groups.
     let (mut heads, mut id) = (Vec::new(), 1);
     while id <= job.groups_count {
@@ -119,7 +119,7 @@ struct Job<'a, I> {
     groups_count: u32,
     segment_bytes: u64,
     /// The topics that the backup contains.
-    cluster: ClusterView,
+    cluster: RegistryView,
 }
 
 /// A page of a group's rows.

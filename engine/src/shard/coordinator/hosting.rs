@@ -1,8 +1,8 @@
 //! Hosts the state machines of the `coordinators` crate: admits their requests, runs their timers, stages their writes
 //! and sends their responses.
 
-use coordinators::cluster::{ClusterRequest, shortens_retention};
-use coordinators::groups::{self, GroupRequest};
+use coordinators::consumer_groups::{self, GroupRequest};
+use coordinators::registry::{RegistryRequest, shortens_retention};
 use coordinators::store::RowStore;
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse, Time};
@@ -31,7 +31,7 @@ impl Shard {
         effects: &mut Effects,
     ) {
         if let CoordinatorRequest::Groups(GroupRequest::ReadReplica(read)) = request {
-            let read = |rows: &dyn RowStore| CoordinatorResponse::Groups(groups::read_replica(rows, read));
+            let read = |rows: &dyn RowStore| CoordinatorResponse::Groups(consumer_groups::read_replica(rows, read));
             return effects.reply(to, self.read_replica(group, read));
         }
         if let CoordinatorRequest::Transactions(TransactionRequest::ReadReplica(list)) = &request {
@@ -46,7 +46,9 @@ impl Shard {
         let time = time_of(now, &self.groups[at]);
         let (host, applied) = host_of(&mut self.groups[at]);
         let work = match request {
-            CoordinatorRequest::Cluster(request) => host.call_cluster(applied, time, limits.are_rows_full, to, request),
+            CoordinatorRequest::Registry(request) => {
+                host.call_cluster(applied, time, limits.are_rows_full, to, request)
+            }
             CoordinatorRequest::Groups(request) => {
                 host.call_groups(applied, time, limits, |groups, rows, out| groups.handle(rows, time, to, request, out))
             }
@@ -108,7 +110,7 @@ impl Shard {
             return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
         }
         let has_coordinator = match request {
-            CoordinatorRequest::Cluster(_) => group == GroupId::METADATA,
+            CoordinatorRequest::Registry(_) => group == GroupId::METADATA,
             CoordinatorRequest::Groups(_) | CoordinatorRequest::Transactions(_) => {
                 group != GroupId::METADATA && !group.is_class_group()
             }
@@ -117,7 +119,7 @@ impl Shard {
         let at =
             at.ok_or_else(|| invalid("the request was sent to a Raft group that does not host its coordinator"))?;
         request.basin().map_or(Ok(()), |basin| self.groups.check_basin_accepts_rows(at, basin))?;
-        if let CoordinatorRequest::Cluster(ClusterRequest::DeletePolicy { id }) = request {
+        if let CoordinatorRequest::Registry(RegistryRequest::DeletePolicy { id }) = request {
             self.check_policy_unused(id)?;
         }
         if !request.needs_log_space() {
@@ -139,7 +141,7 @@ impl Shard {
         let no_pending_rows = PendingRows::default();
         if request.changes_membership() {
             WritePurpose::Membership
-        } else if let CoordinatorRequest::Cluster(ClusterRequest::Topic(request)) = request
+        } else if let CoordinatorRequest::Registry(RegistryRequest::Topic(request)) = request
             && shortens_retention(&no_pending_rows.begin(&self.groups[at].applied.keyed_rows, false), request)
         {
             WritePurpose::Retention

@@ -3,7 +3,7 @@
 //! Both belong to the metadata group, and each change is checked against the pending state of the other kind. Of a
 //! concurrent issue and deletion, only the one that reaches the leader first can therefore succeed.
 
-use coordinators::cluster::has_policy;
+use coordinators::registry::has_policy;
 use model::network_policy::PolicyId;
 use model::{AccessToken, Failure, Rejected, Unavailable};
 
@@ -48,7 +48,7 @@ mod tests {
     use std::sync::Arc;
 
     use coordinators::CoordinatorResponse;
-    use coordinators::cluster::{ClusterRequest, ClusterResponse, PolicyOutcome};
+    use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
     use model::{Scope, SecretHash, TokenId};
 
     use super::*;
@@ -60,11 +60,11 @@ mod tests {
     }
 
     fn create() -> Op {
-        Op::cluster(ClusterRequest::CreatePolicy { id: office(), cidrs: "10.0.0.0/8".parse().expect("valid") })
+        Op::cluster(RegistryRequest::CreatePolicy { id: office(), cidrs: "10.0.0.0/8".parse().expect("valid") })
     }
 
     fn delete() -> Op {
-        Op::cluster(ClusterRequest::DeletePolicy { id: office() })
+        Op::cluster(RegistryRequest::DeletePolicy { id: office() })
     }
 
     fn token(id: &str, network_policy: Option<PolicyId>) -> Arc<AccessToken> {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     fn is_deleted(reply: &Reply) -> bool {
-        let deleted = CoordinatorResponse::Cluster(ClusterResponse::Policy(PolicyOutcome::Deleted));
+        let deleted = CoordinatorResponse::Registry(RegistryResponse::Policy(PolicyOutcome::Deleted));
         matches!(reply, Reply::Coordinator(response) if **response == deleted)
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coordinators::cluster::{PartitionAction, StreamChange};
+use coordinators::registry::{PartitionAction, StreamChange};
 use model::config::PartitionBinding;
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Rejected, ResolvedStreamConfig};

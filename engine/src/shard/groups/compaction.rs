@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::cluster::check_s2_change;
+use coordinators::registry::check_s2_change;
 use model::config::{Cipher, CompactionConfig, ResolvedStreamConfig};
 use model::planted_bugs::planted;
 use model::{Failure, Position, Rejected, StreamId, Unavailable};

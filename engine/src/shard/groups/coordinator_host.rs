@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use coordinators::cluster::{self, ClusterRequest};
-use coordinators::groups::{GroupConfig, GroupCoordinator, GroupResponse};
+use coordinators::consumer_groups::{GroupConfig, GroupCoordinator, GroupResponse};
+use coordinators::registry::{self, RegistryRequest};
 use coordinators::share::BasinUsage;
 use coordinators::store::{RowKind, RowStore};
 use coordinators::transactions::{TransactionConfig, TransactionCoordinator, TransactionResponse};
@@ -56,17 +56,17 @@ pub(crate) type GroupResponses = Vec<(ReplyTo, GroupResponse)>;
 pub(crate) type TransactionResponses = Vec<(ReplyTo, TransactionResponse)>;
 
 impl CoordinatorHost {
-    /// Calls the cluster coordinator. Returns the number of rows that it accessed.
+    /// Calls the registry. Returns the number of rows that it accessed.
     pub(crate) fn call_cluster(
         &mut self,
         applied: &KeyedRows,
         now: Time,
         are_rows_full: bool,
         to: ReplyTo,
-        request: ClusterRequest,
+        request: RegistryRequest,
     ) -> u64 {
         let mut rows = self.rows.begin(applied, are_rows_full);
-        let response = CoordinatorResponse::Cluster(cluster::handle(&mut rows, now, request));
+        let response = CoordinatorResponse::Registry(registry::handle(&mut rows, now, request));
         let (accessed_count, changes) = (rows.accessed_count(), rows.finish());
         self.finish_call(changes, [(to, response)]);
         accessed_count

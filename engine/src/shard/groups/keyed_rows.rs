@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::GroupConfig;
+use coordinators::consumer_groups::GroupConfig;
 use coordinators::share::{BasinUsage, share_left};
 use coordinators::store::RowKind;
 use model::planted_bugs::planted;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use coordinators::cluster::{ClusterRequest, TopicChange, TopicRequest};
+use coordinators::registry::{RegistryRequest, TopicChange, TopicRequest};
 use model::{Failure, GroupId, Rejected, Unavailable};
 use tiering::{ChunkOptions, expect_ready};
 
@@ -128,7 +128,7 @@ pub(super) fn create_topic(rig: &mut Rig) {
     let change =
         TopicChange::Create { partitions_count: 1, settings: Vec::new(), may_adopt: true, replication_factor: None };
     let (basin, name) = (target("p").basin_id, "t".try_into().unwrap());
-    rig.request(Op::cluster(ClusterRequest::Topic(TopicRequest {
+    rig.request(Op::cluster(RegistryRequest::Topic(TopicRequest {
         basin,
         name,
         id: TOPIC,

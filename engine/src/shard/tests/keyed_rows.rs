@@ -1,11 +1,11 @@
 //! Tests of keyed rows and of the coordinators that a shard hosts.
 
 use bytes::Bytes;
-use coordinators::cluster::{ClusterRequest, ClusterResponse, ConfigEdit, EditKind, TopicChange, TopicRequest};
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CommitRequest, CommittedOffset, GroupKey, GroupOp, GroupRequest, GroupResponse, JoinRequest, Membership, Protocol,
     SyncRequest, TopicPartition,
 };
+use coordinators::registry::{ConfigEdit, EditKind, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::config::{BasinConfig, Patch, RetentionPolicy, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId, TopicName};
@@ -40,7 +40,7 @@ pub(super) fn commit_op(name: &str, count: u32, offset: i64) -> Op {
 
 pub(super) fn topic_op(name: &str, change: TopicChange) -> Op {
     let (id, name) = (TopicId(crc32c::crc32c(name.as_bytes()).into()), TopicName::try_from(name).unwrap());
-    Op::cluster(ClusterRequest::Topic(TopicRequest { basin: BASIN, name, id, validate_only: false, change }))
+    Op::cluster(RegistryRequest::Topic(TopicRequest { basin: BASIN, name, id, validate_only: false, change }))
 }
 
 pub(super) fn create_topic_op(name: &str) -> Op {
@@ -218,7 +218,7 @@ fn draining_fails_the_members_that_wait_for_a_rebalance() {
 #[test]
 fn deleting_a_basin_removes_its_rows_for_good() {
     let mut rig = Rig::new();
-    rig.request(Op::cluster(ClusterRequest::RaiseFeatureLevel { level: 1 }));
+    rig.request(Op::cluster(RegistryRequest::RaiseFeatureLevel { level: 1 }));
     let other_bytes = rig.shard.stats().keyed_rows_bytes;
     rig.request(create_topic_op("t"));
     (0..30).for_each(|number| commit(&mut rig, &format!("g{number}"), 1024, 0));
@@ -266,7 +266,7 @@ fn commits_and_deletions_work_in_a_full_log() {
     assert_eq!(offsets(&mut rig, "g").len(), 1024);
     assert_eq!(group_response(rig.request(group_op("g", GroupOp::Delete))), GroupResponse::Done);
     let deleted = response(rig.request(topic_op("t", TopicChange::Delete)));
-    assert!(matches!(deleted, CoordinatorResponse::Cluster(ClusterResponse::Revision(_))));
+    assert!(matches!(deleted, CoordinatorResponse::Registry(RegistryResponse::Revision(_))));
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn at_the_memory_limit_only_existing_offsets_can_be_committed() {
     let edit =
         ConfigEdit::new("leader.replication.throttled.replicas", EditKind::Set, &["0:1"; 200].join(",")).unwrap();
     let altered = response(rig.request(topic_op("t0", TopicChange::Alter { edits: vec![edit], resets_others: false })));
-    let CoordinatorResponse::Cluster(ClusterResponse::Refused(refusal)) = altered else { panic!("{altered:?}") };
+    let CoordinatorResponse::Registry(RegistryResponse::Refused(refusal)) = altered else { panic!("{altered:?}") };
     assert_eq!(refusal.code, ErrorCode::PolicyViolation);
     rig.request(group_op("g", GroupOp::Delete));
     commit(&mut rig, "other", 1, 1);

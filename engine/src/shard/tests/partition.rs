@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coordinators::cluster::{PartitionAction, SettingRevisions, StreamChange};
+use coordinators::registry::{PartitionAction, SettingRevisions, StreamChange};
 use model::config::{CompactionConfig, PartitionBinding, Patch, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig};

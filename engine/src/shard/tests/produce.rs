@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use coordinators::cluster::{PartitionAction, StreamChange};
 use coordinators::producers::Producers;
+use coordinators::registry::{PartitionAction, StreamChange};
 use model::config::{PartitionBinding, ResolvedStreamConfig};
 use model::kafka::{BatchHeader, Compression, ErrorCode, ProducerSequence, TopicId};
 use model::{Position, Rejected};

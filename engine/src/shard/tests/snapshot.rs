@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coordinators::groups::GroupOp;
+use coordinators::consumer_groups::GroupOp;
 use model::config::BasinConfig;
 use model::{BasinId, GroupId};
 use replication::{ReplicaConfig, ReplicaId};

@@ -1,6 +1,6 @@
 //! AlterConfigs, which replaces all settings of a topic, and IncrementalAlterConfigs, which changes some of them.
 
-use coordinators::cluster::{ConfigEdit, EditKind, Refusal, TopicChange, TopicRequest};
+use coordinators::registry::{ConfigEdit, EditKind, Refusal, TopicChange, TopicRequest};
 use kafka_protocol::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
     alter_configs_response, incremental_alter_configs_response,

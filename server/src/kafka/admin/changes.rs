@@ -1,10 +1,10 @@
-//! The common steps of a change to topics: find them, send the change to the cluster coordinator, and wait until the
+//! The common steps of a change to topics: find them, send the change to the registry, and wait until the
 //! reconciler has applied it to all partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinators::cluster::{ClusterRequest, ClusterResponse, Refusal, Topic, TopicChange, TopicRequest};
+use coordinators::registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected};
 use tokio::time::{Instant, timeout_at};
@@ -81,7 +81,7 @@ pub(super) fn request_for(topic: &Topic, change: TopicChange, validate_only: boo
     TopicRequest { basin: topic.basin, name: topic.name.clone(), id: topic.id, validate_only, change }
 }
 
-/// Sends valid changes to the cluster coordinator, and waits until they are complete. Returns the outcome of each.
+/// Sends valid changes to the registry, and waits until they are complete. Returns the outcome of each.
 ///
 /// Each change is metered as one `operation`.
 pub(super) async fn apply_changes(
@@ -150,10 +150,10 @@ async fn submit(
     let (id, validate_only) = (change.id, change.validate_only);
     cx.access.check()?;
     cx.services().meters.record_basin((cx.basin.id, &cx.basin.name), Meter::operation(operation), 1);
-    match deadline.run(cx.services().cluster_request(ClusterRequest::Topic(change))).await? {
-        Ok(ClusterResponse::Revision(revision)) => Ok((!validate_only).then_some((id, revision))),
-        Ok(ClusterResponse::Refused(refusal)) => Err(refusal),
-        Ok(response @ (ClusterResponse::Done | ClusterResponse::ProducerId(_) | ClusterResponse::Policy(_))) => {
+    match deadline.run(cx.services().registry_request(RegistryRequest::Topic(change))).await? {
+        Ok(RegistryResponse::Revision(revision)) => Ok((!validate_only).then_some((id, revision))),
+        Ok(RegistryResponse::Refused(refusal)) => Err(refusal),
+        Ok(response @ (RegistryResponse::Done | RegistryResponse::ProducerId(_) | RegistryResponse::Policy(_))) => {
             unreachable!("unexpected response to a topic request: {response:?}")
         }
         // The memory for topics is used up, or the basin is deleted.
@@ -177,7 +177,7 @@ async fn await_revision(
             Err(Refusal::new(ErrorCode::PolicyViolation, message))
         }),
     };
-    let waited = deadline.run(cx.services().router.await_cluster_view(|| outcome().is_some())).await;
+    let waited = deadline.run(cx.services().router.await_registry_view(|| outcome().is_some())).await;
     outcome().unwrap_or(if deadline.accepts_pending { Ok(()) } else { waited })
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::cluster::{
+use coordinators::registry::{
     ConfigEdit, EditKind, Refusal, STORAGE_CLASS, TOPIC_SETTINGS, TopicChange, TopicConfig, TopicRequest,
 };
 use engine::event::{Op, Reply};
@@ -126,7 +126,7 @@ async fn prepare_creation(
     }
     // Kafka frees a name at once, so clients create a topic again without waiting for its deletion.
     let is_deleting = || find_topic(cx, TopicKey::Name(&topic.name)).is_some_and(|topic| topic.is_deleting);
-    cx.services().router.await_cluster_view(|| !is_deleting()).await;
+    cx.services().router.await_registry_view(|| !is_deleting()).await;
     Ok(change)
 }
 

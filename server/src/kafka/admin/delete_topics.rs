@@ -1,6 +1,6 @@
 //! DeleteTopics.
 
-use coordinators::cluster::{Refusal, TopicChange, TopicRequest};
+use coordinators::registry::{Refusal, TopicChange, TopicRequest};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coordinators::cluster::{Broker, Refusal, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
+use coordinators::registry::{Broker, Refusal, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
 use engine::event::{Op, Reply};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{

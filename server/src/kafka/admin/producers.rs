@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use coordinators::cluster::Refusal;
 use coordinators::producers::ProducerStatus;
+use coordinators::registry::Refusal;
 use engine::event::{Op, ProducersAction, Reply};
 use kafka_protocol::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coordinators::cluster::{Refusal, Topic};
+use coordinators::registry::{Refusal, Topic};
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     GroupDescription, GroupListing, GroupOp, GroupResponse, GroupState, GroupType, MemberDescription,
 };
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;

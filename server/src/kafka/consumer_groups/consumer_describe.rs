@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::{ConsumerMemberDescription, GroupOp, GroupResponse, PartitionId, indexes_by_topic};
+use coordinators::consumer_groups::{ConsumerMemberDescription, GroupOp, GroupResponse, PartitionId, indexes_by_topic};
 use kafka_protocol::messages::consumer_group_describe_response::{Assignment, DescribedGroup, Member, TopicPartitions};
 use kafka_protocol::messages::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, TopicName};
 use model::kafka::ErrorCode;

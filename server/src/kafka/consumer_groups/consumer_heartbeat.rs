@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coordinators::cluster::Topic;
-use coordinators::groups::limits::GROUP_PARTITIONS_MAX;
-use coordinators::groups::{
+use coordinators::consumer_groups::limits::GROUP_PARTITIONS_MAX;
+use coordinators::consumer_groups::{
     Assignor, ConsumerHeartbeat, GroupOp, GroupResponse, JOIN_EPOCH, PartitionId, Reconciled, ResolvedTopics,
     TopicInfo, TopicMatcher, TopicQuery, check_subscription_size, indexes_by_topic,
 };
+use coordinators::registry::Topic;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use model::Operation;
@@ -154,7 +154,7 @@ fn entry(topic: &Topic) -> (TopicName, TopicInfo) {
 }
 
 fn topics_version(cx: &RequestContext) -> u64 {
-    cx.services().router.cluster_view().topics_version()
+    cx.services().router.registry_view().topics_version()
 }
 
 /// Hashes the token's stream scope. Its operations do not matter, because every member has `read` in the basin.

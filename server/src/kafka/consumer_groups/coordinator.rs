@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CommittedOffset, GroupKey, GroupListing, GroupOp, GroupRequest, GroupResponse, MemberIdentity, Membership, Page,
     ReplicaRead, TopicPartition,
 };
@@ -196,6 +196,6 @@ fn response_of(reply: Reply) -> Result<GroupResponse, ErrorCode> {
     match *response {
         CoordinatorResponse::Groups(GroupResponse::Failed(error)) => Err(error),
         CoordinatorResponse::Groups(response) => Ok(response),
-        response @ (CoordinatorResponse::Cluster(_) | CoordinatorResponse::Transactions(_)) => unexpected(&response),
+        response @ (CoordinatorResponse::Registry(_) | CoordinatorResponse::Transactions(_)) => unexpected(&response),
     }
 }

@@ -13,12 +13,12 @@ use api::admin::{
 };
 use api::query::ListQuery;
 use api::{ApiError, Code};
-use coordinators::cluster::Topic;
-use coordinators::groups::limits::PAGE_ITEMS_MAX;
-use coordinators::groups::{
+use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
+use coordinators::consumer_groups::{
     self, CONSUMER_PROTOCOL_TYPE, GroupDescription, GroupKey, GroupResponse, GroupState, GroupType, MemberIdentity,
     Page, PartitionId, ReplicaRead, visit_assignment,
 };
+use coordinators::registry::Topic;
 use model::kafka::ErrorCode;
 use model::{GroupId, Slot};
 
@@ -166,7 +166,7 @@ async fn read_offsets(
 
 /// Adds the topics that are assigned to a member. A consumer that fails on its first record never commits an offset.
 fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topics: &mut ConsumedTopics) {
-    let (view, basin) = (inspector.services.router.cluster_view(), inspector.basin.id);
+    let (view, basin) = (inspector.services.router.registry_view(), inspector.basin.id);
     let mut add = |topic: Option<&Arc<Topic>>| {
         if let Some(topic) = topic.filter(|it| !topics.contains_key(it.name.as_str()) && inspector.sees_topic(it)) {
             add_topic(topics, topic);
@@ -250,14 +250,14 @@ fn classic_group(
 /// Like [`classic_group`], for a group of the `consumer` protocol.
 fn consumer_group(
     inspector: Inspector<'_>,
-    group: groups::ConsumerGroupDescription,
+    group: consumer_groups::ConsumerGroupDescription,
     partitions: &mut [PartitionLag],
 ) -> (ConsumerGroup, Vec<ConsumerGroupMember>) {
     let owners: BTreeMap<_, _> =
         group.members.iter().flat_map(|it| it.assigned.iter().map(|partition| (partition, &it.identity))).collect();
     for partition in partitions {
         let topic_id =
-            inspector.services.router.cluster_view().topic(inspector.basin.id, &partition.topic).map(|it| it.id);
+            inspector.services.router.registry_view().topic(inspector.basin.id, &partition.topic).map(|it| it.id);
         let owner = topic_id.and_then(|topic_id| owners.get(&PartitionId { topic_id, index: partition.partition }));
         partition.member = owner.map(|identity| identity.member_id.clone());
     }

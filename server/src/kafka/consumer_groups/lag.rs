@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::admin::PartitionLag;
-use coordinators::cluster::Topic;
-use coordinators::groups::limits::PAGE_ITEMS_MAX;
-use coordinators::groups::{CommittedOffset, GroupListing, GroupOp, GroupState, Page};
+use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
+use coordinators::consumer_groups::{CommittedOffset, GroupListing, GroupOp, GroupState, Page};
+use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::{BasinId, NamePrefix};
 

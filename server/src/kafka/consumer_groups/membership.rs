@@ -1,8 +1,8 @@
 //! JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
 use bytes::Bytes;
-use coordinators::groups::limits::{MEMBERS_MAX, PROTOCOLS_MAX};
-use coordinators::groups::{GroupOp, GroupResponse, JoinRequest, Joined, Protocol, SyncRequest, Synced};
+use coordinators::consumer_groups::limits::{MEMBERS_MAX, PROTOCOLS_MAX};
+use coordinators::consumer_groups::{GroupOp, GroupResponse, JoinRequest, Joined, Protocol, SyncRequest, Synced};
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coordinators::groups::limits::PAGE_ITEMS_MAX;
-use coordinators::groups::{CommittedOffset, GroupOp, TopicPartition};
+use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
+use coordinators::consumer_groups::{CommittedOffset, GroupOp, TopicPartition};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,

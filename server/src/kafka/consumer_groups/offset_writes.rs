@@ -5,8 +5,8 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use coordinators::groups::limits::PAGE_ITEMS_MAX;
-use coordinators::groups::{CommitRequest, CommittedOffset, GroupOp, TopicPartition, split_commit};
+use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
+use coordinators::consumer_groups::{CommitRequest, CommittedOffset, GroupOp, TopicPartition, split_commit};
 use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
 use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse};

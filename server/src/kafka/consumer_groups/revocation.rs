@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use coordinators::groups::{GroupOp, GroupRequest, GroupResponse, MemberTokens, Page};
+use coordinators::consumer_groups::{GroupOp, GroupRequest, GroupResponse, MemberTokens, Page};
 use model::SecretHash;
 use model::kafka::ErrorCode;
 

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use coordinators::cluster::Topic;
-use coordinators::groups::{CommittedOffset, TopicPartition};
+use coordinators::consumer_groups::{CommittedOffset, TopicPartition};
+use coordinators::registry::Topic;
 use model::kafka::TopicName;
 use model::{BasinId, Operation, StreamName};
 
@@ -15,7 +15,7 @@ use crate::shard_client::router::Router;
 
 /// Returns the topic for which an offset was committed, if this node lists that topic and its partition.
 pub(super) fn topic_of(router: &Router, basin: BasinId, offset: &CommittedOffset) -> Option<Arc<Topic>> {
-    let view = router.cluster_view();
+    let view = router.registry_view();
     let topic = view.topic_by_id(basin, offset.topic_id);
     topic.filter(|topic| topic.is_visible() && offset.partition.index < topic.ready_count).cloned()
 }
@@ -27,6 +27,6 @@ pub(super) fn may_use(cx: &RequestContext, partition: &TopicPartition) -> bool {
 
 /// Returns the stream that holds a partition, or would hold it.
 pub(super) fn stream_of(cx: &RequestContext, name: &TopicName, index: u32) -> StreamName {
-    let stream = cx.services().router.cluster_view().topic(cx.basin.id, name.as_str()).map(|it| it.stream(index));
+    let stream = cx.services().router.registry_view().topic(cx.basin.id, name.as_str()).map(|it| it.stream(index));
     stream.unwrap_or_else(|| name.partition_stream(index))
 }

@@ -3,7 +3,7 @@
 //! The group coordinator accepts the first offsets of a transaction only after the transaction coordinator has
 //! confirmed that it is open (KIP-890). From version 5, that step also adds the group to the transaction.
 
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CommitRequest, CommittedOffset, GroupOp, GroupResponse, TransactionalCommit, Verification, split_commit,
 };
 use coordinators::transactions::Participant;

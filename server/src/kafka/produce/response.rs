@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coordinators::cluster::Topic;
+use coordinators::registry::Topic;
 use engine::event::Appended;
 use kafka_protocol::messages::ProduceResponse;
 use kafka_protocol::messages::produce_request::TopicProduceData;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coordinators::cluster::TopicConfig;
+use coordinators::registry::TopicConfig;
 use engine::driver::cluster_clock;
 use model::kafka::{BatchHeader, Compression, KafkaBatch};
 use records::{InvalidBatch, Rules, Timestamping, validate, validate_within};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::{ClusterRequest, ClusterResponse};
+use coordinators::registry::{RegistryRequest, RegistryResponse};
 use coordinators::transactions::{
     ListRequest, Participant, TransactionDescription, TransactionKey, TransactionOp, TransactionRequest,
     TransactionResponse,
@@ -174,13 +174,13 @@ pub(in crate::kafka) async fn require_feature_level(cx: &RequestContext) -> Resu
 
 /// Returns an ID that no producer has had. Clients retry after the error, without looking for a coordinator.
 pub(in crate::kafka) async fn allocate_producer_id(cx: &RequestContext) -> Result<u64, ErrorCode> {
-    match cx.services().cluster_request(ClusterRequest::AllocateProducerId).await {
-        Ok(ClusterResponse::ProducerId(id)) => Ok(id.cast_unsigned()),
+    match cx.services().registry_request(RegistryRequest::AllocateProducerId).await {
+        Ok(RegistryResponse::ProducerId(id)) => Ok(id.cast_unsigned()),
         Ok(
-            ClusterResponse::Done
-            | ClusterResponse::Revision(_)
-            | ClusterResponse::Refused(_)
-            | ClusterResponse::Policy(_),
+            RegistryResponse::Done
+            | RegistryResponse::Revision(_)
+            | RegistryResponse::Refused(_)
+            | RegistryResponse::Policy(_),
         )
         | Err(_) => Err(ErrorCode::CoordinatorLoadInProgress),
     }
@@ -208,6 +208,6 @@ fn response_of(result: Result<Reply, Failure>) -> Result<TransactionResponse, Er
     match *response {
         CoordinatorResponse::Transactions(TransactionResponse::Failed(error)) => Err(error),
         CoordinatorResponse::Transactions(response) => Ok(response),
-        response @ (CoordinatorResponse::Cluster(_) | CoordinatorResponse::Groups(_)) => unexpected(&response),
+        response @ (CoordinatorResponse::Registry(_) | CoordinatorResponse::Groups(_)) => unexpected(&response),
     }
 }

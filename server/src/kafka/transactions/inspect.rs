@@ -48,7 +48,7 @@ pub(crate) async fn list_transactions(
 
 /// Returns the summary of a transaction, or `None` if it is hidden from the client.
 fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
-    let view = inspector.services.router.cluster_view();
+    let view = inspector.services.router.registry_view();
     let (mut topics, mut groups, mut partitions_count) = (BTreeSet::new(), Vec::new(), 0);
     for participant in &transaction.participants {
         match participant {

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::Topic;
-use coordinators::groups::{GroupKey, GroupRequest, GroupResponse};
+use coordinators::consumer_groups::{GroupKey, GroupRequest, GroupResponse};
+use coordinators::registry::Topic;
 use coordinators::transactions::limits::MARKER_TIMEOUT_MS;
 use coordinators::transactions::{AbortReason, MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
 use engine::event::{BasinInfo, Op, Reply};
@@ -39,9 +39,9 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Delivers markers from the moment at which the cluster may have transactions. Never returns.
 pub(crate) async fn run_marker_delivery(worker: Rc<Worker>) {
     let services = &worker.services;
-    let has_brokers = || services.router.cluster_view().has_brokers();
+    let has_brokers = || services.router.registry_view().has_brokers();
     let may_have_transactions = || services.has_feature_level(FeatureLevel::Transactions) && has_brokers();
-    services.router.await_cluster_view(may_have_transactions).await;
+    services.router.await_registry_view(may_have_transactions).await;
     let sender = Rc::new(MarkerSender {
         worker: Rc::clone(&worker),
         polled_groups: RefCell::default(),
@@ -153,7 +153,7 @@ async fn live_topic(
     let is_live = |topic: &&Arc<Topic>| {
         (!topic.is_deleting || topic.config.exposed_stream.is_some()) && index < topic.partitions_count
     };
-    let find = || services.router.cluster_view().topic_by_id(basin.id, id).filter(is_live).cloned();
+    let find = || services.router.registry_view().topic_by_id(basin.id, id).filter(is_live).cloned();
     if find().is_none() {
         services.refresh_metadata(None).await?;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::GroupKey;
+use coordinators::consumer_groups::GroupKey;
 use coordinators::transactions::limits::{PARTICIPANT_BYTES, PARTICIPANTS_BYTES_MAX};
 use coordinators::transactions::{Participant, TransactionOp, TransactionResponse, TransactionVersion};
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coordinators::groups::GroupState;
+use coordinators::consumer_groups::GroupState;
 use model::BasinName;
 
 use super::catalog;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use model::kafka::TopicId;
 
 use super::{Subscriber, TopicSizes, subscribers_by_topic};
-use crate::groups::topics::PartitionId;
+use crate::consumer_groups::topics::PartitionId;
 
 /// The number of members and partitions that balancing examines at most. The result is then valid, but less balanced.
 const BALANCING_STEPS_MAX: usize = 1 << 20;

@@ -4,17 +4,17 @@ use model::kafka::ErrorCode;
 
 use super::member::{Member, new_member_id};
 use super::{ClassicGroup, PENDING_OVERHEAD_BYTES, Phase};
-use crate::groups::context::{Context, GroupConfig};
-use crate::groups::limits::{
+use crate::consumer_groups::context::{Context, GroupConfig};
+use crate::consumer_groups::limits::{
     GROUP_BYTES_MAX, MEMBER_ROWS_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PENDING_MEMBERS_MAX, PROTOCOLS_MAX,
     SESSION_TIMEOUT_MS_MAX,
 };
-use crate::groups::request::JoinRequest;
-use crate::groups::response::{GroupResponse, Joined};
+use crate::consumer_groups::request::JoinRequest;
+use crate::consumer_groups::response::{GroupResponse, Joined};
 
 impl<W: Copy> ClassicGroup<W> {
     /// Handles a join, after which the group may use at most `bytes_max` bytes. Unless it fails, the group responds.
-    pub(in crate::groups) fn join(
+    pub(in crate::consumer_groups) fn join(
         &mut self,
         cx: &mut Context<'_, W>,
         waiter: W,
@@ -195,7 +195,7 @@ impl<W: Copy> ClassicGroup<W> {
 }
 
 /// Checks the rules for a join that do not depend on its group.
-pub(in crate::groups) fn check_join(request: &JoinRequest, config: &GroupConfig) -> Result<(), ErrorCode> {
+pub(in crate::consumer_groups) fn check_join(request: &JoinRequest, config: &GroupConfig) -> Result<(), ErrorCode> {
     if !(config.session_timeout_ms_min..=SESSION_TIMEOUT_MS_MAX).contains(&request.session_timeout_ms) {
         return Err(ErrorCode::InvalidSessionTimeout);
     }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use model::SecretHash;
 
-use crate::groups::limits::truncate_name;
-use crate::groups::request::{JoinRequest, MemberIdentity, Protocol};
-use crate::groups::response::MemberDescription;
-use crate::groups::rows::MemberRow;
+use crate::consumer_groups::limits::truncate_name;
+use crate::consumer_groups::request::{JoinRequest, MemberIdentity, Protocol};
+use crate::consumer_groups::response::MemberDescription;
+use crate::consumer_groups::rows::MemberRow;
 
 /// The time for which a new member may wait in its first join, in milliseconds. It cannot send heartbeats yet, so
 /// without this limit each retry of a client would leave another member behind.
@@ -157,7 +157,7 @@ impl<W> Member<W> {
 }
 
 /// Returns a new member ID in Kafka's form: the instance ID or client ID, a hyphen, and a random UUID.
-pub(in crate::groups) fn new_member_id(request: &JoinRequest) -> String {
+pub(in crate::consumer_groups) fn new_member_id(request: &JoinRequest) -> String {
     let prefix = truncate_name(request.identity.instance_id.as_ref().unwrap_or(&request.client_id));
     let hex = format!("{:032x}", request.random);
     format!("{prefix}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use model::kafka::ErrorCode;
 
 use super::{ClassicGroup, InitialDelay, Phase};
-use crate::groups::context::Context;
-use crate::groups::response::GroupResponse;
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::response::GroupResponse;
 
 /// The shortest extension of a join phase that no member has joined, in milliseconds. It prevents a busy loop.
 const EXTENSION_MS_MIN: u64 = 1_000;

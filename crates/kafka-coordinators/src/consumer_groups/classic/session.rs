@@ -6,19 +6,23 @@ use model::planted_bugs::Mutation;
 
 use super::member::Member;
 use super::{ClassicGroup, Phase};
-use crate::groups::context::Context;
-use crate::groups::limits::MEMBERS_MAX;
-use crate::groups::request::{MemberIdentity, Membership};
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::MEMBERS_MAX;
+use crate::consumer_groups::request::{MemberIdentity, Membership};
 
 impl<W: Copy> ClassicGroup<W> {
     /// Extends a session. This never makes [`Self::deadline_ms`] earlier.
-    pub(in crate::groups) fn heartbeat(&mut self, now_ms: u64, claim: &Membership) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn heartbeat(&mut self, now_ms: u64, claim: &Membership) -> Result<(), ErrorCode> {
         self.current_member(claim)?.renew_session(now_ms);
         if matches!(self.phase, Phase::Preparing { .. }) { Err(ErrorCode::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Checks that the sender may commit offsets. A valid commit also counts as a heartbeat.
-    pub(in crate::groups) fn admit_commit(&mut self, now_ms: u64, claim: &Membership) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn admit_commit(
+        &mut self,
+        now_ms: u64,
+        claim: &Membership,
+    ) -> Result<(), ErrorCode> {
         match self.phase {
             Phase::Dead => Err(ErrorCode::CoordinatorNotAvailable),
             // The sender is a tool, or a consumer that assigns partitions to itself.
@@ -34,7 +38,10 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Checks that a producer may commit offsets in a transaction. Old producers name no member (KIP-447).
-    pub(in crate::groups) fn admit_transactional_commit(&mut self, claim: &Membership) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn admit_transactional_commit(
+        &mut self,
+        claim: &Membership,
+    ) -> Result<(), ErrorCode> {
         match self.phase {
             Phase::Dead => Err(ErrorCode::CoordinatorNotAvailable),
             Phase::Empty if claim.generation < 0 => Ok(()),
@@ -47,7 +54,7 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Removes members, and returns the result for each.
-    pub(in crate::groups) fn leave(
+    pub(in crate::consumer_groups) fn leave(
         &mut self,
         cx: &mut Context<'_, W>,
         members: &[MemberIdentity],
@@ -64,12 +71,12 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Returns the ID and the access token of each member that has one.
-    pub(in crate::groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
         self.members.iter().filter_map(|(id, member)| member.token.map(|token| (id.clone(), token))).collect()
     }
 
     /// Returns the monotonic time of the next timeout.
-    pub(in crate::groups) fn deadline_ms(&self) -> Option<u64> {
+    pub(in crate::consumer_groups) fn deadline_ms(&self) -> Option<u64> {
         let phase = match self.phase {
             Phase::Preparing { deadline_ms, .. } => Some(deadline_ms),
             Phase::Completing | Phase::Stable => {
@@ -82,7 +89,7 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Handles all timeouts that are due.
-    pub(in crate::groups) fn expire(&mut self, cx: &mut Context<'_, W>) {
+    pub(in crate::consumer_groups) fn expire(&mut self, cx: &mut Context<'_, W>) {
         let now_ms = cx.now.mono_ms;
         self.pending.retain(|_, deadline_ms| *deadline_ms > now_ms);
         let is_sync_due = self.sync_deadline_ms <= now_ms;

@@ -12,20 +12,20 @@ use prost::Message;
 use super::member::Member;
 use super::{ClassicGroup, Phase};
 use crate::Time;
-use crate::groups::context::Context;
-use crate::groups::key::GroupKey;
-use crate::groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::key::GroupKey;
+use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
 use crate::store::RowStore;
 
 impl<W: Copy> ClassicGroup<W> {
     /// Returns an empty group that has no row yet.
-    pub(in crate::groups) fn absent(key: GroupKey, now: Time) -> Result<Self, ErrorCode> {
+    pub(in crate::consumer_groups) fn absent(key: GroupKey, now: Time) -> Result<Self, ErrorCode> {
         let row = GroupRow { emptied_at_ms: now.wall_ms, term: Some(now.term), ..GroupRow::default() };
         Ok(Self { is_stored: false, ..Self::without_members(key, row)? })
     }
 
     /// Returns the group that a row describes, without loading its members.
-    pub(in crate::groups) fn without_members(key: GroupKey, row: GroupRow) -> Result<Self, ErrorCode> {
+    pub(in crate::consumer_groups) fn without_members(key: GroupKey, row: GroupRow) -> Result<Self, ErrorCode> {
         let phase = match row.stored_state()? {
             StoredState::Empty => Phase::Empty,
             StoredState::Rebalancing => Phase::Preparing { deadline_ms: 0, initial_delay: None },
@@ -50,7 +50,7 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Adds the members that have rows, with sessions that start at the monotonic time `now_ms`.
-    pub(in crate::groups) fn insert_stored_members(
+    pub(in crate::consumer_groups) fn insert_stored_members(
         &mut self,
         store: &dyn RowStore,
         now_ms: u64,
@@ -64,7 +64,7 @@ impl<W: Copy> ClassicGroup<W> {
 
     /// Returns the ID of each member, and its row with all of its protocols. A member that has had no assignment since
     /// the group became classic keeps the partitions that it had before.
-    pub(in crate::groups) fn export_members(
+    pub(in crate::consumer_groups) fn export_members(
         &self,
         store: &dyn RowStore,
     ) -> Result<Vec<(String, MemberRow)>, ErrorCode> {
@@ -78,14 +78,14 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Writes the group row if there is none.
-    pub(in crate::groups) fn create(&mut self, store: &mut dyn RowStore) {
+    pub(in crate::consumer_groups) fn create(&mut self, store: &mut dyn RowStore) {
         if !self.is_stored {
             self.store_group(store);
         }
     }
 
     /// Deletes an empty group. While it still has offsets, its row stays and marks it as dead.
-    pub(in crate::groups) fn delete(&mut self, store: &mut dyn RowStore, has_offsets: bool) {
+    pub(in crate::consumer_groups) fn delete(&mut self, store: &mut dyn RowStore, has_offsets: bool) {
         self.pending.clear();
         if !has_offsets {
             store.remove(self.key.group_row());
@@ -159,7 +159,7 @@ impl<W: Copy> ClassicGroup<W> {
     }
 
     /// Loads the members, and restarts the rebalance if one was in progress.
-    pub(in crate::groups) fn load_members(&mut self, cx: &mut Context<'_, W>) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn load_members(&mut self, cx: &mut Context<'_, W>) -> Result<(), ErrorCode> {
         self.insert_stored_members(cx.store, cx.now.mono_ms)?;
         if !self.are_members_consistent() {
             // The rows were restored from different times. The clients learn that they are unknown, and join again.

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use model::kafka::ErrorCode;
 
 use super::{ClassicGroup, Phase};
-use crate::groups::context::Context;
-use crate::groups::limits::{MEMBER_ROWS_BYTES_MAX, MEMBERS_MAX};
-use crate::groups::request::SyncRequest;
-use crate::groups::response::{GroupResponse, Synced};
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::{MEMBER_ROWS_BYTES_MAX, MEMBERS_MAX};
+use crate::consumer_groups::request::SyncRequest;
+use crate::consumer_groups::response::{GroupResponse, Synced};
 
 impl<W: Copy> ClassicGroup<W> {
     /// Handles a sync, after which the group may use at most `bytes_max` bytes. Unless it fails, the group responds.
-    pub(in crate::groups) fn sync(
+    pub(in crate::consumer_groups) fn sync(
         &mut self,
         cx: &mut Context<'_, W>,
         waiter: W,

@@ -12,17 +12,17 @@ use super::ConsumerGroup;
 use super::heartbeat::Admission;
 use super::member::{ClassicSettings, Member, Settings};
 use super::topic_table::{Subscription, TopicTable};
-use crate::groups::classic::{check_join, new_member_id};
-use crate::groups::context::Context;
-use crate::groups::limits::{MEMBER_ID_BYTES_MAX, MEMBER_SETTINGS_BYTES_MAX, truncate_name};
-use crate::groups::request::{JoinRequest, MemberIdentity, Membership, Protocol, SyncRequest};
-use crate::groups::response::{GroupResponse, Joined, Synced};
-use crate::groups::subscription::{self, CONSUMER_PROTOCOL_TYPE};
-use crate::groups::topics::{PartitionId, indexes_by_topic};
+use crate::consumer_groups::classic::{check_join, new_member_id};
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::{MEMBER_ID_BYTES_MAX, MEMBER_SETTINGS_BYTES_MAX, truncate_name};
+use crate::consumer_groups::request::{JoinRequest, MemberIdentity, Membership, Protocol, SyncRequest};
+use crate::consumer_groups::response::{GroupResponse, Joined, Synced};
+use crate::consumer_groups::subscription::{self, CONSUMER_PROTOCOL_TYPE};
+use crate::consumer_groups::topics::{PartitionId, indexes_by_topic};
 
 impl ConsumerGroup {
     /// Handles JoinGroup, after which the group may use at most `bytes_max` bytes.
-    pub(in crate::groups) fn join_classic<W>(
+    pub(in crate::consumer_groups) fn join_classic<W>(
         &mut self,
         cx: &mut Context<'_, W>,
         request: JoinRequest,
@@ -62,7 +62,7 @@ impl ConsumerGroup {
     }
 
     /// Handles SyncGroup.
-    pub(in crate::groups) fn sync_classic<W>(
+    pub(in crate::consumer_groups) fn sync_classic<W>(
         &mut self,
         cx: &Context<'_, W>,
         request: &SyncRequest,
@@ -87,7 +87,7 @@ impl ConsumerGroup {
     }
 
     /// Handles Heartbeat. The member must join again if it can take a step towards its target.
-    pub(in crate::groups) fn heartbeat_classic<W>(
+    pub(in crate::consumer_groups) fn heartbeat_classic<W>(
         &mut self,
         cx: &mut Context<'_, W>,
         claim: &Membership,

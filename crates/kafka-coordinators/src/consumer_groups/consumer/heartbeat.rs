@@ -10,15 +10,15 @@ use model::kafka::{ErrorCode, TopicName};
 use super::ConsumerGroup;
 use super::member::{Member, Settings};
 use super::topic_table::{Pattern, Subscription, TopicTable, Update, check_subscription_size};
-use crate::groups::context::Context;
-use crate::groups::limits::{MEMBER_ID_BYTES_MAX, NAME_BYTES_MAX, REGEX_BYTES_MAX, truncate_name};
-use crate::groups::request::{ConsumerHeartbeat, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
-use crate::groups::response::Reconciled;
-use crate::groups::topics::TopicQuery;
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::{MEMBER_ID_BYTES_MAX, NAME_BYTES_MAX, REGEX_BYTES_MAX, truncate_name};
+use crate::consumer_groups::request::{ConsumerHeartbeat, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
+use crate::consumer_groups::response::Reconciled;
+use crate::consumer_groups::topics::TopicQuery;
 use crate::store::RowStore;
 
 /// The changes that an admitted request makes.
-pub(in crate::groups) struct Admission {
+pub(in crate::consumer_groups) struct Admission {
     /// The member that sent the request, or whose place the sender takes. `None` for a new member.
     pub(super) old_id: Option<String>,
     /// The member's settings, if they change.
@@ -28,7 +28,7 @@ pub(in crate::groups) struct Admission {
 }
 
 /// The reason why a heartbeat is not admitted.
-pub(in crate::groups) enum Refusal {
+pub(in crate::consumer_groups) enum Refusal {
     Failed(ErrorCode),
     TopicsRequired(TopicQuery),
 }
@@ -40,7 +40,7 @@ impl From<ErrorCode> for Refusal {
 }
 
 /// Checks the rules for a heartbeat that do not depend on its group.
-pub(in crate::groups) fn check_heartbeat(request: &ConsumerHeartbeat) -> Result<(), ErrorCode> {
+pub(in crate::consumer_groups) fn check_heartbeat(request: &ConsumerHeartbeat) -> Result<(), ErrorCode> {
     let identity = &request.member.identity;
     let is_valid = |text: &String, bytes_max| !text.trim().is_empty() && text.len() <= bytes_max;
     let is_complete = match request.member.generation {
@@ -65,7 +65,7 @@ impl ConsumerGroup {
     /// headroom, because no member can proceed without current topics.
     ///
     /// A member with a valid epoch is alive, so its session is extended even if a later check refuses the heartbeat.
-    pub(in crate::groups) fn admit<W>(
+    pub(in crate::consumer_groups) fn admit<W>(
         &mut self,
         cx: &mut Context<'_, W>,
         request: &ConsumerHeartbeat,
@@ -98,7 +98,7 @@ impl ConsumerGroup {
     }
 
     /// Handles an admitted heartbeat.
-    pub(in crate::groups) fn heartbeat<W>(
+    pub(in crate::consumer_groups) fn heartbeat<W>(
         &mut self,
         cx: &mut Context<'_, W>,
         request: &ConsumerHeartbeat,

@@ -6,12 +6,12 @@ use model::SecretHash;
 use model::kafka::{ErrorCode, TopicId, TopicName};
 
 use super::topic_table::{Pattern, Subscription};
-use crate::groups::assignors::Assignor;
-use crate::groups::context::GroupConfig;
-use crate::groups::request::{MemberIdentity, Protocol};
-use crate::groups::response::ConsumerMemberDescription;
-use crate::groups::rows::{ConsumerRow, HeldPartitionsRow, MemberRow, UNREADABLE};
-use crate::groups::topics::PartitionId;
+use crate::consumer_groups::assignors::Assignor;
+use crate::consumer_groups::context::GroupConfig;
+use crate::consumer_groups::request::{MemberIdentity, Protocol};
+use crate::consumer_groups::response::ConsumerMemberDescription;
+use crate::consumer_groups::rows::{ConsumerRow, HeldPartitionsRow, MemberRow, UNREADABLE};
+use crate::consumer_groups::topics::PartitionId;
 
 /// The memory of a member without its strings and partitions, in bytes. It includes the first nodes of its B-trees.
 pub(super) const MEMBER_OVERHEAD_BYTES: usize = 1_536;

@@ -12,13 +12,13 @@ use super::classic_members::subscription_of;
 use super::heartbeat::Refusal;
 use super::member::{Member, Settings};
 use super::topic_table::TopicTable;
-use crate::groups::classic::ClassicGroup;
-use crate::groups::context::Context;
-use crate::groups::limits::{MIGRATION_BYTES_MAX, MIGRATION_EXTRA_PARTITIONS_MAX};
-use crate::groups::request::ConsumerHeartbeat;
-use crate::groups::response::{GroupState, Reconciled};
-use crate::groups::rows::{self, GroupRow, MemberRow, StoredState};
-use crate::groups::subscription;
+use crate::consumer_groups::classic::ClassicGroup;
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::{MIGRATION_BYTES_MAX, MIGRATION_EXTRA_PARTITIONS_MAX};
+use crate::consumer_groups::request::ConsumerHeartbeat;
+use crate::consumer_groups::response::{GroupState, Reconciled};
+use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState};
+use crate::consumer_groups::subscription;
 use crate::store::RowStore;
 
 /// The error for a classic group that cannot be converted. Kafka reports that there is no group of the requested kind.
@@ -27,7 +27,7 @@ const NOT_CONVERTIBLE: ErrorCode = ErrorCode::GroupIdNotFound;
 impl ConsumerGroup {
     /// Handles the join of a member to a classic group, which may be empty or not exist yet. Returns the group that
     /// replaces it. The caller must fail the requests that wait in the classic group.
-    pub(in crate::groups) fn from_classic<W: Copy>(
+    pub(in crate::consumer_groups) fn from_classic<W: Copy>(
         cx: &mut Context<'_, W>,
         classic: &ClassicGroup<W>,
         request: &ConsumerHeartbeat,
@@ -62,13 +62,13 @@ impl ConsumerGroup {
     }
 
     /// Returns true if the group has members, and all of them use the classic protocol.
-    pub(in crate::groups) fn has_only_classic_members(&self) -> bool {
+    pub(in crate::consumer_groups) fn has_only_classic_members(&self) -> bool {
         !self.members.is_empty() && self.members.values().all(Member::is_classic)
     }
 
     /// Returns the row of the classic group that replaces this one. Its generation is the last epoch that a member may
     /// have seen, so the members can still commit before they join again.
-    pub(in crate::groups) fn classic_row(&self) -> GroupRow {
+    pub(in crate::consumer_groups) fn classic_row(&self) -> GroupRow {
         let state = if self.members.is_empty() { StoredState::Empty } else { StoredState::Rebalancing };
         GroupRow {
             state: state.into(),

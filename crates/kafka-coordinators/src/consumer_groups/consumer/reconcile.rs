@@ -10,9 +10,9 @@ use model::planted_bugs::planted;
 use super::ConsumerGroup;
 use super::heartbeat::Admission;
 use super::member::{HeldPartitions, Member};
-use crate::groups::assignors::{Subscriber, TopicSizes};
-use crate::groups::context::Context;
-use crate::groups::topics::PartitionId;
+use crate::consumer_groups::assignors::{Subscriber, TopicSizes};
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::topics::PartitionId;
 
 /// The number of partitions and subscriptions from which the assignor pauses after a run. Without the pause, the start
 /// of a large group would keep the shard busy with one run for each member.

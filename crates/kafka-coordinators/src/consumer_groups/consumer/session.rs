@@ -7,15 +7,19 @@ use model::kafka::ErrorCode;
 
 use super::ConsumerGroup;
 use super::member::Member;
-use crate::groups::context::Context;
-use crate::groups::limits::MEMBERS_MAX;
-use crate::groups::request::{CommitRequest, CommittedOffset, MemberIdentity, Membership, STATIC_LEAVE_EPOCH};
-use crate::groups::topics::PartitionId;
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::limits::MEMBERS_MAX;
+use crate::consumer_groups::request::{CommitRequest, CommittedOffset, MemberIdentity, Membership, STATIC_LEAVE_EPOCH};
+use crate::consumer_groups::topics::PartitionId;
 use crate::store::RowStore;
 
 impl ConsumerGroup {
     /// Handles a heartbeat with a negative epoch. A static member can keep its partitions until its session ends.
-    pub(in crate::groups) fn leave<W>(&mut self, cx: &mut Context<'_, W>, claim: &Membership) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn leave<W>(
+        &mut self,
+        cx: &mut Context<'_, W>,
+        claim: &Membership,
+    ) -> Result<(), ErrorCode> {
         let (id, epoch) = (&claim.identity.member_id, self.member(&claim.identity)?.epoch);
         if claim.generation != STATIC_LEAVE_EPOCH {
             self.remove_member(cx.store, id);
@@ -31,7 +35,7 @@ impl ConsumerGroup {
     }
 
     /// Handles LeaveGroup, with which an administrator can remove members of either protocol.
-    pub(in crate::groups) fn remove_members<W>(
+    pub(in crate::consumer_groups) fn remove_members<W>(
         &mut self,
         cx: &mut Context<'_, W>,
         members: &[MemberIdentity],
@@ -55,17 +59,17 @@ impl ConsumerGroup {
     }
 
     /// Returns the ID and the access token of each member that has one.
-    pub(in crate::groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
+    pub(in crate::consumer_groups) fn member_tokens(&self) -> Vec<(String, SecretHash)> {
         self.members.iter().filter_map(|(id, member)| member.settings.token.map(|token| (id.clone(), token))).collect()
     }
 
     /// Returns the monotonic time of the next timeout.
-    pub(in crate::groups) fn deadline_ms(&self) -> Option<u64> {
+    pub(in crate::consumer_groups) fn deadline_ms(&self) -> Option<u64> {
         self.members.values().map(Member::deadline_ms).min()
     }
 
     /// Removes the members whose session or rebalance timeout has passed.
-    pub(in crate::groups) fn expire<W>(&mut self, cx: &mut Context<'_, W>) {
+    pub(in crate::consumer_groups) fn expire<W>(&mut self, cx: &mut Context<'_, W>) {
         let expired = self.members.iter().filter(|(_, member)| member.deadline_ms() <= cx.now.mono_ms);
         let ids: Vec<_> = expired.map(|(id, _)| id.clone()).collect();
         for id in &ids {
@@ -77,7 +81,7 @@ impl ConsumerGroup {
     }
 
     /// Checks that the sender may commit these offsets.
-    pub(in crate::groups) fn admit_commit(&self, request: &CommitRequest) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn admit_commit(&self, request: &CommitRequest) -> Result<(), ErrorCode> {
         let Some(member) = self.committer(&request.member)? else { return Ok(()) };
         if !member.is_classic() && !request.supports_member_epoch {
             return Err(ErrorCode::UnsupportedVersion);
@@ -86,7 +90,7 @@ impl ConsumerGroup {
     }
 
     /// Checks that a producer may commit these offsets in a transaction. Old producers name no member (KIP-447).
-    pub(in crate::groups) fn admit_transactional_commit(
+    pub(in crate::consumer_groups) fn admit_transactional_commit(
         &self,
         claim: &Membership,
         offsets: &[CommittedOffset],
@@ -101,7 +105,7 @@ impl ConsumerGroup {
     }
 
     /// Checks that `claim` names a member and its current epoch.
-    pub(in crate::groups) fn check_member(&self, claim: &Membership) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn check_member(&self, claim: &Membership) -> Result<(), ErrorCode> {
         let member = self.members.get(&claim.identity.member_id).ok_or(ErrorCode::UnknownMemberId)?;
         if claim.generation == member.epoch { Ok(()) } else { Err(member.epoch_error()) }
     }

@@ -11,16 +11,16 @@ use model::kafka::ErrorCode;
 use super::ConsumerGroup;
 use super::member::Member;
 use super::topic_table::TopicTable;
-use crate::groups::context::Context;
-use crate::groups::key::GroupKey;
-use crate::groups::response::GroupState;
-use crate::groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
-use crate::groups::subscription::CONSUMER_PROTOCOL_TYPE;
+use crate::consumer_groups::context::Context;
+use crate::consumer_groups::key::GroupKey;
+use crate::consumer_groups::response::GroupState;
+use crate::consumer_groups::rows::{self, GroupRow, MemberRow, StoredState, UNREADABLE};
+use crate::consumer_groups::subscription::CONSUMER_PROTOCOL_TYPE;
 use crate::store::RowStore;
 
 impl ConsumerGroup {
     /// Returns the group that a row describes, without loading its members.
-    pub(in crate::groups) fn without_members(key: GroupKey, row: GroupRow) -> Result<Self, ErrorCode> {
+    pub(in crate::consumer_groups) fn without_members(key: GroupKey, row: GroupRow) -> Result<Self, ErrorCode> {
         let state = match row.stored_state()? {
             StoredState::Empty => GroupState::Empty,
             StoredState::Rebalancing => GroupState::Reconciling,
@@ -44,7 +44,7 @@ impl ConsumerGroup {
     }
 
     /// Loads the members, and starts their timeouts.
-    pub(in crate::groups) fn load_members<W>(&mut self, cx: &mut Context<'_, W>) -> Result<(), ErrorCode> {
+    pub(in crate::consumer_groups) fn load_members<W>(&mut self, cx: &mut Context<'_, W>) -> Result<(), ErrorCode> {
         if !self.insert_stored_members(cx.store)? {
             // The rows were restored from different times. The clients learn that they are unknown, and join again.
             self.epoch = self.members.values().map(|member| member.epoch).fold(self.epoch, i32::max);
@@ -58,7 +58,10 @@ impl ConsumerGroup {
     }
 
     /// Adds the members that have rows. Returns false if the rows contradict each other or the group row.
-    pub(in crate::groups) fn insert_stored_members(&mut self, store: &dyn RowStore) -> Result<bool, ErrorCode> {
+    pub(in crate::consumer_groups) fn insert_stored_members(
+        &mut self,
+        store: &dyn RowStore,
+    ) -> Result<bool, ErrorCode> {
         let mut is_consistent = true;
         for (key, value) in self.key.member_rows(store) {
             let (id, row) = (self.key.member_of(&key).ok_or(UNREADABLE)?, rows::decode::<MemberRow>(value)?);

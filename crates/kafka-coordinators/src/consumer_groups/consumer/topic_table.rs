@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::kafka::{ErrorCode, TopicName};
 
-use crate::groups::limits::MEMBER_SETTINGS_BYTES_MAX;
-use crate::groups::topics::{PartitionId, ResolvedTopics, TopicInfo};
+use crate::consumer_groups::limits::MEMBER_SETTINGS_BYTES_MAX;
+use crate::consumer_groups::topics::{PartitionId, ResolvedTopics, TopicInfo};
 
 /// The memory of a name in a set, without its characters, in bytes.
 const NAME_OVERHEAD_BYTES: usize = 64;

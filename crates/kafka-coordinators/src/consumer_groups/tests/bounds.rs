@@ -4,9 +4,9 @@ use bytes::Bytes;
 use model::kafka::ErrorCode;
 
 use super::harness::*;
-use crate::groups::GroupState::{Empty, PreparingRebalance, Stable};
-use crate::groups::limits::*;
-use crate::groups::*;
+use crate::consumer_groups::GroupState::{Empty, PreparingRebalance, Stable};
+use crate::consumer_groups::limits::*;
+use crate::consumer_groups::*;
 
 fn with_metadata(bytes: usize) -> JoinRequest {
     JoinRequest { protocols: vec![Protocol { name: "range".into(), metadata: vec![0; bytes].into() }], ..consumer() }

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use super::consumers::{Cluster, Consumer};
 use super::harness::*;
-use crate::groups::limits::GROUP_PARTITIONS_MAX;
-use crate::groups::*;
+use crate::consumer_groups::limits::GROUP_PARTITIONS_MAX;
+use crate::consumer_groups::*;
 use crate::store::RowKind;
 
 const CONSUMER_SESSION_MS: u64 = GroupConfig::DEFAULT.consumer_session_timeout_ms as u64;

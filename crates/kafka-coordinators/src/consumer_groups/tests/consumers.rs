@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 
 use super::harness::{Host, REBALANCE_MS, offset};
-use crate::groups::*;
+use crate::consumer_groups::*;
 
 /// A coordinator, and the topics that exist.
 pub(super) struct Cluster {

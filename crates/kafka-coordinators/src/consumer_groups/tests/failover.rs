@@ -7,8 +7,8 @@ use model::lineage::RESTORE_TERM_STEP;
 
 use super::consumers::{Cluster, Consumer};
 use super::harness::*;
-use crate::groups::GroupState::{Empty, PreparingRebalance, Stable};
-use crate::groups::*;
+use crate::consumer_groups::GroupState::{Empty, PreparingRebalance, Stable};
+use crate::consumer_groups::*;
 use crate::store::RowKind;
 
 #[test]

@@ -7,7 +7,7 @@ use model::BasinId;
 use model::kafka::{ErrorCode, TopicId};
 
 use crate::Time;
-use crate::groups::*;
+use crate::consumer_groups::*;
 use crate::store::{RowKind, RowStore, WRITE_BYTES_MAX};
 
 pub(super) const BASIN: BasinId = BasinId(7);

@@ -3,8 +3,8 @@
 use model::kafka::ErrorCode;
 
 use super::harness::*;
-use crate::groups::GroupState::{CompletingRebalance, Empty, PreparingRebalance, Stable};
-use crate::groups::*;
+use crate::consumer_groups::GroupState::{CompletingRebalance, Empty, PreparingRebalance, Stable};
+use crate::consumer_groups::*;
 
 fn issue_id(host: &mut Host) -> Membership {
     let response = host.call(GroupOp::Join(JoinRequest { supports_member_id_required: true, ..consumer() }));

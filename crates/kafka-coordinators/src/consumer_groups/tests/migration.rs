@@ -5,8 +5,8 @@ use model::kafka::ErrorCode;
 
 use super::consumers::{Cluster, Consumer};
 use super::harness::*;
-use crate::groups::limits::{MEMBER_SETTINGS_BYTES_MAX, MIGRATION_BYTES_MAX, MIGRATION_EXTRA_PARTITIONS_MAX};
-use crate::groups::*;
+use crate::consumer_groups::limits::{MEMBER_SETTINGS_BYTES_MAX, MIGRATION_BYTES_MAX, MIGRATION_EXTRA_PARTITIONS_MAX};
+use crate::consumer_groups::*;
 
 /// Returns a stable classic group, whose only member has this assignment.
 fn classic_group(request: JoinRequest, assignment: Bytes) -> (Cluster, Membership) {

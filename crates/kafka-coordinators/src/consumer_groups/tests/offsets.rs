@@ -4,8 +4,8 @@ use bytes::Bytes;
 use model::kafka::ErrorCode;
 
 use super::harness::*;
-use crate::groups::GroupState::{Dead, Empty};
-use crate::groups::*;
+use crate::consumer_groups::GroupState::{Dead, Empty};
+use crate::consumer_groups::*;
 use crate::store::RowKind;
 
 const RETENTION_MS: u64 = 3_600_000;

@@ -7,7 +7,7 @@ use model::kafka::ErrorCode;
 use proptest::prelude::*;
 
 use super::harness::*;
-use crate::groups::*;
+use crate::consumer_groups::*;
 use crate::store::RowKind;
 
 /// Clients 0 to 2 are dynamic. Clients 3 and 4 share an instance ID, and client 5 has its own.

@@ -3,8 +3,8 @@
 use model::kafka::ErrorCode;
 
 use super::harness::*;
-use crate::groups::GroupState::{CompletingRebalance, Empty, PreparingRebalance, Stable};
-use crate::groups::*;
+use crate::consumer_groups::GroupState::{CompletingRebalance, Empty, PreparingRebalance, Stable};
+use crate::consumer_groups::*;
 
 fn with_instance(member: &Membership, instance_id: &str) -> Membership {
     let mut member = member.clone();

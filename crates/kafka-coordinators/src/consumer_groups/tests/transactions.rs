@@ -6,8 +6,8 @@ use model::kafka::{ErrorCode, Marker, ProducerEpoch, TransactionOutcome};
 use model::lineage::RESTORE_TERM_STEP;
 
 use super::harness::*;
-use crate::groups::limits::{OFFSET_METADATA_BYTES_MAX, PARTITION_TRANSACTIONS_MAX, TRANSACTION_OFFSETS_MAX};
-use crate::groups::*;
+use crate::consumer_groups::limits::{OFFSET_METADATA_BYTES_MAX, PARTITION_TRANSACTIONS_MAX, TRANSACTION_OFFSETS_MAX};
+use crate::consumer_groups::*;
 use crate::store::RowKind;
 use crate::{CoordinatorRequest, CoordinatorResponse};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::BufMut;
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CONSUMER_PROTOCOL_TYPE, GroupOp, GroupResponse, JoinRequest, Joined, Membership, PartitionId, Protocol,
     SyncRequest, encode_assignment, visit_assignment,
 };

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use coordinators::groups::{Assignor, ConsumerHeartbeat, GroupOp, GroupResponse, Membership, PartitionId, TopicQuery};
+use coordinators::consumer_groups::{
+    Assignor, ConsumerHeartbeat, GroupOp, GroupResponse, Membership, PartitionId, TopicQuery,
+};
 use model::kafka::ErrorCode;
 
 use super::topics::{Subscription, Topics};

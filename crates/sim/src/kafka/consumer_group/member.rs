@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coordinators::groups::{ConsumerHeartbeat, GroupOp, GroupResponse, MemberIdentity, Membership, PartitionId};
+use coordinators::consumer_groups::{
+    ConsumerHeartbeat, GroupOp, GroupResponse, MemberIdentity, Membership, PartitionId,
+};
 
 use super::classic::ClassicStage;
 use super::heartbeat::Heartbeats;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coordinators::groups::{PartitionId, ResolvedTopics, TopicInfo, TopicQuery};
+use coordinators::consumer_groups::{PartitionId, ResolvedTopics, TopicInfo, TopicQuery};
 use model::kafka::{TopicId, TopicName};
 
 use crate::rng::Rng;

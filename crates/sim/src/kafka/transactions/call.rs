@@ -1,9 +1,9 @@
 //! The context of a transactional producer's request, and the meaning of each reply to it.
 
 use coordinators::CoordinatorResponse;
-use coordinators::cluster::ClusterResponse;
-use coordinators::groups::{GroupResponse, Verification};
+use coordinators::consumer_groups::{GroupResponse, Verification};
 use coordinators::producers::Guard;
+use coordinators::registry::RegistryResponse;
 use coordinators::transactions::{TransactionResponse, TransactionVersion};
 use engine::event::Reply;
 use model::kafka::{ErrorCode, ProducerEpoch};
@@ -71,10 +71,10 @@ impl TransactionCall {
     }
 
     fn interpret_response(&self, response: CoordinatorResponse) -> Result<StepResult, ScenarioViolation> {
-        use CoordinatorResponse::{Cluster, Groups, Transactions};
+        use CoordinatorResponse::{Groups, Registry, Transactions};
         Ok(match (&self.step, response) {
             (_, Transactions(TransactionResponse::Failed(code)) | Groups(GroupResponse::Failed(code))) => refusal(code),
-            (Step::AllocateId, Cluster(ClusterResponse::ProducerId(id))) => StepResult::Allocated(id.cast_unsigned()),
+            (Step::AllocateId, Registry(RegistryResponse::ProducerId(id))) => StepResult::Allocated(id.cast_unsigned()),
             (Step::Init | Step::End(_), Transactions(TransactionResponse::NeedsProducerId)) => {
                 StepResult::NeedsProducerId
             }

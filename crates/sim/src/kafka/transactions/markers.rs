@@ -1,6 +1,6 @@
 //! The task that takes markers from the transaction coordinator of one data group, delivers them, and reports back.
 
-use coordinators::groups::{GroupRequest, GroupResponse};
+use coordinators::consumer_groups::{GroupRequest, GroupResponse};
 use coordinators::transactions::{MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
 use engine::event::{Op, Reply};
 use model::GroupId;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coordinators::groups::{
+use coordinators::consumer_groups::{
     CommitRequest, GroupKey, GroupOp, GroupRequest, GroupResponse, Membership, TransactionalCommit, Verification,
 };
 use coordinators::transactions::Participant;

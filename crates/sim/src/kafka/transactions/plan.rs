@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use coordinators::groups::{Verification, VerificationGuard};
+use coordinators::consumer_groups::{Verification, VerificationGuard};
 use coordinators::producers::Guard;
 use coordinators::transactions::{Participant, TransactionVersion};
 use engine::event::Op;

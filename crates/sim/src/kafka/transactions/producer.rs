@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use coordinators::cluster::ClusterRequest;
+use coordinators::registry::RegistryRequest;
 use coordinators::transactions::{Participant, TransactionOp, TransactionVersion};
 use engine::event::{Op, ProducersAction, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
@@ -167,7 +167,7 @@ impl TransactionalProducer {
         let current = self.session.as_ref().map(|session| session.numbering.producer);
         let op = match step {
             Step::Abandon => return None,
-            Step::AllocateId => return Some(Op::cluster(ClusterRequest::AllocateProducerId)),
+            Step::AllocateId => return Some(Op::cluster(RegistryRequest::AllocateProducerId)),
             Step::Check(write) => {
                 let target = histories.partitions[write.partition].history.target().clone();
                 let action = ProducersAction::Check { producer: current?, guard: write.guard };
