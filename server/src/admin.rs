@@ -4,7 +4,10 @@
 //! nor a shard queue. Like `/metrics`, they accept the tokens that this node knows, even if it cannot confirm them.
 
 mod kafka;
+pub(crate) mod state;
 
+use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,20 +20,31 @@ use http::request::Parts;
 use model::Operation;
 use model::token::{AccessTarget, ResourceSet};
 
+use self::state::AdminState;
 use crate::auth::{Access, operation};
 use crate::cluster::admin::report::{report_as_member, report_standalone};
 use crate::cluster::history::cluster_history;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
+use crate::http::dispatch::AdminApi;
 use crate::http::response::{self, HttpResponse, encode};
 use crate::route::{AdminRoute, Route};
 use crate::version;
+use crate::worker_state::Worker;
 
-/// Authorizes and serves a request.
-///
-/// # Errors
-/// 401, 403, and the errors of the endpoint.
-pub(crate) async fn serve(
+impl AdminApi for AdminState {
+    fn serve<'a>(
+        &'a self,
+        worker: &'a Rc<Worker>,
+        connection: &'a ClientConnection,
+        parts: &'a Parts,
+        route: AdminRoute<'a>,
+    ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, ApiError>> + 'a>> {
+        Box::pin(serve(self, worker, connection, parts, route))
+    }
+}
+
+async fn serve(
+    admin: &AdminState,
     worker: &Rc<Worker>,
     connection: &ClientConnection,
     parts: &Parts,
@@ -43,17 +57,17 @@ pub(crate) async fn serve(
         Ok::<_, ApiError>(access)
     };
     let body = match route {
-        AdminRoute::Identity => encode(&identity(worker, connection, parts).await?),
+        AdminRoute::Identity => encode(&identity(admin, worker, connection, parts).await?),
         AdminRoute::Cluster => {
             authorize().await?;
-            worker.admin.cluster_status.get(cluster_status(Rc::clone(worker))).await?
+            admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await?
         }
         AdminRoute::History => {
             authorize().await?;
-            encode(&history(worker, HistoryQuery::parse(parts.uri.query().unwrap_or_default())?).await)
+            encode(&history(admin, worker, HistoryQuery::parse(parts.uri.query().unwrap_or_default())?).await)
         }
-        AdminRoute::Settings => encode(&settings(worker, &authorize().await?)?),
-        AdminRoute::Kafka(route) => encode(&kafka::serve(worker, connection, parts, route).await?),
+        AdminRoute::Settings => encode(&settings(admin, &authorize().await?)?),
+        AdminRoute::Kafka(route) => encode(&kafka::serve(admin, worker, connection, parts, route).await?),
     };
     Ok(response::json(StatusCode::OK, body))
 }
@@ -67,7 +81,12 @@ async fn authenticate(worker: &Worker, connection: &ClientConnection, parts: &Pa
     }
 }
 
-async fn identity(worker: &Worker, connection: &ClientConnection, parts: &Parts) -> Result<Identity, ApiError> {
+async fn identity(
+    admin: &AdminState,
+    worker: &Worker,
+    connection: &ClientConnection,
+    parts: &Parts,
+) -> Result<Identity, ApiError> {
     let auth_required = worker.services.authenticator.is_required();
     let version = version::VERSION.to_owned();
     let anonymous = Identity { auth_required, version, kafka_basin: None, operations: Vec::new(), token: None };
@@ -79,7 +98,7 @@ async fn identity(worker: &Worker, connection: &ClientConnection, parts: &Parts)
         Access::Open => None,
         Access::Token(token) => Some(token),
     };
-    let kafka_basin = worker.admin.kafka_basin.as_ref().map(ToString::to_string);
+    let kafka_basin = admin.kafka_basin.as_ref().map(ToString::to_string);
     let operations = Operation::ALL.into_iter().filter(|operation| access.has_operation(*operation));
     Ok(Identity {
         kafka_basin: kafka_basin.filter(|basin| token.is_none_or(|token| token.scope.includes_basin(basin))),
@@ -89,31 +108,31 @@ async fn identity(worker: &Worker, connection: &ClientConnection, parts: &Parts)
     })
 }
 
-async fn cluster_status(worker: Rc<Worker>) -> Result<Bytes, ApiError> {
+async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Result<Bytes, ApiError> {
     let (health, router) = (&worker.health, &worker.services.router);
     let status = match worker.services.shard_client.peers() {
-        None => Ok(report_standalone(worker.admin.address.to_string(), health, router)),
+        None => Ok(report_standalone(address.to_string(), health, router)),
         Some(peers) => report_as_member(peers, health, router).await,
     };
     status.map(|status| encode(&status)).map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
 }
 
-async fn history(worker: &Rc<Worker>, query: HistoryQuery) -> History {
-    let (local, peers) = (Arc::clone(&worker.admin.history), worker.services.shard_client.peers().cloned());
+async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> History {
+    let (local, peers) = (Arc::clone(&admin.history), worker.services.shard_client.peers().cloned());
     let merged = async move { Arc::new(cluster_history(&local, peers.as_ref()).await) };
-    let mut history = History::clone(&*worker.admin.cluster_history.get(merged).await);
+    let mut history = History::clone(&*admin.cluster_history.get(merged).await);
     history.points.retain(|point| point.time_ms > query.since_ms);
     history
 }
 
 /// Returns the settings. They name basins and buckets, so a token for some basins may not see them.
-fn settings(worker: &Worker, access: &Access) -> Result<NodeSettings, ApiError> {
+fn settings(admin: &AdminState, access: &Access) -> Result<NodeSettings, ApiError> {
     if let Access::Token(token) = access
         && token.scope.basins != Some(ResourceSet::all())
     {
         let reason = "the settings need an access token whose scope includes all basins";
         return Err(ApiError::new(Code::PermissionDenied, reason));
     }
-    let (version, commit) = (version::VERSION.to_owned(), version::COMMIT.to_owned());
-    Ok(NodeSettings { version, commit, settings: worker.admin.settings.clone() })
+    let (version, commit) = (version::VERSION.to_owned(), version::commit().to_owned());
+    Ok(NodeSettings { version, commit, settings: admin.settings.clone() })
 }

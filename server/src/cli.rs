@@ -5,6 +5,7 @@ pub(crate) mod broken_pipe;
 pub(crate) mod debug;
 pub(crate) mod doctor;
 pub(crate) mod drain;
+pub(crate) mod exit;
 mod external;
 pub(crate) mod health;
 pub(crate) mod help;

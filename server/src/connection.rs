@@ -4,4 +4,5 @@ pub(crate) mod h2_flood_guard;
 pub(crate) mod proxy_protocol;
 pub(crate) mod recv_buffer;
 pub(crate) mod send_fairness;
+pub(crate) mod stream;
 pub(crate) mod timeouts;

@@ -41,7 +41,6 @@ use tokio::time::Instant;
 
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
 use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
 use crate::http::read_session::ReadSession;
 use crate::http::request_body::RequestBody;
@@ -49,11 +48,12 @@ use crate::http::response::{HttpResponse, header};
 use crate::http::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
 use crate::memory::chunk::CHUNK_OVERHEAD_BYTES;
 use crate::memory::{Charge, MemoryCategory, memory_busy_error};
-use crate::route::GRPC_OTHER_ROW;
 use crate::service::Caller;
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::ShutdownPhase;
+use crate::telemetry::metrics::routes::GRPC_OTHER_ROW;
 use crate::usage::Meter;
+use crate::worker_state::Worker;
 
 /// Returns true if the request is a gRPC call.
 #[must_use]

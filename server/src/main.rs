@@ -30,13 +30,13 @@ mod tier;
 mod usage;
 mod version;
 mod worker;
+mod worker_state;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use commands::size;
 
-use crate::cli::{broken_pipe, drain, inspect, restore, serve, sizing, verify};
+use crate::cli::{broken_pipe, drain, exit, inspect, restore, serve, sizing, verify};
 
 /// Every commit allocates and frees extents of varying sizes, for which the system allocator would call the kernel each
 /// time.
@@ -45,7 +45,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A durable stream store that implements the S2 API.
 #[derive(Debug, Parser)]
-#[command(name = "millrace", version = version::FULL, arg_required_else_help = true)]
+#[command(name = "millrace", version = version::full(), arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -103,6 +103,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    version::set_commit(env!("MILLRACE_COMMIT"));
     let matches = cli::help::with_groups(Cli::command()).get_matches();
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     // The server keeps running even if the reader of its output exits.
@@ -112,7 +113,7 @@ fn main() -> ExitCode {
     match command {
         Command::Serve(args) => match args.load().and_then(sizing::apply) {
             Ok(loaded) => serve::serve(&loaded),
-            Err(error) => serve::exit_with_error(serve::EXIT_SETTINGS, &error),
+            Err(error) => exit::exit_with_error(exit::EXIT_SETTINGS, &error),
         },
         Command::Client(command) => command.run(),
         Command::Drain(args) => drain::drain(&args),
@@ -122,7 +123,7 @@ fn main() -> ExitCode {
         Command::Restore(args) => restore::restore(&args),
         Command::Tier(args) => cli::tier::tier(&args),
         Command::Bench(args) => {
-            benches::run(benches::Program { version: version::VERSION, commit: version::COMMIT }, *args)
+            benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)
         }
         Command::Sim(args) => sim::run_command(&args),
         Command::Cluster(args) => cluster::admin::command::run(&args),

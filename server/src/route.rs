@@ -7,6 +7,8 @@ use api::{ApiError, Code};
 use http::Method;
 use percent_encoding::percent_decode_str;
 
+use crate::telemetry::metrics::routes::{APPEND_ROW, READ_ROW};
+
 /// A route of the HTTP API. Its segments are still percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route<'a> {
@@ -93,51 +95,6 @@ pub(crate) enum KafkaRoute<'a> {
     /// `/v1/admin/kafka/aborted/{stream}`
     Aborted(&'a str),
 }
-
-/// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
-/// unknown paths have one too.
-pub(crate) const ROUTE_NAMES: [&str; 27] = [
-    "health",
-    "metrics",
-    "basins",
-    "basin",
-    "streams",
-    "stream",
-    "append",
-    "read",
-    "tail",
-    "access_tokens",
-    "access_token",
-    "usage",
-    "locations",
-    "default_location",
-    "append_session",
-    "read_session",
-    "unknown",
-    "lease",
-    "openapi",
-    "grpc_other",
-    "about",
-    "livez",
-    "readyz",
-    "caughtupz",
-    "admin",
-    "network_policies",
-    "backup",
-];
-
-/// Metrics row of unary appends.
-pub(crate) const APPEND_ROW: usize = 6;
-/// Metrics row of unary reads.
-pub(crate) const READ_ROW: usize = 7;
-/// Metrics row of append sessions.
-pub(crate) const APPEND_SESSION_ROW: usize = 14;
-/// Metrics row of read and SSE sessions.
-pub(crate) const READ_SESSION_ROW: usize = 15;
-/// Metrics row of gRPC calls outside the API: health, reflection and unknown methods.
-pub(crate) const GRPC_OTHER_ROW: usize = 19;
-/// Metrics row of unknown paths.
-pub(crate) const UNKNOWN_ROW: usize = 16;
 
 impl<'a> Route<'a> {
     /// Returns the route of a path.
@@ -336,6 +293,7 @@ pub(crate) fn decode_segment(segment: &str) -> Result<Cow<'_, str>, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::metrics::routes::{APPEND_SESSION_ROW, GRPC_OTHER_ROW, ROUTE_NAMES, UNKNOWN_ROW};
 
     #[test]
     fn route_allows_exactly_its_listed_methods() {

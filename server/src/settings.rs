@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use commands::size::ByteSize;
 use serde::Deserialize;
 
 pub(crate) use self::args::SettingsArgs;
@@ -38,7 +39,6 @@ use crate::http::origin::AllowedOrigins;
 use crate::peers::compression::PeerCompression;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
-use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
 
 /// Declares each setting once, under its help heading, and generates the struct of final values, the flags and

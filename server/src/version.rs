@@ -1,8 +1,26 @@
 //! The version and commit of this build.
+//!
+//! The binary sets the commit when it starts. If a library embedded it, every commit would rebuild the whole server.
+
+use std::sync::OnceLock;
 
 /// The package version.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The commit from which this binary was built, or `unknown` if the build script could not determine it.
-pub(crate) const COMMIT: &str = env!("MILLRACE_COMMIT");
-/// The version and the commit, as `--version` prints them.
-pub(crate) const FULL: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("MILLRACE_COMMIT"), ")");
+
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Records the commit from which the binary was built. Only the first call has an effect.
+pub(crate) fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
+}
+
+/// Returns the commit from which the binary was built, or `unknown`.
+pub(crate) fn commit() -> &'static str {
+    COMMIT.get().unwrap_or(&"unknown")
+}
+
+/// Returns the version and the commit, as `--version` prints them.
+pub(crate) fn full() -> &'static str {
+    static FULL: OnceLock<String> = OnceLock::new();
+    FULL.get_or_init(|| format!("{VERSION} ({})", commit()))
+}

@@ -3,7 +3,6 @@
 //! This module builds the worker's state, spawns its background tasks and follows the shutdown phases. No other thread
 //! accesses a worker's connections or requests.
 
-mod dispatch;
 mod listen;
 pub(crate) mod reload;
 pub(crate) mod shard_task;
@@ -19,11 +18,12 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
 use engine::driver::{Affinity, HostedShard, WorkerPort};
-use listen::ClientListener;
+use listen::{ClientListener, PortApi};
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
 
+use crate::admin::state::AdminState;
 use crate::auth::Authenticator;
 use crate::clock::{self, now_ms};
 use crate::cluster::{self, PeerServer, WorkerClusterContext};
@@ -32,9 +32,9 @@ use crate::connection::timeouts::ConnectionMonitor;
 use crate::grpc::tonic_services::TonicServices;
 use crate::health::caught_up::CaughtUpCheck;
 use crate::health::{Health, events};
-use crate::http::Worker;
-use crate::http::admin_state::AdminState;
+use crate::http::dispatch::Dispatcher;
 use crate::http::origin::OriginPolicy;
+use crate::http::server::HttpServer;
 use crate::http::session::SessionRegistry;
 use crate::kafka::consumer_groups::{lag, revocation};
 use crate::kafka::context::KafkaWorker;
@@ -51,6 +51,7 @@ use crate::shard_client::ShardClient;
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::{ShutdownPhase, ShutdownState};
 use crate::telemetry::metrics::WorkerMetrics;
+use crate::telemetry::metrics::history::MetricHistory;
 use crate::telemetry::metrics::page::Exporter;
 use crate::telemetry::process::EXIT_WORKER_FAILED;
 use crate::usage::aggregator::{LocalUsageClient, UsageTotals};
@@ -58,6 +59,7 @@ use crate::usage::cluster::ClusterUsageClient;
 use crate::usage::{WorkerMeters, storage};
 use crate::worker::startup::ready::StartupBarrier;
 use crate::worker::tls::Tls;
+use crate::worker_state::Worker;
 
 /// The inputs from which a worker is built. Moved to the worker's thread.
 pub(crate) struct WorkerConfig {
@@ -154,7 +156,6 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
     let worker = Rc::new(Worker {
         catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),
-        metrics_no_auth: settings.serves_metrics_without_auth(),
         origin_policy: OriginPolicy::new(
             authenticator.is_required(),
             settings.listen.ip().is_loopback(),
@@ -176,10 +177,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             lease_waits: LeaseWaiters::default(),
             shutdown: ShutdownState::new(),
         },
-        exporter,
-        health: health.clone(),
-        admin,
-        caught_up: CaughtUpCheck::default(),
+        health,
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
         sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
         rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
@@ -192,9 +190,9 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             start_monitoring(&worker, cluster_context.peers.clone());
         }
         spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
-        start_cluster_tasks(&worker, cluster_context, peer_connections, health, is_first)?;
+        start_cluster_tasks(&worker, cluster_context, peer_connections, &admin.history, is_first)?;
     }
-    let _disk_monitor = is_first.then(|| start_sampling(&worker));
+    let _disk_monitor = is_first.then(|| start_sampling(&worker, Arc::clone(&admin.history)));
     let scan_worker = Rc::clone(&worker);
     spawn_essential("timeout scan", async move {
         let sessions = Rc::clone(&scan_worker.sessions);
@@ -249,7 +247,16 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         start_kafka(&worker, listener, tls.clone(), settings, is_first)?;
     }
     let (closed, port_closed) = tokio::sync::oneshot::channel();
-    let listener_task = ClientListener::new(&worker, Rc::clone(&tonic_services), tls, settings);
+    let dispatcher = Dispatcher {
+        worker: Rc::clone(&worker),
+        tonic_services: Rc::clone(&tonic_services),
+        admin,
+        exporter,
+        metrics_no_auth: settings.serves_metrics_without_auth(),
+        caught_up: CaughtUpCheck::default(),
+    };
+    let server = Rc::new(HttpServer::new(dispatcher, settings.worker_bytes_max.as_usize()));
+    let listener_task = ClientListener::new(&worker, PortApi::Http(server), tls, settings);
     spawn_essential("accept", async move {
         listener_task.accept(listener).await;
         let _ = closed.send(());
@@ -289,7 +296,8 @@ fn start_kafka(
     is_first: bool,
 ) -> std::io::Result<()> {
     let kafka = Rc::new(KafkaWorker::new(worker, settings, listener.local_addr()?));
-    let (acceptor, listener) = (ClientListener::for_kafka(&kafka, tls), TcpListener::from_std(listener)?);
+    let acceptor = ClientListener::new(worker, PortApi::Kafka(Rc::clone(&kafka)), tls, settings);
+    let listener = TcpListener::from_std(listener)?;
     spawn_essential("Kafka accept", async move {
         acceptor.accept(listener).await;
         std::future::pending().await
@@ -311,7 +319,7 @@ fn start_cluster_tasks(
     worker: &Rc<Worker>,
     cluster_context: WorkerClusterContext,
     peer_connections: Rc<PeerConnectionPool>,
-    health: Health,
+    history: &Arc<MetricHistory>,
     is_first: bool,
 ) -> std::io::Result<()> {
     let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
@@ -319,9 +327,9 @@ fn start_cluster_tasks(
         cluster_context.peers,
         shard_client.clone(),
         router.clone(),
-        health,
+        worker.health.clone(),
         worker.services.usage_client.local().clone(),
-        Arc::clone(&worker.admin.history),
+        Arc::clone(history),
     );
     let peer_server = Rc::new(peer_server);
     if !cluster_context.recovery_markers.is_empty() {
@@ -349,10 +357,10 @@ fn start_cluster_tasks(
 /// Starts the tasks that sample the statistics of the shards and workers.
 ///
 /// The disk monitor runs until the result is dropped. The runtime waits for it, so it cannot outlive the worker.
-fn start_sampling(worker: &Worker) -> mpsc::Sender<()> {
+fn start_sampling(worker: &Worker, history: Arc<MetricHistory>) -> mpsc::Sender<()> {
     let (health, (keep_running, stop)) = (worker.health.clone(), mpsc::channel());
     tokio::task::spawn_blocking(move || health.watch_disks(&stop));
-    let (health, history) = (worker.health.clone(), Arc::clone(&worker.admin.history));
+    let health = worker.health.clone();
     let shards = move || (health.shards(), health.classes().into_iter().map(|(_, stats)| stats).collect());
     spawn_essential("metric history", async move { history.record_periodically(&shards).await });
     keep_running

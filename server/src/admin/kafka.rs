@@ -14,9 +14,9 @@ use model::Operation;
 use model::token::AccessTarget;
 use serde::Serialize;
 
+use super::state::AdminState;
 use crate::auth::operation;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
 use crate::http::control::stream_name;
 use crate::kafka::aborted_records::list_aborted;
 use crate::kafka::consumer_groups::inspect::{describe_group, list_groups};
@@ -24,6 +24,7 @@ use crate::kafka::inspect::{Inspector, describe_topic, list_topics};
 use crate::kafka::transactions::inspect::list_transactions;
 use crate::route::{AdminRoute, KafkaRoute, Route, decode_segment};
 use crate::shard_client::router::{Router, check_not_deleting};
+use crate::worker_state::Worker;
 
 /// The response of one of the endpoints.
 #[derive(Serialize)]
@@ -39,6 +40,7 @@ pub(super) enum KafkaResponse {
 
 /// Authorizes and serves a request.
 pub(super) async fn serve(
+    admin: &AdminState,
     worker: &Worker,
     connection: &ClientConnection,
     parts: &Parts,
@@ -54,7 +56,7 @@ pub(super) async fn serve(
         return Err(ApiError::new(Code::PermissionDenied, reason));
     }
     let inspect = async {
-        let _permit = worker.admin.kafka_permits.acquire().await;
+        let _permit = admin.kafka_permits.acquire().await;
         services.refresh_metadata(None).await?;
         access.check()?;
         let basin = services.router.basin_named(&name)?;

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::cli::serve::{EXIT_SETTINGS, exit_with_error};
+use crate::cli::exit::{EXIT_SETTINGS, exit_with_error};
 
 /// Exit status if no server is running.
 const EXIT_NOT_RUNNING: u8 = 3;

@@ -11,7 +11,7 @@ use commands::progress;
 use engine::driver::{Inspection, StartError, inspect_directory, pluralize};
 use engine::shard::{SegmentReport, ShardReport};
 
-use crate::cli::serve::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
+use crate::cli::exit::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
 use crate::peers::membership::Membership;
 
 /// Arguments of `millrace inspect`.

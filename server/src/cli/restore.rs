@@ -11,6 +11,7 @@ use anyhow::{anyhow, bail};
 use clap::value_parser;
 use commands::output::OutputArgs;
 use commands::progress;
+use commands::size::ByteSize;
 use engine::driver::{NodeConfig, check_has_no_log, pluralize, restore_directory};
 use engine::format::catalog;
 use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
@@ -25,10 +26,9 @@ use tiering::{ChunkId, Sink as _, create};
 use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
 use crate::cli::backup::location::BackupLocation;
-use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::cli::sizing;
 use crate::cli::tier::open_tier;
-use crate::size::ByteSize;
 use crate::tier::listing::{
     BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
     verify_chunk, verify_journals,

@@ -10,24 +10,25 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
-use engine::driver::{Driver, Node, NodeConfig, StartError};
+use engine::driver::{Node, NodeConfig, StartError};
 use model::config::MeteredClass;
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
+use crate::admin::state::AdminState;
 use crate::auth::Authenticator;
 use crate::auth::network::NetworkGuard;
 use crate::certificates::{CertificateWatcher, Certificates};
+use crate::cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::cli::{missing_volume, sizing};
 use crate::cluster::{Cluster, ClusterMode};
 use crate::compaction;
 use crate::health::Health;
-use crate::http::admin_state::AdminState;
 use crate::peers::Peers;
 use crate::peers::mtls::PeerCertificates;
 use crate::peers::traffic::{self, Traffic};
 use crate::settings::listen_address::bind;
-use crate::settings::{DriverChoice, LoadedSettings, ResolvedSetting, Settings, StorageClass};
+use crate::settings::{LoadedSettings, ResolvedSetting, Settings, StorageClass};
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
@@ -49,17 +50,6 @@ use crate::worker::tls::Tls;
 use crate::worker::{self, WorkerConfig};
 use crate::{rate_limit, version};
 
-/// Exit status for invalid or unsafe settings.
-pub(crate) const EXIT_SETTINGS: u8 = 2;
-/// Exit status if stored data is corrupt or unreadable.
-pub(crate) const EXIT_CORRUPT: u8 = 65;
-/// Exit status if the listen address cannot be bound.
-pub(crate) const EXIT_ADDRESS: u8 = 69;
-/// Exit status if the data directory or another system resource cannot be used.
-pub(crate) const EXIT_SYSTEM: u8 = 73;
-/// Exit status if another process has locked the data directory.
-pub(crate) const EXIT_IN_USE: u8 = 75;
-
 /// Time that sessions get to close by themselves during shutdown.
 const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Time that connected clients get to send another request and learn of the shutdown, so that a busy client does not
@@ -75,108 +65,76 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Serves until SIGTERM or SIGINT.
 #[must_use]
 pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
+    run(loaded).unwrap_or_else(|status| status)
+}
+
+/// Returns the exit code of a failed start as the error, after it has been reported.
+fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     if loaded.print_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
         log::print(loaded.printed());
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
     process::record_start_time();
     let settings = &loaded.settings;
+    // A settings error includes the source of the setting that it names.
+    let bad_settings = |error: anyhow::Error| exit_with_error(EXIT_SETTINGS, &loaded.with_source(format!("{error:#}")));
     // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
-    let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } = match ValidatedInputs::load(settings) {
-        Ok(checked) => checked,
-        Err(reason) => return exit_with_settings_error(loaded, &reason),
-    };
+    let ValidatedInputs { filter, init, tls, peer_tls, root_token_output } =
+        ValidatedInputs::load(settings).map_err(bad_settings)?;
     if loaded.check_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
         log::print("the settings are valid\n".to_owned());
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
     process::set_process_name();
     process::disable_huge_pages();
     let descriptors = DescriptorLimit::raise();
-    if let Err(reason) = log::start(filter, settings.log_format) {
-        return exit_with_error(EXIT_SYSTEM, &reason);
-    }
-    if let Err(reason) = descriptors.check(settings.workers).and_then(|()| missing_volume::check(settings)) {
-        return exit_with_error(EXIT_SYSTEM, &reason);
-    }
-    let signals = match Signals::listen() {
-        Ok(signals) => signals,
-        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot install signal handlers: {error}")),
-    };
+    log::start(filter, settings.log_format).map_err(exit(EXIT_SYSTEM))?;
+    descriptors.check(settings.workers).and_then(|()| missing_volume::check(settings)).map_err(exit(EXIT_SYSTEM))?;
+    let signals = Signals::listen().context("cannot install signal handlers").map_err(exit(EXIT_SYSTEM))?;
     log_start(loaded);
     #[cfg(feature = "faults")]
-    if let Err(reason) = install_fault_plan() {
-        return exit_with_error(EXIT_SETTINGS, &reason);
-    }
+    install_fault_plan().map_err(exit(EXIT_SETTINGS))?;
+    let (address, listeners) = bind_port("listen", *settings.listen, settings.workers).map_err(exit(EXIT_ADDRESS))?;
     // The Kafka port is only probed now. Until the log is recovered, its clients must be refused, so that they try
     // another broker instead of waiting in the backlog.
-    let bound = bind_port("listen", *settings.listen, settings.workers);
-    let (address, listeners) = match bound.and_then(|bound| bind_kafka(settings).map(|_| bound)) {
-        Ok(bound) => bound,
-        Err(reason) => return exit_with_error(EXIT_ADDRESS, &reason),
-    };
-    let startup = match start_startup_listener(&listeners, tls.as_ref(), settings) {
-        Ok(startup) => startup,
-        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
-    };
-    let settings = &match with_peer_address(settings, &startup) {
-        Ok(resolved) => resolved,
-        Err(reason) => return exit_with_settings_error(loaded, &reason),
-    };
+    drop(bind_kafka(settings).map_err(exit(EXIT_ADDRESS))?);
+    let startup = start_startup_listener(&listeners, tls.as_ref(), settings).map_err(exit(EXIT_SYSTEM))?;
+    let settings = &with_peer_address(settings, &startup).map_err(bad_settings)?;
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     config.shards_default = loaded.shards_count;
     let tier_health = Arc::new(TierHealth::default());
-    let tier = match Tier::open(settings, &tier_health) {
-        Ok(tier) => tier,
-        Err(reason) => return exit_with_settings_error(loaded, &reason),
-    };
+    let tier = Tier::open(settings, &tier_health).map_err(bad_settings)?;
     let mut certificates = CertificateWatcher::default();
-    if let Some(peer_tls) = peer_tls
-        && let Err(reason) = certificates.add(peer_tls)
-    {
-        return exit_with_error(EXIT_SYSTEM, &reason);
+    if let Some(peer_tls) = peer_tls {
+        certificates.add(peer_tls).map_err(exit(EXIT_SYSTEM))?;
     }
     startup.set_stage("waiting to join a cluster");
     // A new cluster node serves no requests until it has joined its cluster.
-    let mode = match ClusterMode::resolve(settings, &mut config, tier_health.bucket_identity().as_deref()) {
-        Ok(mode) => mode,
-        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
-    };
+    let mode = ClusterMode::resolve(settings, &mut config, tier_health.bucket_identity().as_deref())
+        .map_err(exit(EXIT_SYSTEM))?;
     startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
-        let claim = match mode.tier_claim(&config) {
-            Ok(claim) => claim,
-            Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
-        };
-        match tier.start_service(settings, claim, mode.cluster.is_none()) {
-            Ok((handle, journals)) => (config.tier, config.journals) = (Some(handle), Some(journals)),
-            Err(reason) => return exit_with_settings_error(loaded, &reason),
-        }
+        let claim = mode.tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
+        let (handle, journals) = tier.start_service(settings, claim, mode.cluster.is_none()).map_err(bad_settings)?;
+        (config.tier, config.journals) = (Some(handle), Some(journals));
     }
     startup.set_stage("recovering the log");
     let started_at = Instant::now();
-    let node = match start_node(config, mode.cluster.as_ref()) {
-        Ok(node) => Arc::new(node),
-        Err(error) => return exit_with_error(start_error_status(&error), &start_error_message(&error)),
-    };
+    let node = start_node(config, mode.cluster.as_ref())
+        .map(Arc::new)
+        .map_err(|error| exit_with_error(start_error_status(&error), &start_error_message(&error)))?;
     log_recovery(&node, started_at.elapsed(), mode.cluster.is_some());
-    let tls = match tls.map_or_else(|| Tls::load_self_signed(settings), |tls| Ok(Some(tls))) {
-        Ok(tls) => tls,
-        Err(reason) => return exit_with_error(EXIT_SYSTEM, &reason),
-    };
-    if let Some(tls) = &tls
-        && let Err(reason) = certificates.add(tls.certificates())
-    {
-        return exit_with_error(EXIT_SYSTEM, &reason);
+    let tls = tls.map_or_else(|| Tls::load_self_signed(settings), |tls| Ok(Some(tls))).map_err(exit(EXIT_SYSTEM))?;
+    if let Some(tls) = &tls {
+        certificates.add(tls.certificates()).map_err(exit(EXIT_SYSTEM))?;
     }
     let fitted = fit_to_descriptor_limit(settings, descriptors, &node);
     let settings = &fitted.settings;
-    let aggregator = match UsageAggregator::start(&settings.data) {
-        Ok(aggregator) => aggregator,
-        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start the usage metering thread: {error}")),
-    };
+    let aggregator = UsageAggregator::start(&settings.data)
+        .context("cannot start the usage metering thread")
+        .map_err(exit(EXIT_SYSTEM))?;
     let root = settings.root_token.get().map(root_token::from_settings);
     if mode.cluster.is_some() {
         node.tokens().require_lease();
@@ -188,10 +146,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     let startup_tasks =
         StartupTasks { init, root_token_output, previous_root_token_file: RootTokenOutput::default_file(settings) };
     let (ready, prepared) = StartupBarrier::for_workers(listeners.len(), startup_tasks, startup);
-    let (kafka_address, kafka_listeners) = match bind_kafka(settings) {
-        Ok(bound) => bound.unzip(),
-        Err(reason) => return exit_with_error(EXIT_ADDRESS, &reason),
-    };
+    let (kafka_address, kafka_listeners) = bind_kafka(settings).map_err(exit(EXIT_ADDRESS))?.unzip();
     let shared = SharedComponents {
         address,
         resolved_settings: &loaded.resolved,
@@ -207,10 +162,9 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     let reload = Reloader { certificates: certificates.clone(), file: loaded.file.clone() };
     let shutdown = signals.serve(move || reload.run());
     let listeners = listeners.into_iter().zip(ready);
-    let (control, workers) = match start_workers(settings, &node, &shared, listeners, kafka_listeners) {
-        Ok(started) => started,
-        Err(error) => return exit_with_error(EXIT_SYSTEM, &format!("cannot start a worker: {error}")),
-    };
+    let (control, workers) = start_workers(settings, &node, &shared, listeners, kafka_listeners)
+        .context("cannot start a worker")
+        .map_err(exit(EXIT_SYSTEM))?;
     if mode.cluster.is_some() {
         // The remaining steps can depend on other nodes.
         systemd::report_started();
@@ -231,8 +185,23 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
         if let Some(node) = stop_workers(control, workers, aggregator, node) {
             node.stop();
         }
-        return status;
+        return Err(status);
     }
+    Ok(shut_down(control, workers, aggregator, node))
+}
+
+/// Returns a function that reports a fatal error and turns it into the exit code `status`.
+fn exit<E: Display>(status: u8) -> impl FnOnce(E) -> ExitCode {
+    move |reason| exit_with_error(status, &reason)
+}
+
+/// Drains and stops the server, and restarts the process if that was requested.
+fn shut_down(
+    control: ShutdownControl,
+    workers: WorkerThreads,
+    aggregator: UsageAggregator,
+    node: Arc<Node>,
+) -> ExitCode {
     systemd::set_status("draining");
     let clean = drain(&node, &control);
     match stop_workers(control, workers, aggregator, node) {
@@ -367,18 +336,6 @@ fn stop_workers(
     Arc::into_inner(node)
 }
 
-/// Reports a fatal error, and returns `status` as the exit code.
-pub(crate) fn exit_with_error(status: u8, reason: &(impl Display + ?Sized)) -> ExitCode {
-    // The alternate format includes the causes of an `anyhow::Error`.
-    log::report_fatal(status, &format!("{reason:#}"));
-    ExitCode::from(status)
-}
-
-/// Reports an error in the settings, with the source of the setting that it names.
-fn exit_with_settings_error(loaded: &LoadedSettings, error: &anyhow::Error) -> ExitCode {
-    exit_with_error(EXIT_SETTINGS, &loaded.with_source(format!("{error:#}")))
-}
-
 /// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let started = Node::start(config.clone());
@@ -409,7 +366,7 @@ fn unrelated_file(data: &Path) -> Option<String> {
 
 /// Logs the version and any warnings about the settings.
 fn log_start(loaded: &LoadedSettings) {
-    let (version, commit, pid) = (version::VERSION, version::COMMIT, std::process::id());
+    let (version, commit, pid) = (version::VERSION, version::commit(), std::process::id());
     let settings = loaded.file.as_ref().map_or("none".into(), |file| file.path().to_string_lossy());
     let data = loaded.settings.data.display();
     tracing::info!(version, commit, pid, %settings, %data, "millrace starting");
@@ -464,19 +421,10 @@ fn install_fault_plan() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the driver that the settings select.
-pub(super) const fn requested_driver(settings: &Settings) -> Driver {
-    match settings.driver {
-        DriverChoice::Auto => Driver::Auto,
-        DriverChoice::Inline => Driver::Inline,
-        DriverChoice::Glommio => Driver::Glommio,
-    }
-}
-
 fn node_config(settings: &Settings) -> NodeConfig {
     let shards = (settings.shards > 0).then_some(settings.shards);
     let mut config = sizing::engine_config(settings);
-    config.driver = requested_driver(settings);
+    config.driver = sizing::requested_driver(settings);
     config.shards = shards;
     config.pin_threads = settings.pin_threads;
     config.segment_bytes = settings.segment_bytes.0;
@@ -647,7 +595,7 @@ fn print_banner(
     macro_rules! outln {
         ($($args:tt)*) => { writeln!(out, $($args)*).unwrap_or_default() };
     }
-    outln!("millrace {}", version::FULL);
+    outln!("millrace {}", version::full());
     outln!("{}", node.report());
     outln!("workers: {}, each with up to {} of memory for client buffers", settings.workers, settings.worker_bytes_max);
     let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);

@@ -7,11 +7,11 @@
 use std::path::Path;
 
 use anyhow::anyhow;
-use engine::driver::{MemoryBudget, NodeConfig};
+use commands::size::ByteSize;
+use engine::driver::{Driver, MemoryBudget, NodeConfig};
 
 use crate::cli::memory_limit;
 use crate::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
-use crate::size::ByteSize;
 use crate::telemetry::fd_limit::DescriptorLimit;
 use crate::{cluster, tier};
 
@@ -44,6 +44,15 @@ pub(super) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Op
             machine.memory_bytes / MIB
         )
     }))
+}
+
+/// Returns the driver that the settings select.
+pub(crate) const fn requested_driver(settings: &Settings) -> Driver {
+    match settings.driver {
+        DriverChoice::Auto => Driver::Auto,
+        DriverChoice::Inline => Driver::Inline,
+        DriverChoice::Glommio => Driver::Glommio,
+    }
 }
 
 /// Returns the number of shards that `serve` would choose for the new data directory of `config`, with the tier at the
@@ -265,10 +274,13 @@ mod tests {
     const GIB: u64 = 1024 * MIB;
     const LARGE: Machine = Machine { cores: 16, memory_bytes: 64 * GIB, log_bytes: 1024 * GIB, recorded_shards: None };
 
-    fn plan(arguments: &[&str], machine: Machine) -> Plan {
+    fn parse(arguments: &[&str]) -> LoadedSettings {
         let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
-        let arguments = ServeArgs::from_arg_matches(&command.get_matches_from(arguments)).unwrap();
-        Plan::choose(&arguments.load().unwrap().settings, &machine)
+        ServeArgs::from_arg_matches(&command.get_matches_from(arguments)).unwrap().load().unwrap()
+    }
+
+    fn plan(arguments: &[&str], machine: Machine) -> Plan {
+        Plan::choose(&parse(arguments).settings, &machine)
     }
 
     /// Returns the numbers of workers and shards.
@@ -322,6 +334,37 @@ mod tests {
                 assert_eq!(starts, memory_mib >= smallest_mib, "{arguments:?} with {memory_mib} MiB");
                 assert_eq!(starts, plan.bytes() <= machine.memory_bytes, "{arguments:?} with {memory_mib} MiB");
             }
+        }
+    }
+
+    #[test]
+    fn printed_config_shows_effective_values() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(dir.path().join("millrace.toml"), "format = 1\nshards_count = 7\n")
+            .expect("the file is written");
+        let data = dir.path().display().to_string();
+        let loaded = apply(parse(&["--data", &data, "--auth", "required"])).expect("valid");
+        let line = |name: &str| loaded.resolved.iter().find(|s| s.name == name).expect("a setting").to_string();
+        assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
+        assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
+        assert!(line("workers").contains("effective: "));
+    }
+
+    #[test]
+    fn validation_error_names_the_source() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let data = dir.path().join("new").display().to_string();
+        let path = dir.path().join("settings.toml").display().to_string();
+        std::fs::write(&path, "location = \"rack 7\"\n").expect("the file is written");
+        for (args, expected) in [
+            (["--workers", "257"], ["workers is 257", "at most 256", "flag --workers"]),
+            (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
+            (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
+            (["--config", &path], ["location is `rack 7`", "letters", "file"]),
+        ] {
+            let loaded = apply(parse(&[&args[..], &["--data", &data]].concat())).expect("parses");
+            let message = loaded.with_source(format!("{:#}", loaded.settings.check().expect_err("invalid settings")));
+            assert!(expected.iter().all(|part| message.contains(part)), "{message}");
         }
     }
 }

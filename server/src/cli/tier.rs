@@ -24,7 +24,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use self::cost::Prices;
 use self::report::Report;
-use crate::cli::serve::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use crate::tier::open_express;
 use crate::tier::rebuild::rebuild;
 

@@ -26,7 +26,7 @@ use commands::{ConnectionArgs, progress};
 use serde_json::json;
 use sim::history::{History, write_jsonl};
 
-use crate::cli::serve::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::cli::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// The flags of `verify`.
 #[derive(Debug, Clone, clap::Args)]

@@ -227,7 +227,7 @@ impl PeerServer {
                 } else {
                     format!(
                         "version {version} is incompatible with version {}: upgrade one minor version at a time",
-                        version::FULL
+                        version::full()
                     )
                 };
                 send_handshake(&mut stream, &HandshakeResponse::Rejected { reason: reason.clone() }).await?;

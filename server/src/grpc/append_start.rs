@@ -20,7 +20,6 @@ use model::{Failure, ShardId, Unavailable};
 
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
 use crate::http::append::{AppendRequestOptions, resolve_session_stream};
 use crate::http::append_session::AppendSession;
 use crate::http::append_wire::AppendWire;
@@ -30,6 +29,7 @@ use crate::memory::{Charge, MemoryCategory};
 use crate::rate_limit::SessionPermit;
 use crate::service::encryption::RecordCipher;
 use crate::shutdown_phase::ShutdownPhase;
+use crate::worker_state::Worker;
 
 /// An append session whose stream is not resolved yet.
 pub(crate) struct AppendStart {

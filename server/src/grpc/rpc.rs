@@ -2,7 +2,8 @@
 
 use http::Method;
 
-use crate::route::{APPEND_SESSION_ROW, READ_SESSION_ROW, Route};
+use crate::route::Route;
+use crate::telemetry::metrics::routes::{APPEND_SESSION_ROW, READ_SESSION_ROW};
 
 /// A gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +123,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::route::ROUTE_NAMES;
+    use crate::telemetry::metrics::routes::ROUTE_NAMES;
 
     /// The subset of `FileDescriptorSet` that is needed to list the methods.
     #[derive(Clone, PartialEq, prost::Message)]

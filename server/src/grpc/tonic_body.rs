@@ -10,10 +10,10 @@ use model::{Failure, Unavailable};
 use tonic::body::Body;
 
 use super::anonymous::AnonymousCallSlot;
-use crate::http::Worker;
 use crate::memory::chunk::ResponseChunk;
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
 use crate::shutdown_phase::ShutdownPhase;
+use crate::worker_state::Worker;
 
 /// The response body of a tonic service.
 pub(crate) struct TonicBody {

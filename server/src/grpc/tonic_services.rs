@@ -27,11 +27,11 @@ use super::tonic_body::TonicBody;
 use super::{grpc_response, rpc};
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
 use crate::http::request_body::RequestBody;
 use crate::http::response::HttpResponse;
 use crate::http::response_body::ResponseContent as PayloadKind;
 use crate::memory::MemoryCategory;
+use crate::worker_state::Worker;
 
 /// The tonic services of one worker.
 pub(crate) struct TonicServices {

@@ -10,7 +10,6 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use model::{BasinName, Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
 
-use super::Worker;
 use super::append_session::AppendSession;
 use super::append_wire::{AppendWire, ack};
 use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
@@ -28,6 +27,7 @@ use crate::shard_client::router::{check_not_deleting, stream_spec};
 use crate::shard_client::unexpected_reply;
 use crate::usage::Meter;
 use crate::usage::worker::MeteredStream;
+use crate::worker_state::Worker;
 
 /// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
@@ -48,7 +48,7 @@ pub(crate) async fn append(
         Ok(AppendKind::Unary { input, output }) => (input, output),
         Ok(AppendKind::S2s) => {
             return match open_session(worker, connection, headers, body, stream, access).await {
-                Ok(response) => Ok((route::APPEND_SESSION_ROW, response)),
+                Ok(response) => Ok((crate::telemetry::metrics::routes::APPEND_SESSION_ROW, response)),
                 Err((body, error)) => {
                     tokio::task::spawn_local(limits::drain(body));
                     Err(error)
@@ -93,7 +93,7 @@ pub(crate) async fn append(
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
     };
-    Ok((route::APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
+    Ok((crate::telemetry::metrics::routes::APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
 }
 
 /// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if

@@ -26,9 +26,9 @@ use model::{Failure, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
 use super::append_wire::{self, AppendWire, ack};
+use super::limits;
 use super::request_body::RequestBody;
 use super::session::SessionSlot;
-use super::{Worker, limits};
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
 use crate::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
@@ -41,6 +41,7 @@ use crate::shard_client::{
 };
 use crate::shutdown_phase::ShutdownPhase;
 use crate::usage::worker::MeteredStream;
+use crate::worker_state::Worker;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use api::backup::CONTENT_TYPE;
 use api::{ApiError, Code, Compression};
 use bytes::Bytes;
 use engine::event::{BackupMessage, Op, Reply};
@@ -9,7 +10,6 @@ use http::StatusCode;
 use http::request::Parts;
 use tokio::time::Instant;
 
-use super::Worker;
 use super::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
 use super::request_body::RequestBody;
 use super::response::{self, HttpResponse};
@@ -17,11 +17,7 @@ use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
 use crate::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use crate::shard_client::unexpected_reply;
-
-/// The path of the endpoint.
-pub(crate) const BACKUP_PATH: &str = "/v1/backup";
-/// The type of its requests and responses.
-pub(crate) const CONTENT_TYPE: &str = "application/octet-stream";
+use crate::worker_state::Worker;
 
 /// Passes a request of a backup to the leader of its group.
 ///

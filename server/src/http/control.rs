@@ -12,10 +12,11 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use model::{BasinName, ResolvedStreamConfig, StreamName};
 
 use super::response::{self, HttpResponse, header};
-use super::{Worker, usage};
+use super::usage;
 use crate::auth::Access;
 use crate::route::decode_segment;
 use crate::service::{Caller, request_token};
+use crate::worker_state::Worker;
 
 /// A control-plane request with its complete body.
 pub(crate) struct ControlRequest<'a> {

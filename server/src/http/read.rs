@@ -16,7 +16,6 @@ use model::stored::tail_field;
 use model::{Failure, Position, Rejected, ShardId, StreamName, Unavailable};
 use tokio::time::Instant;
 
-use super::Worker;
 use super::append::{S2_FORMAT, stream_config_header};
 use super::cursor::{BATCH_BYTES_MAX, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
 use super::read_session::{ReadSession, ReadWire};
@@ -34,6 +33,7 @@ use crate::shard_client::router::{check_not_deleting, stream_spec};
 use crate::shard_client::unexpected_reply;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::usage::Meter;
+use crate::worker_state::Worker;
 
 /// Handles GET `/streams/{stream}/records/tail`.
 ///
@@ -89,7 +89,7 @@ pub(crate) async fn read(
             let response = unary_response(caller, opened, wire, format).await?;
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
-            return Ok((route::READ_ROW, response));
+            return Ok((crate::telemetry::metrics::routes::READ_ROW, response));
         }
         ReadKind::S2s => {
             let compression = negotiate::session_compression(header(headers, http::header::ACCEPT_ENCODING));
@@ -106,7 +106,10 @@ pub(crate) async fn read(
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
     let opened = open_read(caller, headers, basin, stream, query, (&budget_client, MemoryCategory::Sessions)).await?;
     let session = start_session((worker, access), connection, basin, (slot, opened), wire);
-    Ok((route::READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
+    Ok((
+        crate::telemetry::metrics::routes::READ_SESSION_ROW,
+        response::streaming(content_type, ResponseContent::Read(Box::new(session))),
+    ))
 }
 
 /// Creates the session for an opened read.

@@ -16,7 +16,6 @@ use engine::event::ReadBatch;
 use model::stored::tail_field;
 use model::{BasinId, BasinName, Failure, Position, Unavailable};
 
-use super::Worker;
 use super::cursor::{ReadCursor, ReadStep};
 use super::session::SessionSlot;
 use super::write_buf::WriteBuffer;
@@ -26,6 +25,7 @@ use crate::memory::{Charge, MemoryCategory};
 use crate::service::encryption::RecordCipher;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::usage::Meter;
+use crate::worker_state::Worker;
 
 /// Encoding pauses once this many bytes are ready to send.
 const READY_BYTES_MAX: usize = 128 << 10;

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::console;
 use super::response::{self, HttpResponse, header};
 use crate::connection::timeouts::ClientConnection;
-use crate::version::{COMMIT, FULL, VERSION};
+use crate::version::{self, VERSION};
 
 /// Responds to a request for the root page or for a path of the console.
 #[must_use]
@@ -27,7 +27,7 @@ fn root_page(accept: Option<&str>) -> HttpResponse {
         |wanted: &str| accept.is_some_and(|accept| accept.split([',', ';']).any(|kind| kind.trim() == wanted));
     let mut response = if accepts("application/json") {
         let about = json!({
-            "name": "millrace", "version": VERSION, "commit": COMMIT, "api": "/v1", "openapi": "/openapi.json",
+            "name": "millrace", "version": VERSION, "commit": version::commit(), "api": "/v1", "openapi": "/openapi.json",
             "documentation": DOCUMENTATION, "api_documentation": API_DOCUMENTATION,
         });
         response::json(StatusCode::OK, about.to_string())
@@ -37,12 +37,13 @@ fn root_page(accept: Option<&str>) -> HttpResponse {
         redirect
     } else {
         let about = format!(
-            "millrace {FULL}: a durable stream store that implements the S2 API\n\n\
+            "millrace {}: a durable stream store that implements the S2 API\n\n\
      Web console     /console\n\
      API             /v1, described at /openapi.json; gRPC on the same port\n\
      S2 API docs     {API_DOCUMENTATION}\n\
      Documentation   {DOCUMENTATION}\n\
-     Monitoring      /health, /livez, /readyz, /caughtupz, /metrics\n"
+     Monitoring      /health, /livez, /readyz, /caughtupz, /metrics\n",
+            version::full()
         );
         response::full(StatusCode::OK, "text/plain", about)
     };

@@ -37,13 +37,26 @@ use super::outcome::{LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
 use super::time_slice::run_in_slices;
+use crate::connection::stream::{ClientStream, ConnectionFuture};
 use crate::connection::timeouts::{ConnectionGuard, OpenRequest};
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
 use crate::offload::offload;
 use crate::shutdown_phase::ShutdownPhase;
 
 /// Serves a connection until it closes.
-pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) fn serve(
+    kafka: Rc<KafkaWorker>,
+    stream: ClientStream,
+    guard: ConnectionGuard,
+    peer: SocketAddr,
+) -> ConnectionFuture {
+    match stream {
+        ClientStream::Plain(stream) => Box::pin(serve_stream(kafka, stream, guard, peer)),
+        ClientStream::Tls(stream) => Box::pin(serve_stream(kafka, stream, guard, peer)),
+    }
+}
+
+async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     kafka: Rc<KafkaWorker>,
     stream: S,
     guard: ConnectionGuard,

@@ -14,13 +14,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::limits::{RESPONSE_BYTES_MIN, SMALL_RESPONSE_ELEMENTS_MAX};
 use crate::auth::Access;
 use crate::connection::timeouts::ClientConnection;
-use crate::http::Worker;
 use crate::memory::{BudgetClient, MemoryCategory};
 use crate::service::{Caller, Services};
 use crate::settings::Settings;
 use crate::settings::kafka::AdvertisedAddress;
 use crate::shard_client::AuthorizedClient;
 use crate::usage::worker::MeteredMinutes;
+use crate::worker_state::Worker;
 
 /// The context of one request from an authenticated client.
 #[derive(Clone)]

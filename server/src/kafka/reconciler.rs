@@ -22,9 +22,9 @@ use tokio::time::Instant;
 
 use super::transactions::coordinator::find_unfinished;
 use crate::auth::Access;
-use crate::http::Worker;
 use crate::service::{Services, join_all};
 use crate::shard_client::unexpected_reply;
+use crate::worker_state::Worker;
 
 /// Runs the reconciler. Never returns.
 pub(crate) async fn run_reconciler(worker: Rc<Worker>) {

@@ -191,7 +191,7 @@ impl PeerConnectionPool {
             from: NodeId(self.peers.me.0),
             to: NodeId(to.0),
             protocol: ProtocolVersions::SUPPORTED,
-            version: version::FULL.to_owned(),
+            version: version::full().to_owned(),
             incarnations: self.peers.incarnations.own_history(),
             configurations: self.peers.reconfiguration.filter().accepted().into(),
         };

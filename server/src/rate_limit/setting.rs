@@ -3,10 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use commands::size::{ByteSize, InvalidSize};
 use serde::Deserialize;
 
 use super::bucket::Rate;
-use crate::size::{ByteSize, InvalidSize};
 
 /// The limits that apply to each token, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]

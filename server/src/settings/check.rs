@@ -3,11 +3,11 @@
 //! A message about one setting begins with `<setting> is `, so that the caller can add the value's source.
 
 use anyhow::bail;
+use commands::size::ByteSize;
 use model::claim::CLASS_SHARDS_MAX;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 use crate::peers::identity::JoinSecret;
-use crate::size::ByteSize;
 
 impl Settings {
     /// Validates the settings, individually and in combination.

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
+use commands::size::ByteSize;
 
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
@@ -17,7 +18,6 @@ use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
-use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
 
 /// Parses the value of the setting `name`.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use api::admin::Setting;
 use commands::redact::redact_urls;
+use commands::size::ByteSize;
 
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::network::ProxyRanges;
@@ -14,7 +15,6 @@ use crate::peers::compression::PeerCompression;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
-use crate::size::ByteSize;
 use crate::telemetry::log::LogFormat;
 
 /// A setting with its value and source. Displays as one line of `--print-config`.

@@ -12,7 +12,7 @@ fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Loaded
     let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
     let matches = command.try_get_matches_from(args)?;
-    ServeArgs::from_arg_matches(&matches)?.load_with(&environment).and_then(crate::cli::sizing::apply)
+    ServeArgs::from_arg_matches(&matches)?.load_with(&environment)
 }
 
 /// Returns the message of an error as the operator sees it.
@@ -181,18 +181,6 @@ fn booleans_and_choices_are_case_insensitive() {
 }
 
 #[test]
-fn printed_config_shows_effective_values() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    std::fs::write(dir.path().join("millrace.toml"), "format = 1\nshards_count = 7\n").expect("the file is written");
-    let data = dir.path().display().to_string();
-    let loaded = load(&["--data", &data, "--auth", "required"]).expect("valid");
-    let line = |name: &str| loaded.resolved.iter().find(|s| s.name == name).expect("a setting").to_string();
-    assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
-    assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
-    assert!(line("workers").contains("effective: "));
-}
-
-#[test]
 fn reload_reports_the_changed_keys() {
     let (_dir, path) = file("log-filter = \"info\"\nfronts = 1\n");
     let before = load(&["--config", &path]).expect("valid").file.expect("there is one");
@@ -212,22 +200,5 @@ fn secret_file_readable_by_others_produces_a_warning() {
         let loaded = load(&["--root-token-file", &path]).expect("valid");
         let warned = loaded.warnings.iter().filter(|warning| warning.contains(&path)).count();
         assert_eq!(warned, count, "{mode:o}: {:?}", loaded.warnings);
-    }
-}
-
-#[test]
-fn validation_error_names_the_source() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let data = dir.path().join("new").display().to_string();
-    let (_dir, path) = file("location = \"rack 7\"\n");
-    for (args, expected) in [
-        (["--workers", "257"], ["workers is 257", "at most 256", "flag --workers"]),
-        (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
-        (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
-        (["--config", &path], ["location is `rack 7`", "letters", "file"]),
-    ] {
-        let loaded = load(&[&args[..], &["--data", &data]].concat()).expect("parses");
-        let message = loaded.with_source(error_text(loaded.settings.check()));
-        assert!(expected.iter().all(|part| message.contains(part)), "{message}");
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod kafka;
 pub(crate) mod page;
 #[cfg(test)]
 pub(crate) mod reference;
+pub(crate) mod routes;
 mod shard_catalog;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,9 +21,9 @@ use engine::event::Appended;
 use engine::shard::LatencyHistogram;
 
 use self::kafka::KafkaMetrics;
-use crate::route::ROUTE_NAMES;
 use crate::telemetry::limit_exceeded::{KINDS, LimitExceeded, SCOPES};
 use crate::telemetry::memory_category::MemoryCategory;
+use crate::telemetry::metrics::routes::ROUTE_NAMES;
 
 /// A counter with a single writer thread and any number of readers.
 #[derive(Debug, Default)]

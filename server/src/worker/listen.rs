@@ -1,61 +1,35 @@
-//! The client listeners. One serves HTTP/1.1 or HTTP/2 with prior knowledge, detected from the first bytes. Another may
-//! serve Kafka. They share the connection limit and the TLS configuration.
+//! The client listeners. One serves HTTP and gRPC, and another may serve Kafka. They share the connection limit and the
+//! TLS configuration.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use hyper::rt::Executor as _;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use rustix::net::sockopt;
 use socket2::SockFilter;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::dispatch;
-use super::dispatch::HEAD_BYTES_MAX;
 use crate::auth::network::ProxyRanges;
 use crate::connection::proxy_protocol;
-use crate::connection::recv_buffer::HTTP1_BUFFER_BYTES_MAX;
+use crate::connection::stream::{ClientStream, ConnectionFuture};
 use crate::connection::timeouts::{ClientConnection, ConnectionGuard};
-use crate::grpc::tonic_services::TonicServices;
-use crate::http::Worker;
-use crate::http::conn::socket::MonitoredSocket;
+use crate::http::server::HttpServer;
 use crate::kafka::context::KafkaWorker;
 use crate::settings::Settings;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::worker::tls::Tls;
+use crate::worker_state::Worker;
 use crate::{clock, kafka};
 
-/// Ratio of a worker's memory budget to the HTTP/2 stream window. With the default budget, a window holds two
-/// maximum-size inputs. With a smaller window, such a frame arrives in parts and must be reassembled by copying.
-const WINDOWS_IN_MEMORY: usize = 256;
-/// Bounds of the HTTP/2 flow-control window of one stream.
-const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
-const STREAM_WINDOW_BYTES_MAX: usize = 4 << 20;
-/// The largest connection window that HTTP/2 allows.
-const CONNECTION_WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// Read buffer of a TLS connection. Without it, rustls reads only 4 KiB at a time.
 const TLS_BUFFER_BYTES: usize = 32 << 10;
-/// Largest HTTP/2 frame that the server accepts.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Maximum concurrent streams per HTTP/2 connection, and maximum requests that may be reset before they are accepted.
-/// Clients open another connection at 90 to 100 streams.
-const STREAMS_MAX: u32 = 512;
-/// Send buffer limit for one HTTP/2 stream with a slow client.
-const SEND_BYTES_MAX: usize = 1 << 20;
-/// At this header list size, hyper responds to an HTTP/2 request with a bodiless 431; at four times the size it closes
-/// the connection. Below this size, Millrace sends its own descriptive error.
-const HEADERS_BYTES_READ_MAX: u32 = 2 * HEAD_BYTES_MAX;
 /// Time that TCP handshakes in progress get to complete when the listener closes.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, so that file descriptors can be released.
@@ -63,18 +37,20 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines about failed accepts, and between those about invalid headers.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The protocol handlers for accepted connections.
-struct Protocols {
-    http: auto::Builder<LocalExec>,
-    /// The gRPC health and reflection services.
-    tonic_services: Rc<TonicServices>,
-}
-
 /// The API on a port.
 #[derive(Clone)]
-enum PortApi {
-    Http(Rc<Protocols>),
+pub(crate) enum PortApi {
+    Http(Rc<HttpServer>),
     Kafka(Rc<KafkaWorker>),
+}
+
+impl PortApi {
+    fn serve(self, stream: ClientStream, watched: ConnectionGuard, peer: SocketAddr) -> ConnectionFuture {
+        match self {
+            Self::Http(server) => server.serve(stream, watched),
+            Self::Kafka(kafka) => kafka::connection::serve(kafka, stream, watched, peer),
+        }
+    }
 }
 
 /// Accepts the client connections of one port for one worker.
@@ -94,25 +70,8 @@ pub(crate) struct ClientListener {
 }
 
 impl ClientListener {
-    /// Creates the listener of `worker`. Connections beyond the configured limit receive a 429 and are closed.
-    #[must_use]
-    pub(crate) fn new(
-        worker: &Rc<Worker>,
-        tonic_services: Rc<TonicServices>,
-        tls: Option<Tls>,
-        settings: &Settings,
-    ) -> Self {
-        let http = builder(worker, FlowControlWindows::for_memory_budget(settings.worker_bytes_max.as_usize()));
-        Self::for_api(worker, PortApi::Http(Rc::new(Protocols { http, tonic_services })), tls, settings)
-    }
-
-    /// Creates the Kafka listener of a worker. Connections beyond the configured limit are closed.
-    #[must_use]
-    pub(crate) fn for_kafka(kafka: &Rc<KafkaWorker>, tls: Option<Tls>) -> Self {
-        Self::for_api(&kafka.worker, PortApi::Kafka(Rc::clone(kafka)), tls, &kafka.settings)
-    }
-
-    fn for_api(worker: &Rc<Worker>, api: PortApi, tls: Option<Tls>, settings: &Settings) -> Self {
+    /// Creates a listener of `worker`. Connections beyond the configured limit are closed, after a 429 for plain HTTP.
+    pub(crate) fn new(worker: &Rc<Worker>, api: PortApi, tls: Option<Tls>, settings: &Settings) -> Self {
         Self {
             worker: Rc::clone(worker),
             api,
@@ -200,7 +159,7 @@ impl ClientListener {
             Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::acceptor), stream, watched };
         if self.proxy_protocol_from.contains(peer.ip()) {
             let last_logged = Rc::clone(&self.last_header_logged);
-            tokio::task::spawn_local(catch_panic(Rc::clone(&self.worker), accepted.serve_proxied(peer, last_logged)));
+            self.worker.spawn_isolated(accepted.serve_proxied(peer, last_logged));
         } else {
             accepted.serve(peer, Some(peer));
         }
@@ -232,18 +191,11 @@ impl Accepted {
     fn serve(self, peer: SocketAddr, client: Option<SocketAddr>) {
         let Self { worker, api, tls, stream, watched } = self;
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
-        let executor = LocalExec(Rc::clone(&worker));
-        match (api, tls) {
-            (PortApi::Http(protocols), None) => executor.execute(run(worker, stream, watched, protocols)),
-            (PortApi::Http(protocols), Some(acceptor)) => executor.execute(async move {
+        match tls {
+            None => worker.spawn_isolated(api.serve(ClientStream::Plain(stream), watched, peer)),
+            Some(acceptor) => worker.spawn_isolated(async move {
                 if let Some(stream) = accept_tls(stream, &watched.connection, acceptor).await {
-                    run(worker, stream, watched, protocols).await;
-                }
-            }),
-            (PortApi::Kafka(kafka), None) => executor.execute(kafka::connection::serve(kafka, stream, watched, peer)),
-            (PortApi::Kafka(kafka), Some(acceptor)) => executor.execute(async move {
-                if let Some(stream) = accept_tls(stream, &watched.connection, acceptor).await {
-                    kafka::connection::serve(kafka, stream, watched, peer).await;
+                    api.serve(ClientStream::Tls(stream), watched, peer).await;
                 }
             }),
         }
@@ -269,55 +221,12 @@ fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// HTTP/2 flow-control windows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct FlowControlWindows {
-    stream_bytes: u32,
-    connection_bytes: u32,
-}
-
-impl FlowControlWindows {
-    /// Sizes the windows in proportion to the worker's memory budget. The connection window covers all stream windows,
-    /// so a stream that is stalled by a limit cannot block the others.
-    fn for_memory_budget(worker_bytes_max: usize) -> Self {
-        let stream_bytes = worker_bytes_max / WINDOWS_IN_MEMORY;
-        let stream_bytes = stream_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX);
-        let stream_bytes = u32::try_from(stream_bytes).expect("clamped to the maximum window");
-        let connection_bytes = stream_bytes.saturating_mul(STREAMS_MAX).min(CONNECTION_WINDOW_BYTES_MAX);
-        Self { stream_bytes, connection_bytes }
-    }
-}
-
-fn builder(worker: &Rc<Worker>, windows: FlowControlWindows) -> auto::Builder<LocalExec> {
-    let mut builder = auto::Builder::new(LocalExec(Rc::clone(worker)));
-    // `ConnectionMonitor` enforces timeouts, without a timer per request.
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(None)
-        .half_close(true)
-        .max_buf_size(HTTP1_BUFFER_BYTES_MAX);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(windows.stream_bytes)
-        .initial_connection_window_size(windows.connection_bytes)
-        // `FrameMeter` limits floods of resets and errors by their rate.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        .max_local_error_reset_streams(None)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_send_buf_size(SEND_BYTES_MAX)
-        .max_header_list_size(HEADERS_BYTES_READ_MAX);
-    builder
-}
-
 /// Performs the TLS handshake, which has the same timeout as a request head.
 async fn accept_tls(
     stream: TcpStream,
     connection: &ClientConnection,
     acceptor: TlsAcceptor,
-) -> Option<TlsStream<BufReader<TcpStream>>> {
+) -> Option<Box<TlsStream<BufReader<TcpStream>>>> {
     let mut handshake = pin!(async {
         let mut first = [0];
         let peeked_bytes = stream.peek(&mut first).await?;
@@ -333,93 +242,13 @@ async fn accept_tls(
         }
         handshake.as_mut().poll(cx)
     });
-    handshake_result.await.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()
-}
-
-/// Serves a connection until it closes.
-async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
-    worker: Rc<Worker>,
-    stream: S,
-    watched: ConnectionGuard,
-    protocols: Rc<Protocols>,
-) {
-    let connection = Rc::clone(&watched.connection);
-    let io = TokioIo::new(MonitoredSocket::new(stream, &watched));
-    let service = {
-        let (worker, connection) = (Rc::clone(&worker), Rc::clone(&connection));
-        let tonic_services = Rc::clone(&protocols.tonic_services);
-        // Box the handler's future, so that its memory is freed once the response head is ready. Otherwise every
-        // long-lived response and session would retain the space for the largest possible request.
-        service_fn(move |request| {
-            // Construct the future in place. It is several kilobytes, and `Box::pin` would move it.
-            let allocation = Box::new_uninit();
-            Box::into_pin(Box::write(
-                allocation,
-                dispatch::serve(Rc::clone(&worker), Rc::clone(&tonic_services), Rc::clone(&connection), request),
-            ))
-        })
-    };
-    let mut http = pin!(protocols.http.serve_connection(io, service));
-    let mut sent_goaway = false;
-    poll_fn(|cx| {
-        if connection.poll_aborted(cx) {
-            return Poll::Ready(());
-        }
-        // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
-        // here could lose a request in flight.
-        if !sent_goaway
-            && (connection.should_drain() || should_send_goaway(worker.services.shutdown.phase(), &connection))
-        {
-            sent_goaway = true;
-            http.as_mut().graceful_shutdown();
-        }
-        http.as_mut().poll(cx).map(|result| {
-            if let Err(error) = result {
-                tracing::debug!(%error, "connection failed");
-            }
-        })
-    })
-    .await;
-}
-
-/// Returns true if an HTTP/2 connection should get a GOAWAY: in the `Closing` phase, once it is idle.
-///
-/// Some clients, including S2's Python SDK, drop unread responses when they see a GOAWAY. A client that received
-/// `server_draining` therefore gets none.
-fn should_send_goaway(phase: ShutdownPhase, connection: &ClientConnection) -> bool {
-    match phase {
-        ShutdownPhase::Serving | ShutdownPhase::Draining | ShutdownPhase::Ending => false,
-        ShutdownPhase::Closing => connection.is_idle_h2() && !connection.sent_draining.get(),
-    }
-}
-
-/// Runs `future` and confines a panic to it, so that the panic ends only one connection or one HTTP/2 stream.
-async fn catch_panic(worker: Rc<Worker>, future: impl Future) {
-    let mut future = pin!(future);
-    poll_fn(|cx| {
-        catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx).map(drop))).unwrap_or_else(|_| {
-            // The panic hook has already logged the message and location.
-            worker.metrics.panics_total.add(1);
-            Poll::Ready(())
-        })
-    })
-    .await;
+    handshake_result.await.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok().map(Box::new)
 }
 
 async fn reject_connection(mut stream: TcpStream, response: &[u8]) {
     // Ignore errors: the client may already have disconnected.
     let _ = stream.write_all(response).await;
     let _ = stream.shutdown().await;
-}
-
-/// Runs connections, and the tasks of HTTP/2 connections, on this worker.
-#[derive(Clone)]
-struct LocalExec(Rc<Worker>);
-
-impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExec {
-    fn execute(&self, future: F) {
-        tokio::task::spawn_local(catch_panic(Rc::clone(&self.0), future));
-    }
 }
 
 /// Classic BPF filter for the listening socket. Drops segments whose TCP flags (byte 13 of the header) have SYN without
@@ -451,20 +280,6 @@ const INVALID_CLOCK: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-typ
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn windows_are_in_proportion_to_memory() {
-        for (worker_bytes_max, stream_bytes) in
-            [(8 << 20, 64 << 10), (512 << 20, 2 << 20), (1 << 30, 4 << 20), (usize::MAX, 4 << 20)]
-        {
-            let windows = FlowControlWindows::for_memory_budget(worker_bytes_max);
-            assert_eq!(windows.stream_bytes, stream_bytes);
-            assert!(
-                windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1,
-                "the connection window covers all stream windows"
-            );
-        }
-    }
 
     #[test]
     fn canned_responses_have_the_correct_content_length() {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use api::backup::{BACKUP_PATH, CONTENT_TYPE};
 use bytes::Bytes;
 use client::{Backoff, Client, ClientError, Request, Response};
 use commands::output::{CommandError, warn};
@@ -13,7 +14,6 @@ use tiering::TierError;
 use tokio::task::JoinSet;
 
 use super::location::BackupLocation;
-use crate::http::backup::{BACKUP_PATH, CONTENT_TYPE};
 
 /// A backup in progress.
 pub(super) struct Transfer<'a> {

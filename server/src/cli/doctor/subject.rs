@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use commands::size::ByteSize;
 use engine::driver::{DeviceProbe, DirectoryUser, directory_user, probe_device};
 
 use crate::cli::{memory_limit, sizing};
 use crate::settings::{LoadedSettings, Settings, SettingsArgs};
-use crate::size::ByteSize;
 
 /// The inputs that the checks share.
 pub(crate) struct Subject {

@@ -6,7 +6,7 @@ use engine::driver::choose_driver;
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::cli::{external, serve};
+use crate::cli::{external, sizing};
 use crate::settings::Settings;
 use crate::telemetry::log;
 use crate::worker::startup::init_file::InitFile;
@@ -43,7 +43,7 @@ fn validate(settings: &Settings) -> anyhow::Result<()> {
 
 fn io_uring(subject: &Subject) -> Outcome {
     const FIX: &str = "allow io_uring in the seccomp profile, and set the sysctl kernel.io_uring_disabled to 0";
-    match choose_driver(serve::requested_driver(subject.settings())) {
+    match choose_driver(sizing::requested_driver(subject.settings())) {
         Ok(driver) if driver.has_ring => {
             let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
             Outcome::pass(format!("available on Linux {}", release.trim()))

@@ -17,11 +17,11 @@ use model::{BasinId, NamePrefix};
 use super::coordinator::{Coordinator, Group};
 use super::stored_offsets::topic_of;
 use crate::auth::Access;
-use crate::http::Worker;
 use crate::kafka::offset_range::offset_ranges;
 use crate::kafka::topics::{led_groups, locate_partition};
 use crate::service::Services;
 use crate::telemetry::metrics::consumer_groups::{GroupSample, GroupsSample, TopicLag};
+use crate::worker_state::Worker;
 
 /// The maximum number of groups with series of their own. Groups with members take precedence.
 const GROUPS_MAX: usize = 1_000;

@@ -12,9 +12,9 @@ use model::kafka::ErrorCode;
 
 use super::coordinator::{Coordinator, identity, unexpected};
 use crate::auth::Access;
-use crate::http::Worker;
 use crate::kafka::topics::led_groups;
 use crate::service::Services;
+use crate::worker_state::Worker;
 
 /// The time between two checks for a change of the tokens.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

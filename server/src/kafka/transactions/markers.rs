@@ -22,10 +22,10 @@ use tokio::sync::Notify;
 
 use super::coordinator::Coordinator;
 use crate::auth::Access;
-use crate::http::Worker;
 use crate::kafka::topics::{led_groups, locate_partition};
 use crate::peers::feature_level::FeatureLevel;
 use crate::service::Services;
+use crate::worker_state::Worker;
 
 /// The interval at which the task looks for groups that the node has started to lead. Nothing signals that event.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);

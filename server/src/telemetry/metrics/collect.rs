@@ -12,15 +12,15 @@ use tiering::failures::Operation;
 use super::page::{MetricsPage, Sample, seconds};
 use super::shard_catalog::SHARD_METRICS;
 use super::{ByLimit, Counter, STAGES, STATUSES, WorkerMetrics, catalog, kafka};
-use crate::route::ROUTE_NAMES;
 use crate::telemetry::limit_exceeded::{KINDS, SCOPES};
 use crate::telemetry::log;
 use crate::telemetry::memory_category::MemoryCategory;
+use crate::telemetry::metrics::routes::ROUTE_NAMES;
 use crate::version;
 
 /// Writes the metric that names the running version.
 pub(crate) fn build_info(page: &mut MetricsPage<'_>) -> fmt::Result {
-    page.family(&catalog::BUILD_INFO, [([version::VERSION, version::COMMIT], 1_u64)])
+    page.family(&catalog::BUILD_INFO, [([version::VERSION, version::commit()], 1_u64)])
 }
 
 /// Writes the process-wide metrics of recovery, logging and object storage.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{STAGES, STATUSES, WorkerMetrics};
 use crate::clock::now_ms;
-use crate::route::{READ_ROW, ROUTE_NAMES};
+use crate::telemetry::metrics::routes::{READ_ROW, ROUTE_NAMES};
 
 /// The length of the interval that one sample covers, in milliseconds.
 pub(crate) const INTERVAL_MS: u64 = 10_000;

@@ -11,9 +11,9 @@ use super::page::bucket_bounds;
 use super::shard_catalog::SHARD_METRICS;
 use super::{STAGES, STATUSES};
 use crate::reference::markdown::{code_list, paragraph, table};
-use crate::route::ROUTE_NAMES;
 use crate::telemetry::limit_exceeded::{KINDS, SCOPES};
 use crate::telemetry::memory_category::MemoryCategory;
+use crate::telemetry::metrics::routes::ROUTE_NAMES;
 
 /// A [`Metric`] with any number of labels.
 pub(super) struct MetricRow {

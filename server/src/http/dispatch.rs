@@ -1,6 +1,7 @@
 //! Request dispatch: routes each request to its handler and applies the processing common to all responses.
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,32 +18,62 @@ use model::{BasinName, Failure, StreamName, Unavailable};
 
 use crate::auth::{Access, operation};
 use crate::connection::timeouts::{ClientConnection, OpenRequest};
+use crate::grpc;
 use crate::grpc::tonic_services::TonicServices;
-use crate::health::caught_up::CaughtUpScope;
+use crate::health::caught_up::{CaughtUpCheck, CaughtUpScope};
 use crate::http::control::{ControlRequest, basin_name, stream_name};
 use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
 use crate::http::request_body::RequestBody;
 use crate::http::response::{self, HttpResponse, header};
-use crate::http::{Worker, append, backup, lease, openapi, read, root};
+use crate::http::{append, backup, lease, openapi, read, root};
 use crate::memory::{Charge, MemoryCategory, memory_busy_error};
-use crate::route::{Route, UNKNOWN_ROW};
+use crate::route::{AdminRoute, Route};
 use crate::service::Caller;
 use crate::shard_client::router::Router;
 use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::metrics::page;
+use crate::telemetry::metrics::page::{self, Exporter};
+use crate::telemetry::metrics::routes::UNKNOWN_ROW;
 use crate::usage::Meter;
-use crate::{admin, grpc};
+use crate::worker_state::Worker;
+
+/// The state that a worker needs to route HTTP and gRPC requests.
+pub(crate) struct Dispatcher {
+    /// The state that all protocols share.
+    pub(crate) worker: Rc<Worker>,
+    /// The gRPC health and reflection services.
+    pub(crate) tonic_services: Rc<TonicServices>,
+    /// Serves `/v1/admin`.
+    pub(crate) admin: Arc<dyn AdminApi>,
+    /// Renders the `/metrics` page for all workers.
+    pub(crate) exporter: Arc<Exporter>,
+    /// If true, `/metrics` requires no token.
+    pub(crate) metrics_no_auth: bool,
+    /// Runs the check behind `/caughtupz`.
+    pub(crate) caught_up: CaughtUpCheck,
+}
+
+/// The admin API. It reports on Kafka and on the cluster, which this crate does not depend on.
+pub(crate) trait AdminApi {
+    /// Authorizes and serves a request.
+    fn serve<'a>(
+        &'a self,
+        worker: &'a Rc<Worker>,
+        connection: &'a ClientConnection,
+        parts: &'a Parts,
+        route: AdminRoute<'a>,
+    ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, ApiError>> + 'a>>;
+}
 
 /// Handles one request.
 ///
 /// # Errors
 /// Never fails; errors become responses.
-pub(crate) async fn serve(
-    worker: Rc<Worker>,
-    tonic_services: Rc<TonicServices>,
+pub(super) async fn serve(
+    dispatcher: Rc<Dispatcher>,
     connection: Rc<ClientConnection>,
     request: http::Request<Incoming>,
 ) -> Result<HttpResponse, Infallible> {
+    let worker = &dispatcher.worker;
     let mut open = OpenRequest::new(&worker.connections, &connection);
     let started_us = worker.services.shard_client.now_us();
     let elapsed_us = || worker.services.shard_client.now_us().saturating_sub(started_us);
@@ -68,7 +99,7 @@ pub(crate) async fn serve(
     let admitted = open.admit().await;
     if grpc::is_call(&parts) {
         let (row, status, response) = match admitted {
-            Ok(()) => grpc::serve(&worker, &tonic_services, &connection, &parts, body).await,
+            Ok(()) => grpc::serve(worker, &dispatcher.tonic_services, &connection, &parts, body).await,
             Err(error) => grpc::reject_call(&parts, body, error),
         };
         if worker.services.shutdown.phase() > ShutdownPhase::Serving {
@@ -84,11 +115,11 @@ pub(crate) async fn serve(
             discard_body(body);
             (UNKNOWN_ROW, Err(error))
         }
-        (Ok(()), false) => route_request(&worker, &connection, &parts, body).await,
+        (Ok(()), false) => route_request(&dispatcher, &connection, &parts, body).await,
         (Ok(()), true) => {
             let body_arrived = body.arrival_flag();
             tokio::select! {
-                result = route_request(&worker, &connection, &parts, body) => result,
+                result = route_request(&dispatcher, &connection, &parts, body) => result,
                 () = connection.wait_for_silence(&body_arrived) => (UNKNOWN_ROW, Ok((None, response::expectation_failed()))),
             }
         }
@@ -128,11 +159,12 @@ pub(crate) async fn serve(
 type RouteResult = Result<(Option<usize>, HttpResponse), ApiError>;
 
 async fn route_request(
-    worker: &Rc<Worker>,
+    dispatcher: &Dispatcher,
     connection: &Rc<ClientConnection>,
     parts: &Parts,
     body: RequestBody,
 ) -> (usize, RouteResult) {
+    let worker = &dispatcher.worker;
     let plain = |response| Ok((None, response));
     let Some(route) = Route::parse(parts.uri.path()) else {
         discard_body(body);
@@ -164,7 +196,7 @@ async fn route_request(
         | Route::Metrics
         | Route::OpenApi => {
             discard_body(body);
-            Box::pin(serve_system_route(worker, connection, parts, &route)).await.map(|response| (None, response))
+            Box::pin(serve_system_route(dispatcher, connection, parts, &route)).await.map(|response| (None, response))
         }
         _ if is_draining => {
             discard_body(body);
@@ -172,7 +204,7 @@ async fn route_request(
         }
         Route::Admin(route) => {
             discard_body(body);
-            Box::pin(admin::serve(worker, connection, parts, route)).await.map(|response| (None, response))
+            dispatcher.admin.serve(worker, connection, parts, route).await.map(|response| (None, response))
         }
         Route::Backup => {
             Box::pin(backup::serve(worker, connection, parts, body)).await.map(|response| (None, response))
@@ -358,11 +390,12 @@ fn resolve_stream(
 
 /// Serves the routes that describe the server itself: root page, health, metrics and OpenAPI.
 async fn serve_system_route(
-    worker: &Worker,
+    dispatcher: &Dispatcher,
     connection: &ClientConnection,
     parts: &Parts,
     route: &Route<'_>,
 ) -> Result<HttpResponse, ApiError> {
+    let worker = &dispatcher.worker;
     let text = |body: String| response::full(StatusCode::OK, "text/plain", body);
     let unavailable = |body: String| response::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
     Ok(match route {
@@ -379,18 +412,18 @@ async fn serve_system_route(
         }
         Route::CaughtUp => {
             let (scope, services) = (CaughtUpScope::from_query(parts.uri.query())?, &worker.services);
-            match worker.caught_up.check(scope, &services.shard_client, &services.router, &worker.health).await {
+            match dispatcher.caught_up.check(scope, &services.shard_client, &services.router, &worker.health).await {
                 Ok(()) => text("OK".to_owned()),
                 Err(reason) => unavailable(format!("{reason}\nrun `millrace cluster status` for details\n")),
             }
         }
         Route::Live => text("OK".to_owned()),
         Route::Metrics => {
-            if !worker.metrics_no_auth {
+            if !dispatcher.metrics_no_auth {
                 let access = worker.services.authenticator.authenticate(&parts.headers, &connection.token_cache)?;
                 access.permit_any(operation::required_operations(route, &parts.method), AccessTarget::default())?;
             }
-            response::full(StatusCode::OK, page::CONTENT_TYPE, worker.exporter.render())
+            response::full(StatusCode::OK, page::CONTENT_TYPE, dispatcher.exporter.render())
         }
         Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)),
         Route::Basins

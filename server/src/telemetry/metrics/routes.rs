@@ -1,0 +1,46 @@
+//! The values of the `route` label. A worker counts its HTTP and gRPC requests in one row per value.
+
+/// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
+/// unknown paths have one too.
+pub(crate) const ROUTE_NAMES: [&str; 27] = [
+    "health",
+    "metrics",
+    "basins",
+    "basin",
+    "streams",
+    "stream",
+    "append",
+    "read",
+    "tail",
+    "access_tokens",
+    "access_token",
+    "usage",
+    "locations",
+    "default_location",
+    "append_session",
+    "read_session",
+    "unknown",
+    "lease",
+    "openapi",
+    "grpc_other",
+    "about",
+    "livez",
+    "readyz",
+    "caughtupz",
+    "admin",
+    "network_policies",
+    "backup",
+];
+
+/// Metrics row of unary appends.
+pub(crate) const APPEND_ROW: usize = 6;
+/// Metrics row of unary reads.
+pub(crate) const READ_ROW: usize = 7;
+/// Metrics row of append sessions.
+pub(crate) const APPEND_SESSION_ROW: usize = 14;
+/// Metrics row of read and SSE sessions.
+pub(crate) const READ_SESSION_ROW: usize = 15;
+/// Metrics row of gRPC calls outside the API: health, reflection and unknown methods.
+pub(crate) const GRPC_OTHER_ROW: usize = 19;
+/// Metrics row of unknown paths.
+pub(crate) const UNKNOWN_ROW: usize = 16;
