@@ -20,7 +20,7 @@ async function licences() {
   return [introduction, ...(await Promise.all(sections))].join(`\n${"-".repeat(80)}\n`);
 }
 
-/** Returns the contents of dist/ by file name. server/src/http/console.rs lists the same names. */
+/** Returns the contents of dist/ by file name. server/s2/src/http/console.rs lists the same names. */
 async function bundle() {
   const { outputFiles } = await build({
     absWorkingDir: root,

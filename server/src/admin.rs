@@ -14,22 +14,23 @@ use std::sync::Arc;
 use api::admin::{History, HistoryQuery, Identity, NodeSettings};
 use api::{ApiError, Code};
 use bytes::Bytes;
+use cluster::history::cluster_history;
+use cluster::report::{report_as_member, report_standalone};
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use model::Operation;
 use model::token::{AccessTarget, ResourceSet};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::worker::Worker;
+use s2::dispatch::AdminApi;
+use s2::http::response::{self, HttpResponse, encode};
+use s2::operation;
+use s2::route::{AdminRoute, Route};
+use telemetry::version;
 
 use self::state::AdminState;
-use crate::auth::{Access, operation};
-use crate::cluster::admin::report::{report_as_member, report_standalone};
-use crate::cluster::history::cluster_history;
-use crate::connection::timeouts::ClientConnection;
-use crate::http::dispatch::AdminApi;
-use crate::http::response::{self, HttpResponse, encode};
-use crate::route::{AdminRoute, Route};
-use crate::version;
-use crate::worker_state::Worker;
 
 impl AdminApi for AdminState {
     fn serve<'a>(

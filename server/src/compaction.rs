@@ -9,13 +9,12 @@ use std::time::Duration;
 use engine::compaction::{BUFFER_BYTES, Compactor, PassError, PassReport, Progress};
 use engine::event::Reply;
 use model::{Failure, ShardId, Unavailable};
+use node::service::Services;
+use node::settings::Settings;
+use node::shard_client::ShardClient;
 use ring::rand::{SystemRandom, generate};
+use tier::low_priority::lower_thread_priority;
 use tokio::sync::oneshot;
-
-use crate::service::Services;
-use crate::settings::Settings;
-use crate::shard_client::ShardClient;
-use crate::tier::low_priority::lower_thread_priority;
 
 /// Returns the memory that compaction may use during a pass, in bytes.
 pub(crate) const fn bytes_max(settings: &Settings) -> u64 {

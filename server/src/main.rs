@@ -2,41 +2,18 @@
 //! benchmark, verify and inspect it.
 
 mod admin;
-mod auth;
-mod certificates;
-mod cli;
-mod clock;
-mod cluster;
 mod compaction;
-mod connection;
-mod grpc;
-mod health;
-mod http;
-mod kafka;
-mod memory;
-mod offload;
-mod peers;
-mod rate_limit;
-mod redact;
 #[cfg(test)]
 mod reference;
-mod route;
-mod service;
-mod settings;
-mod shard_client;
-mod shutdown_phase;
-mod telemetry;
-mod tier;
-mod usage;
-mod version;
+mod serve;
 mod worker;
-mod worker_state;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-
-use crate::cli::{broken_pipe, drain, exit, inspect, restore, serve, sizing, verify};
+use cli::{broken_pipe, drain, exit, inspect, restore, sizing, verify};
+use node::settings::ServeArgs;
+use telemetry::version;
 
 /// Every commit allocates and frees extents of varying sizes, for which the system allocator would call the kernel each
 /// time.
@@ -54,7 +31,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run the server
-    Serve(Box<settings::ServeArgs>),
+    Serve(Box<ServeArgs>),
     #[command(flatten)]
     Client(Box<commands::ClientCommand>),
     /// Shut a running server down gracefully, and wait until it has exited
@@ -80,7 +57,7 @@ enum Command {
     /// List, verify and estimate the cost of the data in object storage
     Tier(cli::tier::TierArgs),
     /// Create, change and inspect a cluster
-    Cluster(cluster::admin::command::ClusterArgs),
+    Cluster(cli::cluster::command::ClusterArgs),
     /// Check that a server's responses to concurrent clients are linearizable
     Verify(verify::VerifyArgs),
     /// Check whether this machine can run a server, without changing anything
@@ -126,7 +103,7 @@ fn main() -> ExitCode {
             benches::run(benches::Program { version: version::VERSION, commit: version::commit() }, *args)
         }
         Command::Sim(args) => sim::run_command(&args),
-        Command::Cluster(args) => cluster::admin::command::run(&args),
+        Command::Cluster(args) => cli::cluster::command::run(&args),
         Command::Verify(args) => verify::verify(args),
         Command::Doctor(args) => cli::doctor::doctor(&args),
         Command::Debug(args) => cli::debug::debug(&args),

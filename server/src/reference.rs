@@ -1,59 +1,91 @@
-//! Tests that keep the generated pages in `docs/reference/` in sync with the code.
-//!
-//! With `UPDATE_DOCS=1`, the tests rewrite the pages instead of comparing them.
+//! Generator of `docs/reference/cli.md`, from the clap definitions of all commands.
 
-mod cli;
-pub(crate) mod markdown;
-
-use std::path::{Path, PathBuf};
-
-#[test]
-fn settings_page_is_current() {
-    check_page("settings.md", &crate::settings::reference::render());
-}
+use clap::builder::{PossibleValue, StyledStr};
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use reference::markdown::{code_list, help_text, paragraph, table};
 
 #[test]
 fn cli_page_is_current() {
-    check_page("cli.md", &cli::render());
+    reference::check_page("cli.md", &render());
 }
 
-#[test]
-fn metrics_page_is_current() {
-    check_page("metrics.md", &crate::telemetry::metrics::reference::render());
+/// Returns the page.
+fn render() -> String {
+    let mut root = crate::Cli::command().disable_help_subcommand(true);
+    root.build();
+    let mut page = "# Command line\n\n".to_owned();
+    page += &paragraph(
+        "The `millrace` binary contains the server and all tools. Every command accepts `--help`, and \
+         `millrace --version` prints the version.",
+    );
+    describe_subcommands(&mut page, &root, "millrace", "##");
+    page
 }
 
-#[test]
-fn kafka_api_table_is_current() {
-    check_section("kafka-compatibility.md", &crate::kafka::reference::render());
-}
-
-fn check_page(name: &str, body: &str) {
-    let page =
-        format!("<!-- Generated from the code. To update it, run: {UPDATE_COMMAND} -->\n\n{}\n", body.trim_end());
-    check_file(name, &page);
-}
-
-/// Checks the part of a handwritten page that lies between two markers.
-fn check_section(name: &str, body: &str) {
-    let start = format!("<!-- Start of the generated section. To update it, run: {UPDATE_COMMAND} -->");
-    let end = "<!-- End of the generated section. -->";
-    let stored = std::fs::read_to_string(page_path(name)).expect("the page exists");
-    let (before, rest) = stored.split_once(&start).expect("the page has the start marker");
-    let (_, after) = rest.split_once(end).expect("the page has the end marker");
-    check_file(name, &format!("{before}{start}\n\n{}\n\n{end}{after}", body.trim_end()));
-}
-
-fn page_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name)
-}
-
-fn check_file(name: &str, page: &str) {
-    let path = page_path(name);
-    if std::env::var_os("UPDATE_DOCS").is_some_and(|value| value == "1") {
-        std::fs::write(&path, page).expect("the page is writable");
+/// Appends a table of the subcommands of `parent`, followed by a section for each of them.
+fn describe_subcommands(page: &mut String, parent: &Command, parent_path: &str, level: &str) {
+    let commands = parent.get_subcommands().filter(|command| !command.is_hide_set());
+    let commands: Vec<_> = commands.map(|command| (format!("{parent_path} {}", command.get_name()), command)).collect();
+    let link = |path: &str| format!("[`{path}`](#{})", path.replace(' ', "-"));
+    let summaries = commands.iter().map(|(path, command)| [link(path), help_text(&plain(command.get_about()))]);
+    *page += &table(["Command", "Purpose"], summaries);
+    for (path, command) in commands {
+        *page += &format!("{level} {path}\n\n");
+        *page += &prose(&plain(command.get_long_about().or(command.get_about())));
+        let usage = command.clone().render_usage().to_string();
+        let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+        *page += &format!("```text\n{}\n```\n\n", usage.join("\n"));
+        // The flags of `serve` that have a heading are its settings.
+        let is_serve = path == "millrace serve";
+        if is_serve {
+            *page += "Every [setting](settings.md) is also an option of this command.\n\n";
+        }
+        let is_inherited = |arg: &Arg| parent.get_arguments().any(|own| own.is_global_set() && own == arg);
+        let is_omitted = |arg: &Arg| {
+            let is_help = matches!(arg.get_action(), ArgAction::Help);
+            is_help || arg.is_hide_set() || is_inherited(arg) || (is_serve && arg.get_help_heading().is_some())
+        };
+        let arguments = command.get_arguments().filter(|arg| !is_omitted(arg)).map(argument_row);
+        *page += &table(["Argument", "Default", "Description"], arguments);
+        *page += &prose(&plain(command.get_after_long_help().or(command.get_after_help())));
+        describe_subcommands(page, command, &path, &format!("{level}#"));
     }
-    let is_current = std::fs::read_to_string(&path).is_ok_and(|stored| stored == page);
-    assert!(is_current, "docs/reference/{name} is out of date. Run: {UPDATE_COMMAND}");
 }
 
-const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test reference::";
+fn argument_row(arg: &Arg) -> [String; 3] {
+    let takes_value = arg.get_action().takes_values();
+    let mut description = help_text(&plain(arg.get_long_help().or(arg.get_help())));
+    let choices = arg.get_possible_values();
+    if takes_value && !choices.is_empty() {
+        let choices = choices.iter().filter(|choice| !choice.is_hide_set());
+        description += &format!(" Values: {}.", choices.map(describe_choice).collect::<Vec<_>>().join(", "));
+    }
+    if let Some(variable) = arg.get_env() {
+        description += &format!(" Environment variable: `{}`.", variable.display());
+    }
+    if arg.is_global_set() {
+        description += " Applies to all subcommands.";
+    }
+    let defaults = arg.get_default_values().iter().filter(|value| takes_value && !value.is_empty());
+    [format!("`{arg}`"), code_list(defaults.map(|value| value.display())), description]
+}
+
+fn describe_choice(choice: &PossibleValue) -> String {
+    match help_text(&plain(choice.get_help())).strip_suffix('.') {
+        Some(help) => format!("`{}` ({help})", choice.get_name()),
+        None => format!("`{}`", choice.get_name()),
+    }
+}
+
+/// Converts a long help text to paragraphs. A paragraph with indented lines becomes a code block.
+fn prose(text: &str) -> String {
+    let block = |text: &str| {
+        let is_preformatted = text.lines().any(|line| line.starts_with("  "));
+        if is_preformatted { format!("```text\n{}\n```\n\n", text.trim_end()) } else { paragraph(&help_text(text)) }
+    };
+    text.split("\n\n").filter(|text| !text.trim().is_empty()).map(block).collect()
+}
+
+fn plain(text: Option<&StyledStr>) -> String {
+    text.map(ToString::to_string).unwrap_or_default()
+}

@@ -10,45 +10,46 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::{missing_volume, sizing};
+use cluster::{Cluster, ClusterMode};
 use engine::driver::{Node, NodeConfig, StartError};
 use model::config::MeteredClass;
+use node::auth::Authenticator;
+use node::auth::network::NetworkGuard;
+use node::health::Health;
+use node::init_file::InitFile;
+use node::rate_limit;
+use node::root_token::{self, RootTokenOutcome};
+use node::root_token_output::RootTokenOutput;
+use node::settings::listen_address::bind;
+use node::settings::{LoadedSettings, ResolvedSetting, Settings, StorageClass};
+use node::shard_client::router::Router;
+use node::shutdown_phase::ShutdownPhase;
+use node::tls::Tls;
+use node::usage::UsageAggregator;
+use peers::Peers;
+use peers::mtls::PeerCertificates;
+use peers::traffic::{self, Traffic};
+use telemetry::certificates::{CertificateWatcher, Certificates};
+use telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
+use telemetry::limit_exceeded::SCOPES;
+use telemetry::metrics::history::MetricHistory;
+use telemetry::metrics::page::Exporter;
+use telemetry::metrics::{WorkerMetrics, collect};
+use telemetry::tier_health::TierHealth;
+use telemetry::{log, process, systemd, version};
+use tier::Tier;
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
 use crate::admin::state::AdminState;
-use crate::auth::Authenticator;
-use crate::auth::network::NetworkGuard;
-use crate::certificates::{CertificateWatcher, Certificates};
-use crate::cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
-use crate::cli::{missing_volume, sizing};
-use crate::cluster::{Cluster, ClusterMode};
 use crate::compaction;
-use crate::health::Health;
-use crate::peers::Peers;
-use crate::peers::mtls::PeerCertificates;
-use crate::peers::traffic::{self, Traffic};
-use crate::settings::listen_address::bind;
-use crate::settings::{LoadedSettings, ResolvedSetting, Settings, StorageClass};
-use crate::shard_client::router::Router;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
-use crate::telemetry::metrics::history::MetricHistory;
-use crate::telemetry::metrics::page::Exporter;
-use crate::telemetry::metrics::{WorkerMetrics, collect};
-use crate::telemetry::tier_health::TierHealth;
-use crate::telemetry::{log, process, systemd};
-use crate::tier::{self, Tier};
-use crate::usage::UsageAggregator;
 use crate::worker::reload::Reloader;
 use crate::worker::signals::Signals;
-use crate::worker::startup::init_file::InitFile;
 use crate::worker::startup::listener::StartupListener;
 use crate::worker::startup::ready::{StartupBarrier, StartupOutcome, StartupTasks, wait_for_startup};
-use crate::worker::startup::root_token::{self, RootTokenOutcome};
-use crate::worker::startup::root_token_output::RootTokenOutput;
-use crate::worker::tls::Tls;
 use crate::worker::{self, WorkerConfig};
-use crate::{rate_limit, version};
 
 /// Time that sessions get to close by themselves during shutdown.
 const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -623,7 +624,7 @@ fn print_banner(
         outln!("clients must trust {}", tls.cert_path().display());
     }
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
-    for (scope, limits) in rate_limit::SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {
+    for (scope, limits) in SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {
         outln!("limits per {}: {limits}", scope.as_str());
     }
     outln!("access tokens: {}", if shared.authenticator.is_required() { "required" } else { "not required" });

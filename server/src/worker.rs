@@ -8,58 +8,50 @@ pub(crate) mod reload;
 pub(crate) mod shard_task;
 pub(crate) mod signals;
 pub(crate) mod startup;
-pub(crate) mod tls;
 
-use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
+use cluster::WorkerClusterContext;
 use engine::driver::{Affinity, HostedShard, WorkerPort};
-use listen::{ClientListener, PortApi};
+use kafka::context::KafkaWorker;
+use node::auth::Authenticator;
+use node::connection::timeouts::ConnectionMonitor;
+use node::health::Health;
+use node::health::caught_up::CaughtUpCheck;
+use node::memory::WorkerMemoryBudget;
+use node::origin::OriginPolicy;
+use node::rate_limit::catch_up::CatchUpRate;
+use node::rate_limit::{self, RateLimiter};
+use node::service::Services;
+use node::service::leases::LeaseWaiters;
+use node::session::SessionRegistry;
+use node::settings::Settings;
+use node::shard_client::ShardClient;
+use node::shard_client::router::Router;
+use node::shutdown_phase::{ShutdownPhase, ShutdownState};
+use node::tls::Tls;
+use node::usage::aggregator::{LocalUsageClient, UsageTotals};
+use node::usage::cluster::ClusterUsageClient;
+use node::usage::{WorkerMeters, storage};
+use node::worker::{Worker, spawn_essential};
+use peers::PeerConnectionPool;
+use s2::dispatch::Dispatcher;
+use s2::grpc::tonic_services::TonicServices;
+use s2::server::HttpServer;
+use telemetry::clock::{self, now_ms};
+use telemetry::metrics::WorkerMetrics;
+use telemetry::metrics::history::MetricHistory;
+use telemetry::metrics::page::Exporter;
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
 
+use self::listen::{ClientListener, PortApi};
 use crate::admin::state::AdminState;
-use crate::auth::Authenticator;
-use crate::clock::{self, now_ms};
-use crate::cluster::{self, PeerServer, WorkerClusterContext};
 use crate::compaction;
-use crate::connection::timeouts::ConnectionMonitor;
-use crate::grpc::tonic_services::TonicServices;
-use crate::health::caught_up::CaughtUpCheck;
-use crate::health::{Health, events};
-use crate::http::dispatch::Dispatcher;
-use crate::http::origin::OriginPolicy;
-use crate::http::server::HttpServer;
-use crate::http::session::SessionRegistry;
-use crate::kafka::consumer_groups::{lag, revocation};
-use crate::kafka::context::KafkaWorker;
-use crate::kafka::transactions::markers;
-use crate::kafka::{brokers, reconciler};
-use crate::memory::WorkerMemoryBudget;
-use crate::peers::{PeerConnectionPool, Peers};
-use crate::rate_limit::catch_up::CatchUpRate;
-use crate::rate_limit::{self, RateLimiter};
-use crate::service::Services;
-use crate::service::leases::LeaseWaiters;
-use crate::settings::Settings;
-use crate::shard_client::ShardClient;
-use crate::shard_client::router::Router;
-use crate::shutdown_phase::{ShutdownPhase, ShutdownState};
-use crate::telemetry::metrics::WorkerMetrics;
-use crate::telemetry::metrics::history::MetricHistory;
-use crate::telemetry::metrics::page::Exporter;
-use crate::telemetry::process::EXIT_WORKER_FAILED;
-use crate::usage::aggregator::{LocalUsageClient, UsageTotals};
-use crate::usage::cluster::ClusterUsageClient;
-use crate::usage::{WorkerMeters, storage};
 use crate::worker::startup::ready::StartupBarrier;
-use crate::worker::tls::Tls;
-use crate::worker_state::Worker;
 
 /// The inputs from which a worker is built. Moved to the worker's thread.
 pub(crate) struct WorkerConfig {
@@ -175,7 +167,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
             ),
             has_kafka_listener: kafka_listener.is_some(),
             lease_waits: LeaseWaiters::default(),
-            shutdown: ShutdownState::new(),
+            shutdown: ShutdownState::default(),
         },
         health,
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
@@ -187,10 +179,10 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
     spawn_essential("shard reply pump", async move { shard_client.pump().await });
     if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
         if is_first {
-            start_monitoring(&worker, cluster_context.peers.clone());
+            cluster::tasks::start_monitoring(&worker, cluster_context.peers.clone());
         }
         spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
-        start_cluster_tasks(&worker, cluster_context, peer_connections, &admin.history, is_first)?;
+        cluster::tasks::start_peer_tasks(&worker, cluster_context, peer_connections, &admin.history, is_first)?;
     }
     let _disk_monitor = is_first.then(|| start_sampling(&worker, Arc::clone(&admin.history)));
     let scan_worker = Rc::clone(&worker);
@@ -234,8 +226,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
         let (compacting, map_bytes_max) = (Rc::clone(&worker), settings.compaction_map_bytes_max.as_usize());
         spawn_essential("key compaction", async move { compaction::run(&compacting.services, map_bytes_max).await });
-        spawn_essential("topic reconciler", reconciler::run_reconciler(Rc::clone(&worker)));
-        spawn_essential("transaction markers", markers::run_marker_delivery(Rc::clone(&worker)));
+        kafka::tasks::start_for_node(&worker);
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {
             spawn_essential("claim cleanup", async move {
@@ -278,7 +269,7 @@ async fn serve(config: WorkerConfig, settings: &Settings, affinity: Option<Affin
         };
         if tokio::time::timeout(CLOSE_TIME_MAX, connections_closed).await.is_err() {
             tracing::info!(
-                connections = worker.connections.len(),
+                connections = worker.connections.open_count(),
                 "shutdown timeout expired; closing the remaining client connections"
             );
         }
@@ -302,55 +293,9 @@ fn start_kafka(
         acceptor.accept(listener).await;
         std::future::pending().await
     });
-    if is_first && settings.kafka_lag_interval_secs > 0 {
-        let interval = Duration::from_secs(settings.kafka_lag_interval_secs.into());
-        spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));
-    }
     if is_first {
-        tracing::info!(advertised = %kafka.advertised, "accepting Kafka clients");
-        spawn_essential("group member revocation", revocation::remove_revoked_members(Rc::clone(worker)));
-        spawn_essential("broker registration", async move { brokers::run_registration(&kafka).await });
+        kafka::tasks::start_for_listener(kafka);
     }
-    Ok(())
-}
-
-/// Connects to the other nodes and starts accepting their connections.
-fn start_cluster_tasks(
-    worker: &Rc<Worker>,
-    cluster_context: WorkerClusterContext,
-    peer_connections: Rc<PeerConnectionPool>,
-    history: &Arc<MetricHistory>,
-    is_first: bool,
-) -> std::io::Result<()> {
-    let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
-    let peer_server = PeerServer::new(
-        cluster_context.peers,
-        shard_client.clone(),
-        router.clone(),
-        worker.health.clone(),
-        worker.services.usage_client.local().clone(),
-        Arc::clone(history),
-    );
-    let peer_server = Rc::new(peer_server);
-    if !cluster_context.recovery_markers.is_empty() {
-        tokio::task::spawn_local(
-            Rc::clone(&peer_server).clear_markers_when_caught_up(cluster_context.recovery_markers),
-        );
-    }
-    if is_first {
-        tokio::task::spawn_local(cluster::promote_learners(Rc::clone(&peer_server)));
-        tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&peer_server)));
-        tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&peer_server)));
-        spawn_essential("peer handshakes", Rc::clone(&peer_connections).refresh_handshakes());
-        let worker = Rc::clone(worker);
-        spawn_essential("metadata refresh", async move { worker.services.run_metadata_refresh().await });
-    }
-    let listener = TcpListener::from_std(cluster_context.listener)?;
-    spawn_essential(
-        "peer connections",
-        peer_connections.maintain(move |token, outcome| shard_client.on_forward_outcome(&router, token, outcome)),
-    );
-    spawn_essential("peer listener", peer_server.accept(listener));
     Ok(())
 }
 
@@ -364,23 +309,6 @@ fn start_sampling(worker: &Worker, history: Arc<MetricHistory>) -> mpsc::Sender<
     let shards = move || (health.shards(), health.classes().into_iter().map(|(_, stats)| stats).collect());
     spawn_essential("metric history", async move { history.record_periodically(&shards).await });
     keep_running
-}
-
-/// Starts the check of the Kafka listeners, the readiness probes and the event log of a cluster node.
-fn start_monitoring(worker: &Rc<Worker>, peers: Peers) {
-    let (watching, members) = (Rc::clone(worker), peers.clone());
-    spawn_essential("Kafka listener check", async move {
-        cluster::watch_kafka_listeners(&watching.services, &members).await
-    });
-    let observed_peers = peers.clone();
-    let (health, shard_client, router) =
-        (worker.health.clone(), worker.services.shard_client.clone(), worker.services.router.clone());
-    spawn_essential(
-        "readiness probes",
-        async move { health.readiness.probe_groups(&shard_client, &router, &peers).await },
-    );
-    let health = worker.health.clone();
-    spawn_essential("event log", async move { events::log_events(&observed_peers, &health).await });
 }
 
 /// Keeps the status of the gRPC health service equal to that of `/readyz`.
@@ -411,19 +339,6 @@ fn watch_tokens(worker: &Rc<Worker>) {
             sessions.wake_all();
             connections.abort_unauthorized();
         }
-    });
-}
-
-/// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
-fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
-    tokio::task::spawn_local(async move {
-        let mut future = pin!(future);
-        std::future::poll_fn(|cx| {
-            catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(std::task::Poll::Ready(()))
-        })
-        .await;
-        tracing::error!(task = name, "essential worker task stopped; exiting");
-        crate::telemetry::log::exit(EXIT_WORKER_FAILED);
     });
 }
 

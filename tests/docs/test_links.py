@@ -58,8 +58,8 @@ def broken_links(page):
 
 
 def test_relative_links_resolve():
-    # Markdown under server/src is a template, whose links are checked in the page that is generated from it.
-    pages = [path for path in source_files() if path.suffix == ".md" and not path.is_relative_to(ROOT / "server/src")]
+    # Markdown under server/node is a template, whose links are checked in the page that is generated from it.
+    pages = [path for path in source_files() if path.suffix == ".md" and not path.is_relative_to(ROOT / "server/node")]
     assert sum(len(relative_links(page)) for page in pages) > 300
     assert [f"{page.relative_to(ROOT)}: {link}" for page in pages for link in broken_links(page)] == []
 

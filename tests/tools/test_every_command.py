@@ -41,7 +41,7 @@ def test_help_groups_all_commands():
     assert re.findall(r"^  (\S+)", text.partition("Other commands:")[2].partition("\n\n")[0], re.M) == [
         "completions",
         "man",
-    ], "add the new command to a group in server/src/cli/help.rs"
+    ], "add the new command to a group in server/cli/src/help.rs"
     assert max(map(len, text.splitlines())) <= 120
 
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 /// Returns `text` as a paragraph, wrapped at 120 columns.
-pub(crate) fn paragraph(text: &str) -> String {
+pub fn paragraph(text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= COLUMNS_MAX) {
@@ -15,19 +15,19 @@ pub(crate) fn paragraph(text: &str) -> String {
 }
 
 /// Returns a table, or nothing if there are no rows.
-pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let row = |cells: [String; N]| format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
     let body: String = rows.into_iter().map(row).collect();
     if body.is_empty() { body } else { format!("| {} |\n|{}\n{body}\n", header.join(" | "), "---|".repeat(N)) }
 }
 
 /// Returns the items as code spans, separated by commas.
-pub(crate) fn code_list(items: impl IntoIterator<Item = impl Display>) -> String {
+pub fn code_list(items: impl IntoIterator<Item = impl Display>) -> String {
     items.into_iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ")
 }
 
 /// Converts a help text to one line that ends with a period. Flags, URLs and placeholders become code spans.
-pub(crate) fn help_text(help: &str) -> String {
+pub fn help_text(help: &str) -> String {
     let mut is_in_code = false;
     let words = help.split_whitespace().map(|word| {
         let was_in_code = is_in_code;

@@ -13,16 +13,16 @@ use commands::ConnectionArgs;
 use commands::output::{CommandError, EXIT_USAGE, OutputArgs, Table, format_bytes, format_count, warn};
 use engine::shard::backup::back_up;
 use serde_json::Value;
+use telemetry::clock::now_ms;
 use tiering::ChunkOptions;
 
 use self::location::{BackupLocation, new_backup_name};
 use self::manifest::Manifest;
 use self::transfer::Transfer;
-use crate::clock::now_ms;
 
 /// Arguments of `millrace backup`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct BackupArgs {
+pub struct BackupArgs {
     /// Directory, or URL of a bucket (s3://, gs:// or az://). Each backup gets a new folder in it
     #[arg(long, value_name = "DIR|URL")]
     to: String,
@@ -37,7 +37,7 @@ pub(crate) struct BackupArgs {
 
 /// Takes a backup, or lists the existing ones.
 #[must_use]
-pub(crate) fn backup(args: &BackupArgs) -> ExitCode {
+pub fn backup(args: &BackupArgs) -> ExitCode {
     commands::run(async { if args.list { list(args).await } else { take(args).await } })
 }
 

@@ -7,7 +7,7 @@ use commands::output::{EXIT_FAILURE, EXIT_PIPE, note};
 /// Makes a print to a closed pipe exit the process silently, and any other failed print exit it with an error.
 ///
 /// A failed `println!` panics, so a panic hook covers the prints of every crate.
-pub(crate) fn exit_on_broken_pipe() {
+pub fn exit_on_broken_pipe() {
     let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         // A test checks that the standard library's message has not changed.

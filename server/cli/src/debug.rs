@@ -14,14 +14,14 @@ use api::admin::{CLUSTER_PATH, HISTORY_PATH, SETTINGS_PATH};
 use client::{Client, ClientError, Request};
 use commands::output::{self, OutputArgs, format_bytes, format_count, format_timestamp};
 use commands::{ConnectionArgs, progress};
+use node::settings::SettingsArgs;
 use serde_json::json;
 
 use self::bundle::{Bundle, Contents, Destination};
-use crate::settings::SettingsArgs;
 
 /// Arguments of `millrace debug`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct DebugArgs {
+pub struct DebugArgs {
     #[command(subcommand)]
     command: DebugCommand,
 }
@@ -59,13 +59,13 @@ struct BundleArgs {
 
 /// Runs a `millrace debug` subcommand.
 #[must_use]
-pub(crate) fn debug(args: &DebugArgs) -> ExitCode {
+pub fn debug(args: &DebugArgs) -> ExitCode {
     let DebugCommand::Bundle(args) = &args.command;
     commands::run(create_bundle(args))
 }
 
 async fn create_bundle(args: &BundleArgs) -> anyhow::Result<()> {
-    let now = format_timestamp(crate::clock::now_ms());
+    let now = format_timestamp(telemetry::clock::now_ms());
     let name = format!("millrace-debug-{}Z", now.chars().take(19).collect::<String>().replace([':', '-'], ""));
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
     let destination = Destination::create(&path)?;
@@ -75,7 +75,7 @@ async fn create_bundle(args: &BundleArgs) -> anyhow::Result<()> {
     collect_from_server(&mut bundle, &args.connection, timeout).await;
     local::collect(&mut bundle, &args.settings, &args.log_file, timeout);
     let parts = bundle.parts();
-    let (version, endpoint) = (crate::version::full(), args.connection.url());
+    let (version, endpoint) = (telemetry::version::full(), args.connection.url());
     let manifest = json!({ "version": version, "created_at": now, "endpoint": endpoint, "parts": parts });
     bundle.add("manifest.json", Ok(Contents::Json(manifest)));
     let bytes = destination.write(&name, bundle)?;

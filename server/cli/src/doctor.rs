@@ -19,15 +19,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use commands::output::{self, CommandError, EXIT_USAGE, OutputArgs, escape};
 use commands::progress;
+use node::settings::SettingsArgs;
 use serde::Serialize;
 
 use self::outcome::{Check, Outcome, Status};
 pub(crate) use self::subject::Subject;
-use crate::settings::SettingsArgs;
 
 /// Arguments of `millrace doctor`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct DoctorArgs {
+pub struct DoctorArgs {
     #[command(flatten)]
     settings: SettingsArgs,
     /// Treat warnings as failures
@@ -57,7 +57,7 @@ struct Row {
 
 /// Runs all checks and prints the results.
 #[must_use]
-pub(crate) fn doctor(args: &DoctorArgs) -> ExitCode {
+pub fn doctor(args: &DoctorArgs) -> ExitCode {
     let run = || {
         let subject = load(&args.settings, Duration::from_secs(args.timeout))
             .context(CommandError::new("cannot load the settings").status(EXIT_USAGE))?;

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::cli::exit::{EXIT_SETTINGS, exit_with_error};
+use crate::exit::{EXIT_SETTINGS, exit_with_error};
 
 /// Exit status if no server is running.
 const EXIT_NOT_RUNNING: u8 = 3;
@@ -22,7 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `millrace drain`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct DrainArgs {
+pub struct DrainArgs {
     /// Data directory of the server to stop
     #[arg(long, env = "MILLRACE_DATA", default_value = "./millrace-data")]
     data: PathBuf,
@@ -39,7 +39,7 @@ pub(crate) struct DrainArgs {
 
 /// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
 #[must_use]
-pub(crate) fn drain(args: &DrainArgs) -> ExitCode {
+pub fn drain(args: &DrainArgs) -> ExitCode {
     let process = match args.pid {
         Some(process) => process,
         None => match directory_user(&args.data) {

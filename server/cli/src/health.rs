@@ -16,15 +16,14 @@ use http::header::HOST;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
+use node::settings::listen_address::ListenAddress;
+use peers::channel::{self, Channel};
 use serde::Serialize;
 use tokio::net::TcpStream;
 
-use crate::peers::channel::{self, Channel};
-use crate::settings::listen_address::ListenAddress;
-
 /// Arguments of `millrace health`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct HealthArgs {
+pub struct HealthArgs {
     /// Client address of the server, in the same forms as `millrace serve --listen`
     #[arg(env = "MILLRACE_LISTEN", default_value = "127.0.0.1:8080", value_name = "HOST:PORT")]
     address: ListenAddress,
@@ -71,7 +70,7 @@ struct Outcome {
 
 /// Runs the check. Every failure of the check has status 1, because Docker reserves the other statuses.
 #[must_use]
-pub(crate) fn health(args: &HealthArgs) -> ExitCode {
+pub fn health(args: &HealthArgs) -> ExitCode {
     commands::run(async {
         let (address, started_at) = (connect_address(&args.address), Instant::now());
         let mut outcome = run_check(&address, args.check).await;

@@ -21,7 +21,7 @@ const EXAMPLES: &str = "  millrace serve          Start a server on 127.0.0.1:80
 Run `millrace COMMAND --help` for the details of a command.";
 
 /// Returns `root` with the grouped help.
-pub(crate) fn with_groups(root: Command) -> Command {
+pub fn with_groups(root: Command) -> Command {
     let (heading, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
     let mut commands: Vec<&Command> = root.get_subcommands().filter(|command| !command.is_hide_set()).collect();
     commands.sort_by_key(|command| position(command));

@@ -10,13 +10,13 @@ use commands::output::{self, OutputArgs};
 use commands::progress;
 use engine::driver::{Inspection, StartError, inspect_directory, pluralize};
 use engine::shard::{SegmentReport, ShardReport};
+use peers::membership::Membership;
 
-use crate::cli::exit::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
-use crate::peers::membership::Membership;
+use crate::exit::{EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, exit_with_error};
 
 /// Arguments of `millrace inspect`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct InspectArgs {
+pub struct InspectArgs {
     /// Data directory to inspect. It must not be in use by a server
     dir: PathBuf,
     /// List every extent (one group commit in the log)
@@ -31,7 +31,7 @@ pub(crate) struct InspectArgs {
 
 /// Prints the contents of a data directory. Fails if a server could not start on it.
 #[must_use]
-pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
+pub fn inspect(args: &InspectArgs) -> ExitCode {
     let nodes = match Membership::load(&args.dir) {
         Ok(cluster) => cluster.map_or_else(Vec::new, |cluster| cluster.ids().collect()),
         Err(error) => return exit_with_error(EXIT_CORRUPT, &error),

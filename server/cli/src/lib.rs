@@ -1,20 +1,21 @@
-//! The subcommands of the `millrace` binary.
+//! The subcommands for operators. `serve` is in the binary, and the commands for streams are in the `commands` crate.
 
-pub(crate) mod backup;
-pub(crate) mod broken_pipe;
-pub(crate) mod debug;
-pub(crate) mod doctor;
-pub(crate) mod drain;
-pub(crate) mod exit;
+pub mod backup;
+pub mod broken_pipe;
+pub mod cluster;
+pub mod debug;
+pub mod doctor;
+pub mod drain;
+pub mod exit;
 mod external;
-pub(crate) mod health;
-pub(crate) mod help;
-pub(crate) mod inspect;
-pub(crate) mod manual;
-pub(crate) mod memory_limit;
-mod missing_volume;
-pub(crate) mod restore;
-pub(crate) mod serve;
-pub(crate) mod sizing;
-pub(crate) mod tier;
-pub(crate) mod verify;
+pub mod health;
+pub mod help;
+pub mod inspect;
+pub mod manual;
+mod memory_limit;
+pub mod missing_volume;
+mod redact;
+pub mod restore;
+pub mod sizing;
+pub mod tier;
+pub mod verify;

@@ -10,14 +10,14 @@ use commands::output::print;
 
 /// Arguments of `millrace completions`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct CompletionsArgs {
+pub struct CompletionsArgs {
     /// Shell for which to print the script
     shell: Shell,
 }
 
 /// Arguments of `millrace man`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ManArgs {
+pub struct ManArgs {
     /// Directory for the pages, such as ~/.local/share/man/man1. Created if it does not exist
     #[arg(long, value_name = "DIRECTORY")]
     dir: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct ManArgs {
 /// # Errors
 ///
 /// If stdout cannot be written.
-pub(crate) fn completions(args: &CompletionsArgs, mut root: Command) -> anyhow::Result<()> {
+pub fn completions(args: &CompletionsArgs, mut root: Command) -> anyhow::Result<()> {
     // The generator would panic if it wrote to a closed pipe itself.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut root, "millrace", &mut script);
@@ -40,7 +40,7 @@ pub(crate) fn completions(args: &CompletionsArgs, mut root: Command) -> anyhow::
 /// # Errors
 ///
 /// If a page cannot be written.
-pub(crate) fn man(args: &ManArgs, root: Command) -> anyhow::Result<()> {
+pub fn man(args: &ManArgs, root: Command) -> anyhow::Result<()> {
     let mut root = root.disable_help_subcommand(true);
     root.build();
     let written = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&root, &args.dir));
@@ -50,7 +50,7 @@ pub(crate) fn man(args: &ManArgs, root: Command) -> anyhow::Result<()> {
 
 /// Returns the number of pages written.
 fn write_pages(command: &Command, dir: &Path) -> std::io::Result<usize> {
-    let source = format!("millrace {}", crate::version::VERSION);
+    let source = format!("millrace {}", telemetry::version::VERSION);
     Man::new(command.clone()).source(source).manual("Millrace Manual").generate_to(dir)?;
     let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     Ok(1 + visible.map(|subcommand| write_pages(subcommand, dir)).sum::<std::io::Result<usize>>()?)

@@ -5,15 +5,14 @@
 
 use anyhow::bail;
 use commands::mount::Mount;
-
-use crate::settings::Settings;
+use node::settings::Settings;
 
 /// Checks that the data directory holds a server's data, or that nothing indicates that it should.
 ///
 /// # Errors
 ///
 /// A message for the operator, if a new data directory must not be created.
-pub(super) fn check(settings: &Settings) -> anyhow::Result<()> {
+pub fn check(settings: &Settings) -> anyhow::Result<()> {
     // Opening the directory reports any error.
     if settings.data.join("millrace.toml").try_exists().unwrap_or(true) {
         return Ok(());

@@ -4,10 +4,9 @@
 //! recognized by their form or by the name before them. In doubt, too much is removed.
 
 use commands::redact::{MASK, redact_urls};
+use node::auth::secret::has_millrace_format;
+use peers::identity::JoinCode;
 use serde_json::Value;
-
-use crate::auth::secret::has_millrace_format;
-use crate::peers::identity::JoinCode;
 
 /// The secrets whose values are known.
 #[derive(Default)]

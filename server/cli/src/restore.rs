@@ -18,6 +18,11 @@ use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
 use model::GroupId;
 use model::config::MeteredClass;
 use serde_json::json;
+use tier::listing::{
+    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
+    verify_chunk, verify_journals,
+};
+use tier::{TierClaim, open_express};
 use tiering::bucket::Bucket;
 use tiering::inventory::load;
 use tiering::journal::JOURNALS;
@@ -25,19 +30,14 @@ use tiering::{ChunkId, Sink as _, create};
 
 use self::backup::restore_backup;
 use self::report::{Log, exit_with_start_error, print_result};
-use crate::cli::backup::location::BackupLocation;
-use crate::cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
-use crate::cli::sizing;
-use crate::cli::tier::open_tier;
-use crate::tier::listing::{
-    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
-    verify_chunk, verify_journals,
-};
-use crate::tier::{TierClaim, open_express};
+use crate::backup::location::BackupLocation;
+use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::sizing;
+use crate::tier::open_tier;
 
 /// Arguments of `millrace restore`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct RestoreArgs {
+pub struct RestoreArgs {
     /// Location of the backups as given to `millrace backup --to`, or URL of the tier as given to `millrace serve
     /// --tier`
     #[arg(long, value_name = "DIR|URL")]
@@ -80,7 +80,7 @@ pub(crate) struct RestoreArgs {
 
 /// Creates the data directory, and reports the recovery point.
 #[must_use]
-pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
+pub fn restore(args: &RestoreArgs) -> ExitCode {
     let mut config = NodeConfig::new(args.data.clone());
     config.shards = (args.shards > 0).then_some(args.shards);
     let location = match BackupLocation::open(&args.from) {

@@ -9,25 +9,24 @@ use std::path::Path;
 use anyhow::anyhow;
 use commands::size::ByteSize;
 use engine::driver::{Driver, MemoryBudget, NodeConfig};
+use node::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
+use telemetry::fd_limit::DescriptorLimit;
 
-use crate::cli::memory_limit;
-use crate::settings::{DriverChoice, LoadedSettings, Settings, WORKER_BYTES_MIN, recorded_shards_count};
-use crate::telemetry::fd_limit::DescriptorLimit;
-use crate::{cluster, tier};
+use crate::memory_limit;
 
 /// Replaces the settings that are 0 with defaults for this machine.
 ///
 /// # Errors
 /// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
 /// operator.
-pub(crate) fn apply(mut loaded: LoadedSettings) -> anyhow::Result<LoadedSettings> {
+pub fn apply(mut loaded: LoadedSettings) -> anyhow::Result<LoadedSettings> {
     let warning = fill_in_defaults(&mut loaded)?;
     loaded.warnings.extend(warning);
     Ok(loaded)
 }
 
 /// Like [`apply`], but sets the defaults even if it fails. Returns a warning if the settings exceed the memory limit.
-pub(super) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Option<String>> {
+pub(crate) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Option<String>> {
     let machine = Machine::detect(&loaded.settings);
     let plan = Plan::choose(&loaded.settings, &machine);
     let bytes = plan.bytes();
@@ -47,7 +46,7 @@ pub(super) fn fill_in_defaults(loaded: &mut LoadedSettings) -> anyhow::Result<Op
 }
 
 /// Returns the driver that the settings select.
-pub(crate) const fn requested_driver(settings: &Settings) -> Driver {
+pub const fn requested_driver(settings: &Settings) -> Driver {
     match settings.driver {
         DriverChoice::Auto => Driver::Auto,
         DriverChoice::Inline => Driver::Inline,
@@ -57,20 +56,20 @@ pub(crate) const fn requested_driver(settings: &Settings) -> Driver {
 
 /// Returns the number of shards that `serve` would choose for the new data directory of `config`, with the tier at the
 /// URL `tier` (empty for none) and no other settings.
-pub(super) fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
+pub(crate) fn default_shards_count(config: &NodeConfig, tier: &str) -> u16 {
     let (data, segment_bytes) = (config.dir.clone(), ByteSize(config.segment_bytes));
     let settings = Settings { data, segment_bytes, tier: tier.to_owned(), ..Settings::default() };
     Plan::choose(&settings, &Machine::detect(&settings)).shards_count
 }
 
 /// Estimates [`total_bytes`] for settings whose defaults are filled in.
-pub(super) fn planned_bytes(loaded: &LoadedSettings) -> u64 {
+pub(crate) fn planned_bytes(loaded: &LoadedSettings) -> u64 {
     Plan { settings: loaded.settings.clone(), shards_count: loaded.shards_count }.bytes()
 }
 
 /// Returns an engine configuration with the data directory and the settings that determine the engine's memory.
 #[must_use]
-pub(crate) fn engine_config(settings: &Settings) -> NodeConfig {
+pub fn engine_config(settings: &Settings) -> NodeConfig {
     let mut config = NodeConfig::new(settings.data.clone());
     config.workers = settings.workers;
     config.cache_bytes_max = settings.cache_bytes_max.as_usize();
@@ -81,7 +80,7 @@ pub(crate) fn engine_config(settings: &Settings) -> NodeConfig {
 
 /// Returns the worst-case memory of the process in bytes, without stream metadata and connections.
 #[must_use]
-pub(crate) fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget) -> u64 {
+pub fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget) -> u64 {
     let workers_bytes = settings.worker_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.workers));
     let kafka_state_bytes = settings.kafka_listen.get().map_or(0, |_| settings.kafka_state_bytes_max.0);
     let other_bytes = engine.total_bytes() + tier::bytes_max(settings, shards_count) + PROGRAM_BYTES;
@@ -267,9 +266,9 @@ const STREAM_BYTES: u64 = 512;
 #[cfg(test)]
 mod tests {
     use clap::{Args, Command, FromArgMatches};
+    use node::settings::ServeArgs;
 
     use super::*;
-    use crate::settings::ServeArgs;
 
     const GIB: u64 = 1024 * MIB;
     const LARGE: Machine = Machine { cores: 16, memory_bytes: 64 * GIB, log_bytes: 1024 * GIB, recorded_shards: None };
@@ -344,7 +343,8 @@ mod tests {
             .expect("the file is written");
         let data = dir.path().display().to_string();
         let loaded = apply(parse(&["--data", &data, "--auth", "required"])).expect("valid");
-        let line = |name: &str| loaded.resolved.iter().find(|s| s.name == name).expect("a setting").to_string();
+        let line =
+            |name: &str| loaded.resolved.iter().find(|s| s.redacted().name == name).expect("a setting").to_string();
         assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
         assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
         assert!(line("workers").contains("effective: "));

@@ -18,19 +18,19 @@ use engine::shard::{RestoredStream, SKIPPED_MAX};
 use model::GroupId;
 use model::lineage::restores_between;
 use serde_json::json;
+use tier::open_express;
+use tier::rebuild::rebuild;
 use tiering::bucket::Bucket;
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use self::cost::Prices;
 use self::report::Report;
-use crate::cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
-use crate::tier::open_express;
-use crate::tier::rebuild::rebuild;
+use crate::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// Arguments of `millrace tier`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct TierArgs {
+pub struct TierArgs {
     #[command(subcommand)]
     command: TierCommand,
     #[command(flatten)]
@@ -104,7 +104,7 @@ struct CostArgs {
 
 /// Runs a `millrace tier` subcommand.
 #[must_use]
-pub(crate) fn tier(args: &TierArgs) -> ExitCode {
+pub fn tier(args: &TierArgs) -> ExitCode {
     let (TierCommand::Ls(tier_url)
     | TierCommand::Verify(tier_url)
     | TierCommand::ConfirmRestore(tier_url)

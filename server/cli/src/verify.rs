@@ -20,17 +20,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
 use client::{Client, ClientError, Endpoint, Request, Response, Target};
-use clients::VerifyWorkload;
 use commands::output::{self, EXIT_UNREACHABLE, OutputArgs};
 use commands::{ConnectionArgs, progress};
 use serde_json::json;
 use sim::history::{History, write_jsonl};
 
-use crate::cli::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use clients::VerifyWorkload;
 
 /// The flags of `verify`.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct VerifyArgs {
+pub struct VerifyArgs {
     #[command(flatten)]
     connection: ConnectionArgs,
     /// Duration of the workload, e.g. `60s` or `5m`; a final read follows
@@ -100,7 +100,7 @@ impl VerifySettings {
 /// Exit status: 0 if the history is consistent, 1 if not, 2 for invalid settings, 3 if the server was unreachable at
 /// the start or end or rejected the setup, and 73 if the history cannot be written.
 #[must_use]
-pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
+pub fn verify(args: VerifyArgs) -> ExitCode {
     let settings = match VerifySettings::resolve(args) {
         Ok(settings) => settings,
         Err(reason) => return exit_with_error(EXIT_SETTINGS, &reason),

@@ -8,6 +8,15 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use engine::driver::Superblock;
+use node::settings::Settings;
+use node::settings::listen_address::bind;
+use peers::channel;
+use peers::feature_level::FEATURE_LEVEL;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use peers::identity::{Identity, JoinCode};
+use peers::membership::{MarkerFile, Membership, NodeId};
+use peers::mtls::PeerCertificates;
+use telemetry::log;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
@@ -15,29 +24,20 @@ use super::join::AutoJoin;
 use super::peer_server::ACCEPT_RETRY_DELAY;
 use super::tier_owner::check_tier_owner;
 use super::unauthenticated::UnauthenticatedConnections;
-use crate::peers::channel;
-use crate::peers::feature_level::FEATURE_LEVEL;
-use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
-use crate::peers::identity::{Identity, JoinCode};
-use crate::peers::membership::{MarkerFile, Membership, NodeId};
-use crate::peers::mtls::PeerCertificates;
-use crate::settings::Settings;
-use crate::settings::listen_address::bind;
-use crate::telemetry::log;
 
 /// A node that has bound its peer address and waits to join a cluster.
-pub(super) struct Bootstrap {
+pub(crate) struct Bootstrap {
     state: BootstrapState,
     address: SocketAddr,
     listener: std::net::TcpListener,
 }
 
 /// The result of a successful join request.
-pub(super) struct Admission {
+pub(crate) struct Admission {
     /// The recorded membership.
-    pub(super) membership: Membership,
+    pub(crate) membership: Membership,
     /// The feature level at which a new cluster starts, or 0 if the cluster exists.
-    pub(super) feature_level: u32,
+    pub(crate) feature_level: u32,
 }
 
 struct BootstrapState {
@@ -57,7 +57,7 @@ impl Bootstrap {
     /// # Errors
     ///
     /// A message for the operator, if the address cannot be bound.
-    pub(super) fn new(
+    pub(crate) fn new(
         address: SocketAddr,
         (directory, identity): (&Superblock, &Arc<Identity>),
         (settings, tier): (&Settings, Option<&str>),
@@ -126,7 +126,7 @@ impl Bootstrap {
     /// # Errors
     ///
     /// A message for the operator, if the runtime or the listener cannot be set up.
-    pub(super) fn wait_for_membership(self) -> anyhow::Result<Admission> {
+    pub(crate) fn wait_for_membership(self) -> anyhow::Result<Admission> {
         let Self { state, address, listener } = self;
         let failed = || format!("cannot listen for cluster bootstrap on {address}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().with_context(failed)?;

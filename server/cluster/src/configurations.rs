@@ -4,11 +4,11 @@
 //! still lists itself. One node's `cluster.toml` is therefore not enough to decide the next step or report the status.
 
 use anyhow::{Context as _, anyhow, bail};
+use peers::handshake::NodeStatus;
+use peers::identity::Identity;
+use peers::membership::{Member, Membership, NodeId};
 
-use crate::cluster::admin::survey::{SurveyedNode, survey_nodes};
-use crate::peers::handshake::NodeStatus;
-use crate::peers::identity::Identity;
-use crate::peers::membership::{Member, Membership, NodeId};
+use crate::survey::{SurveyedNode, survey_nodes};
 
 /// Returns the step that an interrupted command has recorded on another node, or `local` if there is none.
 ///

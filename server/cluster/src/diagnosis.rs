@@ -5,26 +5,26 @@
 //! - Degraded: anything else.
 
 use api::admin::{ClusterCondition, ClusterHealth};
+use peers::handshake::{LedGroup, NodeStatus};
+use peers::membership::NodeId;
 
-use crate::cluster::admin::survey::SurveyedNode;
-use crate::cluster::admin::tier_check::find_tier_mismatch;
-use crate::peers::handshake::{LedGroup, NodeStatus};
-use crate::peers::membership::NodeId;
+use crate::survey::SurveyedNode;
+use crate::tier_check::find_tier_mismatch;
 
 /// The facts from which the health follows.
-pub(super) struct Findings<'a> {
+pub(crate) struct Findings<'a> {
     /// The node whose membership was surveyed.
-    pub(super) reporter: &'a NodeStatus,
-    pub(super) nodes: &'a [SurveyedNode<'a>],
+    pub(crate) reporter: &'a NodeStatus,
+    pub(crate) nodes: &'a [SurveyedNode<'a>],
     /// The members that responded as nodes of another cluster. They have no status in `nodes`.
-    pub(super) foreign_nodes: &'a [NodeId],
+    pub(crate) foreign_nodes: &'a [NodeId],
     /// The number of groups that have a leader.
-    pub(super) leaders_count: usize,
+    pub(crate) leaders_count: usize,
 }
 
 impl Findings<'_> {
     /// Returns the health, and the line that explains it.
-    pub(super) fn health(&self, conditions: &[ClusterCondition]) -> (ClusterHealth, String) {
+    pub(crate) fn health(&self, conditions: &[ClusterCondition]) -> (ClusterHealth, String) {
         let reason = self.identity_problem().unwrap_or_else(|| self.service_level(!conditions.is_empty()));
         if self.are_all_up() && self.leaderless_count() == 0 && self.is_caught_up() && conditions.is_empty() {
             let warning = self.quorum_critical_zone().map_or_else(String::new, |(zone, count)| {
@@ -41,7 +41,7 @@ impl Findings<'_> {
     }
 
     /// Returns the conditions of the nodes, followed by those of their links, their readiness and their tiers.
-    pub(super) fn conditions(&self) -> Vec<ClusterCondition> {
+    pub(crate) fn conditions(&self) -> Vec<ClusterCondition> {
         let on = |node: NodeId, message| ClusterCondition { node: Some(node.to_string()), message };
         let mut conditions = Vec::new();
         for node in self.nodes {
@@ -63,7 +63,7 @@ impl Findings<'_> {
     }
 
     /// Returns the statuses of the nodes that are up.
-    pub(super) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
         self.nodes.iter().filter_map(|node| node.status.as_ref())
     }
 

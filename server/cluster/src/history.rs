@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use api::admin::History;
 use engine::peer_codec::EncodedFrame;
+use node::service::join_all;
+use peers::channel::Channel;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
+use peers::membership::Member;
+use peers::{Peers, frame};
+use telemetry::clock::now_ms;
+use telemetry::metrics::history::{self, INTERVAL_MS, MetricHistory, Sample};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::clock::now_ms;
-use crate::peers::channel::Channel;
-use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
-use crate::peers::membership::Member;
-use crate::peers::{Peers, frame};
-use crate::service::join_all;
-use crate::telemetry::metrics::history::{self, INTERVAL_MS, MetricHistory, Sample};
-
 /// Merges the samples of this node with those of its `peers`.
-pub(crate) async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>) -> History {
+pub async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>) -> History {
     let requested_at_ms = now_ms();
     let (mut samples, mut missing_nodes) = (local.samples(), Vec::new());
     if let Some(peers) = peers {
@@ -33,7 +32,7 @@ pub(crate) async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>
 }
 
 /// Sends this node's samples to a member that has requested them.
-pub(super) async fn send_samples(local: &MetricHistory, stream: &mut Channel) -> io::Result<()> {
+pub(crate) async fn send_samples(local: &MetricHistory, stream: &mut Channel) -> io::Result<()> {
     frame::write(stream, &EncodedFrame { head: serde_json::to_vec(&local.samples())?, payload: Vec::new() }).await?;
     stream.flush().await
 }

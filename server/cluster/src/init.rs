@@ -5,14 +5,14 @@ use std::fmt::Write as _;
 
 use anyhow::bail;
 use commands::progress;
+use peers::feature_level::require_feature_support;
+use peers::handshake::NodeStatus;
+use peers::identity::random;
+use peers::membership::{ClusterId, Member, Membership, OriginNode};
 
-use crate::cluster::admin::outcome::Outcome;
-use crate::cluster::admin::tier_check::require_same_tier;
-use crate::cluster::node_address::{NodeAddress, join, verify_join_target};
-use crate::peers::feature_level::require_feature_support;
-use crate::peers::handshake::NodeStatus;
-use crate::peers::identity::random;
-use crate::peers::membership::{ClusterId, Member, Membership, OriginNode};
+use crate::node_address::{NodeAddress, join, verify_join_target};
+use crate::outcome::Outcome;
+use crate::tier_check::require_same_tier;
 
 /// Creates the cluster, or completes an interrupted attempt.
 ///
@@ -21,7 +21,7 @@ use crate::peers::membership::{ClusterId, Member, Membership, OriginNode};
 /// # Errors
 ///
 /// A message for the operator, if a node is unreachable or cannot join.
-pub(crate) async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Result<Outcome> {
+pub async fn init(addresses: &[NodeAddress], encrypt: bool) -> anyhow::Result<Outcome> {
     if !matches!(addresses.len(), 3 | 5) {
         bail!(
             "a cluster needs three nodes (tolerates one failure) or five (tolerates two), but the number of \

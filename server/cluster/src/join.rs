@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use node::settings::Settings;
+use peers::identity::JoinSecret;
+use peers::membership::NodeId;
 
-use super::admin::init::init;
 use super::node_address::{NodeAddress, fetch_status};
-use crate::peers::identity::JoinSecret;
-use crate::peers::membership::NodeId;
-use crate::settings::Settings;
+use crate::init::init;
 
 /// The settings for automatic bootstrap.
-pub(super) struct AutoJoin {
+pub(crate) struct AutoJoin {
     addresses: Vec<String>,
     /// `None` if all nodes are on this machine.
-    pub(super) secret: Option<JoinSecret>,
+    pub(crate) secret: Option<JoinSecret>,
 }
 
 impl AutoJoin {
@@ -26,7 +26,7 @@ impl AutoJoin {
     /// # Errors
     ///
     /// A message for the operator, if the join secret cannot be read.
-    pub(super) fn from_settings(settings: &Settings) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn from_settings(settings: &Settings) -> anyhow::Result<Option<Self>> {
         let (addresses, secret) = (settings.join_addresses(), JoinSecret::read(&settings.join_secret_file)?);
         Ok((!addresses.is_empty()).then_some(Self { addresses, secret }))
     }
@@ -37,7 +37,7 @@ impl AutoJoin {
     /// # Errors
     ///
     /// If the runtime or the thread cannot be created.
-    pub(super) fn spawn(self, me: NodeId) -> std::io::Result<()> {
+    pub(crate) fn spawn(self, me: NodeId) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new()
             .name("join".to_owned())

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use coordinators::registry::{Broker, RegistryRequest, RegistryResponse};
 use engine::event::{LeadershipCommand, Op};
-
-use crate::peers::Peers;
-use crate::peers::membership::NodeId;
-use crate::service::Services;
-use crate::shard_client::router::Router;
+use node::service::Services;
+use node::shard_client::router::Router;
+use peers::Peers;
+use peers::membership::NodeId;
 
 /// Follows the registered brokers, and reacts to a missing listener or a shared address. Never returns.
 pub(crate) async fn watch_kafka_listeners(services: &Services, peers: &Peers) {
@@ -43,7 +42,7 @@ pub(crate) async fn watch_kafka_listeners(services: &Services, peers: &Peers) {
 }
 
 /// Returns a line for the operator if another member advertises the same Kafka address as this node.
-pub(super) fn address_conflict(peers: &Peers, router: &Router) -> Option<String> {
+pub(crate) fn address_conflict(peers: &Peers, router: &Router) -> Option<String> {
     let (own, others) = listeners(peers, router);
     let own = own?;
     let other = others.iter().find(|other| other.port == own.port && other.host.eq_ignore_ascii_case(&own.host))?;

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use commands::progress;
 use engine::event::LeadershipCommand;
+use peers::handshake::HandshakeRequest;
+use peers::membership::{Membership, NodeId};
 
-use crate::cluster::admin::replace::{find_member, load_member, send_admin_request};
-use crate::cluster::admin::survey::{SurveyedNode, confirmed_leaders, survey_nodes};
-use crate::cluster::node_address::fetch_status;
-use crate::cluster::peer_server::CAUGHT_UP_LAG_ENTRIES;
-use crate::peers::handshake::HandshakeRequest;
-use crate::peers::membership::{Membership, NodeId};
+use crate::node_address::fetch_status;
+use crate::peer_server::CAUGHT_UP_LAG_ENTRIES;
+use crate::replace::{find_member, load_member, send_admin_request};
+use crate::survey::{SurveyedNode, confirmed_leaders, survey_nodes};
 
 /// Transfers all leadership away from a node, or undoes that. `data` is the data directory of any member.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the cluster needs the node for a quorum or the transfer times out.
-pub(crate) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<String> {
+pub async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<String> {
     let (me, cluster) = load_member(data)?;
     let node = find_member(&cluster, node)?;
     if !is_undone {
@@ -102,7 +102,7 @@ fn node_down_error(node: NodeId) -> anyhow::Error {
 /// # Errors
 ///
 /// A message for the operator, if the group or the node does not exist or the transfer times out.
-pub(crate) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<String> {
+pub async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<String> {
     let (me, cluster) = load_member(data)?;
     let to = find_member(&cluster, node)?;
     let groups_count = fetch_status(&to.address).await.map_err(|_| node_down_error(to.id))?.groups_count;

@@ -1,18 +1,28 @@
-//! Cluster mode: bootstrap, the listener for peer connections, and the `millrace cluster` commands.
+//! Cluster mode: bootstrap, the listener for peer connections, the status report, and the procedures that change
+//! membership and leadership.
 //!
-//! Outgoing peer connections are in [`crate::peers`]. See docs/guides/deploy-cluster.md.
+//! Outgoing peer connections are in the `peers` crate. See docs/guides/deploy-cluster.md.
 
-pub(crate) mod admin;
 mod bootstrap;
-mod dev;
-pub(crate) mod history;
+mod configurations;
+mod diagnosis;
+pub mod history;
+pub mod init;
 mod join;
 mod kafka_listeners;
+pub mod leadership;
 mod lost_state;
-mod node_address;
+pub mod node_address;
 mod node_status;
+pub mod outcome;
 mod peer_server;
 mod promote_learners;
+pub mod replace;
+pub mod report;
+pub mod resize;
+pub mod survey;
+pub mod tasks;
+mod tier_check;
 mod tier_owner;
 mod unauthenticated;
 
@@ -21,41 +31,36 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
 use engine::driver::{Leaders, NodeConfig, check_has_no_log, init_directory, set_groups_count};
+use node::settings::Settings;
+use node::settings::listen_address::bind;
+use peers::Peers;
+use peers::clock_sync::PeerClocks;
+use peers::compression::PeerCompression;
+use peers::connectivity::Connectivity;
+use peers::feature_level::FEATURE_LEVEL;
+use peers::identity::{Identity, JoinSecret};
+use peers::incarnation::Incarnations;
+use peers::membership::{MarkerFile, Membership, NodeId};
+use peers::mtls::PeerCertificates;
+use peers::reconfig::Reconfiguration;
+use peers::traffic::Traffic;
 use replication::{ReplicaConfig, ReplicaId};
+use telemetry::{process, systemd};
+use tier::TierClaim;
 
-pub(crate) use self::admin::tier_check::compare_tiers_periodically as watch_tiers;
 use self::bootstrap::{Admission, Bootstrap};
-pub(crate) use self::kafka_listeners::watch_kafka_listeners;
-pub(crate) use self::lost_state::restart_on_lost_state;
-pub(crate) use self::peer_server::PeerServer;
-pub(crate) use self::promote_learners::promote_learners;
-use crate::peers::Peers;
-use crate::peers::clock_sync::PeerClocks;
-use crate::peers::compression::PeerCompression;
-use crate::peers::connectivity::Connectivity;
-use crate::peers::feature_level::FEATURE_LEVEL;
-use crate::peers::identity::{Identity, JoinSecret};
-use crate::peers::incarnation::Incarnations;
-use crate::peers::membership::{MarkerFile, Membership, NodeId};
-use crate::peers::mtls::PeerCertificates;
-use crate::peers::reconfig::Reconfiguration;
-use crate::peers::traffic::Traffic;
-use crate::settings::Settings;
-use crate::settings::listen_address::bind;
-use crate::telemetry::{process, systemd};
-use crate::tier::TierClaim;
 
 /// The mode in which this process runs: standalone, or as a member of a cluster.
-pub(crate) struct ClusterMode {
+pub struct ClusterMode {
     /// `None` for a standalone node.
-    pub(crate) cluster: Option<Cluster>,
+    pub cluster: Option<Cluster>,
     /// The feature level at which a new data directory or a new cluster starts. It is 0 at any later start.
-    pub(crate) initial_feature_level: u32,
+    pub initial_feature_level: u32,
 }
 
 /// This node's identity and its view of the cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     me: ReplicaId,
     identity: Arc<Identity>,
     membership: Arc<Membership>,
@@ -68,8 +73,9 @@ pub(crate) struct Cluster {
 }
 
 /// The cluster resources of one worker.
-pub(crate) struct WorkerClusterContext {
-    pub(crate) peers: Peers,
+pub struct WorkerClusterContext {
+    /// The worker's view of the cluster.
+    pub peers: Peers,
     /// Accepts connections from peers.
     pub(crate) listener: std::net::TcpListener,
     /// The markers that keep this node non-voting. Set for worker 0 only.
@@ -85,7 +91,7 @@ impl ClusterMode {
     /// # Errors
     ///
     /// A message for the operator, if the data directory cannot be used with these settings.
-    pub(crate) fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> anyhow::Result<Self> {
+    pub fn resolve(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> anyhow::Result<Self> {
         let recorded = Membership::load(&settings.data)?;
         let Some(address) = settings.peer_listen.get() else {
             return match recorded {
@@ -191,7 +197,7 @@ impl ClusterMode {
     /// # Errors
     ///
     /// If the data directory does not exist and cannot be created.
-    pub(crate) fn tier_claim(&self, config: &NodeConfig) -> anyhow::Result<TierClaim> {
+    pub fn tier_claim(&self, config: &NodeConfig) -> anyhow::Result<TierClaim> {
         let (id, previous_owner) = match &self.cluster {
             Some(Cluster { membership, .. }) => {
                 (membership.cluster.to_string(), membership.origin.map(|origin| origin.node.to_string()))
@@ -211,7 +217,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If the peer address cannot be bound.
-    pub(crate) fn worker_contexts(
+    pub fn worker_contexts(
         &self,
         workers_count: u16,
         leaders: &Arc<Leaders>,
@@ -253,7 +259,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If the marker file cannot be written.
-    pub(crate) fn accept_log_corruption(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
+    pub fn accept_log_corruption(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
         let has_other_replicas = !config.voters.is_only_voter() && !config.voters.persist_before_send;
         if has_other_replicas {
             self.change.corruption_marker().create()?;
@@ -264,7 +270,7 @@ impl Cluster {
 
     /// Describes the node and its cluster for the start-up banner.
     #[must_use]
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         format!("node {} of {} in cluster {}", NodeId(self.me.0), self.membership.nodes.len(), self.membership.cluster)
     }
 }
@@ -272,4 +278,4 @@ impl Cluster {
 /// Number of data groups in a new cluster, which never changes afterwards.
 ///
 /// 30 groups divide evenly over three or five nodes, and over the shards of each node.
-pub(crate) const GROUPS_COUNT: u32 = 30;
+pub const GROUPS_COUNT: u32 = 30;

@@ -8,8 +8,9 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::PeerServer;
-use crate::telemetry::process;
+use telemetry::process;
+
+use super::peer_server::PeerServer;
 
 /// Waits until a replica detects lost state, and then restarts the node as non-voting.
 pub(crate) async fn restart_on_lost_state(server: Rc<PeerServer>) {

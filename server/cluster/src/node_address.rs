@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 use commands::output;
+use peers::channel;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use peers::identity::{Fingerprint, InvalidJoinCode, JoinCode, JoinSecret};
+use peers::membership::{Member, Membership};
 use tokio::runtime::Builder;
-
-use crate::peers::channel;
-use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
-use crate::peers::identity::{Fingerprint, InvalidJoinCode, JoinCode, JoinSecret};
-use crate::peers::membership::{Member, Membership};
 
 /// A peer address from the command line, with the node's join code if one was given.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeAddress {
-    pub(super) code: Option<JoinCode>,
-    pub(super) address: String,
+pub struct NodeAddress {
+    pub(crate) code: Option<JoinCode>,
+    pub(crate) address: String,
 }
 
 impl FromStr for NodeAddress {
@@ -38,7 +37,7 @@ impl NodeAddress {
     /// Waits for at most [`DNS_WAIT_MAX`] until a node responds, if the address is a host name.
     ///
     /// A new node is not a member yet, so only DNS can locate it, and resolvers may still have the previous record.
-    pub(super) async fn wait_for_dns(&self) {
+    pub async fn wait_for_dns(&self) {
         let has_port = self.address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if !has_port || self.is_local() || self.address.parse::<SocketAddr>().is_ok() {
             return;
@@ -59,7 +58,7 @@ impl NodeAddress {
     /// # Errors
     ///
     /// A message for the operator, if the secret cannot be read, or the node is unreachable or has another secret.
-    pub(super) async fn with_secret_file(&self, file: Option<&Path>) -> anyhow::Result<Self> {
+    pub async fn with_secret_file(&self, file: Option<&Path>) -> anyhow::Result<Self> {
         let Some(file) = file.filter(|_| self.code.is_none()) else { return Ok(self.clone()) };
         let secret = JoinSecret::read(file)?;
         Self::from_secret(&self.address, &fetch_status(&self.address).await?, secret.as_ref())
@@ -70,7 +69,7 @@ impl NodeAddress {
     /// # Errors
     ///
     /// A message for the operator, if the node has a different secret.
-    pub(super) fn from_secret(address: &str, status: &NodeStatus, secret: Option<&JoinSecret>) -> anyhow::Result<Self> {
+    pub(crate) fn from_secret(address: &str, status: &NodeStatus, secret: Option<&JoinSecret>) -> anyhow::Result<Self> {
         if secret.is_some_and(|secret| status.proof != Some(secret.proof(status.key))) {
             bail!("the node at {address} has a different join secret. Use the same --join-secret-file on all nodes");
         }
@@ -78,20 +77,20 @@ impl NodeAddress {
     }
 
     /// Returns whether this is a loopback address.
-    pub(super) fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         let host = self.address.rsplit_once(':').map_or("", |(host, _)| host);
         host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     /// Returns the membership entry for the node at this address.
-    pub(super) fn to_member(&self, status: &NodeStatus) -> Member {
+    pub(crate) fn to_member(&self, status: &NodeStatus) -> Member {
         Member { id: status.id, address: self.address.clone(), key: status.key, is_learner: false }
     }
 }
 
 /// The reason why a node's status could not be fetched. The messages are for the operator.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StatusError {
+pub enum StatusError {
     /// No node responds at the address, or a different node does.
     #[error("{0}")]
     Unreachable(String),
@@ -115,7 +114,7 @@ async fn request_status(address: &str, key: Option<Fingerprint>) -> io::Result<(
 /// # Errors
 ///
 /// If no node responds there, or certificate verification fails.
-pub(super) async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
+pub async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
     fetch_status_of(address, None).await
 }
 
@@ -149,7 +148,7 @@ async fn fetch_status_of(address: &str, key: Option<Fingerprint>) -> Result<Node
 /// # Errors
 ///
 /// If the member is unreachable, or a different node responds at its address.
-pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, StatusError> {
+pub(crate) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, StatusError> {
     let status = fetch_status_of(&member.address, Some(member.key)).await?;
     if status.id == member.id {
         Ok(status)
@@ -163,7 +162,7 @@ pub(super) async fn fetch_member_status(member: &Member) -> Result<NodeStatus, S
 /// # Errors
 ///
 /// A message for the operator, if a certificate error prevents the check.
-pub(super) async fn is_up(member: &Member) -> anyhow::Result<bool> {
+pub(crate) async fn is_up(member: &Member) -> anyhow::Result<bool> {
     match fetch_member_status(member).await {
         Ok(_) => Ok(true),
         Err(StatusError::Unreachable(_)) => Ok(false),
@@ -176,7 +175,7 @@ pub(super) async fn is_up(member: &Member) -> anyhow::Result<bool> {
 /// # Errors
 ///
 /// A message for the operator, if this node already responds at its member address.
-pub(super) fn ensure_not_running(me: &Member, data: &Path) -> anyhow::Result<()> {
+pub(crate) fn ensure_not_running(me: &Member, data: &Path) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     match runtime.block_on(is_up(me)) {
         Ok(true) => Err(anyhow!(
@@ -194,7 +193,7 @@ pub(super) fn ensure_not_running(me: &Member, data: &Path) -> anyhow::Result<()>
 /// Returns whether connections to `member_address` can arrive at `listen_address`.
 ///
 /// Host names and other networks get the benefit of the doubt, because their routing is unknown here.
-pub(super) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> bool {
+pub(crate) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> bool {
     member_address.parse::<SocketAddr>().map_or(true, |member_address| {
         let is_same = member_address.ip() == listen_address.ip() || listen_address.ip().is_unspecified();
         member_address.port() == listen_address.port() && (is_same || !member_address.ip().is_loopback())
@@ -206,7 +205,7 @@ pub(super) fn may_route_to(member_address: &str, listen_address: SocketAddr) -> 
 /// # Errors
 ///
 /// A message for the operator, if the node is unreachable or the code does not match its key.
-pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> anyhow::Result<NodeStatus> {
+pub(crate) async fn verify_join_target(NodeAddress { code, address }: &NodeAddress) -> anyhow::Result<NodeStatus> {
     let status = fetch_status(address).await?;
     if code.is_some_and(|code| !code.belongs_to(status.key)) {
         bail!(
@@ -223,7 +222,7 @@ pub(super) async fn verify_join_target(NodeAddress { code, address }: &NodeAddre
 /// # Errors
 ///
 /// A message for the operator, if the node rejects the request or is unreachable.
-pub(super) async fn join(
+pub(crate) async fn join(
     target: &NodeAddress,
     status: &NodeStatus,
     membership: &Membership,

@@ -3,15 +3,15 @@
 use api::admin::{DiskUsage, TierBacklog};
 use engine::event::Condition;
 use engine::shard::{GroupsStatus, ShardStats};
+use node::health::Health;
+use node::shard_client::router::Router;
+use peers::handshake::{LedGroup, NodeStatus};
+use peers::identity::Fingerprint;
+use peers::membership::NodeId;
+use peers::{Peers, source_addresses};
+use telemetry::process;
 
 use super::kafka_listeners::address_conflict;
-use crate::health::Health;
-use crate::peers::handshake::{LedGroup, NodeStatus};
-use crate::peers::identity::Fingerprint;
-use crate::peers::membership::NodeId;
-use crate::peers::{Peers, source_addresses};
-use crate::shard_client::router::Router;
-use crate::telemetry::process;
 
 /// Returns the status of a cluster member.
 pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> NodeStatus {
@@ -53,12 +53,12 @@ pub(crate) fn standalone_status(health: &Health, router: &Router) -> NodeStatus 
 }
 
 /// Returns the number of groups that the shards lead and serve.
-pub(super) fn leading_count(shards: &[ShardStats]) -> u64 {
+pub(crate) fn leading_count(shards: &[ShardStats]) -> u64 {
     shards.iter().map(|shard| shard.groups.leading_count).sum()
 }
 
 /// See [`NodeStatus::lag_entries`].
-pub(super) fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
+pub(crate) fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
     let lag = |groups: GroupsStatus| (groups.unreachable_count == 0).then_some(groups.lag_entries_max);
     shards.iter().try_fold(0, |max, shard| Some(lag(shard.groups)?.max(max)))
 }

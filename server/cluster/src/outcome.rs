@@ -2,13 +2,12 @@
 
 use std::fmt;
 
+use peers::membership::{ClusterId, Membership, NodeId};
 use serde::Serialize;
-
-use crate::peers::membership::{ClusterId, Membership, NodeId};
 
 /// The message for the operator, and the members after the change. Displays as the message.
 #[derive(Debug, Serialize)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     message: String,
     cluster: ClusterId,
     nodes: Vec<OutcomeNode>,
@@ -22,7 +21,8 @@ struct OutcomeNode {
 }
 
 impl Outcome {
-    pub(super) fn new(message: String, membership: Membership) -> Self {
+    /// Creates the outcome of a change that has resulted in `membership`.
+    pub fn new(message: String, membership: Membership) -> Self {
         let nodes = membership.nodes.into_iter();
         let nodes = nodes.map(|node| OutcomeNode { id: node.id, address: node.address, is_learner: node.is_learner });
         Self { message, cluster: membership.cluster, nodes: nodes.collect() }

@@ -14,7 +14,27 @@ use anyhow::{Context as _, anyhow, bail};
 use engine::event::{Append, LeadershipCommand, Op, Reply, SessionId};
 use engine::peer_codec::PeerFrame;
 use model::{GroupId, ShardId};
+use node::health::Health;
+use node::shard_client::ShardClient;
+use node::shard_client::router::Router;
+use node::usage::aggregator::LocalUsageClient;
+use node::usage::cluster;
+use peers::channel::{self, Caller, Channel};
+use peers::clock_sync::ClockReading;
+use peers::feature_level::rejection_reason;
+use peers::forward::relative_times;
+use peers::handshake::{
+    ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, ProtocolVersions, receive_handshake,
+    send_handshake,
+};
+use peers::inbox::Inbox;
+use peers::keepalive::Keepalive;
+use peers::membership::{MarkerFile, Member, NodeId};
+use peers::outbox::Outbox;
+use peers::{Peers, source_addresses};
 use replication::{PeerRejection, ReplicaId};
+use telemetry::metrics::history::MetricHistory;
+use telemetry::{process, version};
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
@@ -22,36 +42,14 @@ use tokio::task::AbortHandle;
 use super::history::send_samples;
 use super::node_status::{lag_entries, leading_count, member_status};
 use super::unauthenticated::UnauthenticatedConnections;
-use crate::health::Health;
-use crate::peers::Peers;
-use crate::peers::channel::{self, Caller, Channel};
-use crate::peers::clock_sync::ClockReading;
-use crate::peers::feature_level::rejection_reason;
-use crate::peers::forward::relative_times;
-use crate::peers::handshake::{
-    ConnectionKind, HandshakeRequest, HandshakeResponse, NodeStatus, ProtocolVersions, receive_handshake,
-    send_handshake,
-};
-use crate::peers::inbox::Inbox;
-use crate::peers::keepalive::Keepalive;
-use crate::peers::membership::{MarkerFile, Member, NodeId};
-use crate::peers::outbox::Outbox;
-use crate::peers::source_addresses;
-use crate::shard_client::ShardClient;
-use crate::shard_client::router::Router;
-use crate::telemetry::metrics::history::MetricHistory;
-use crate::telemetry::process;
-use crate::usage::aggregator::LocalUsageClient;
-use crate::usage::cluster;
-use crate::version;
 
 /// One worker's server for incoming peer connections.
 pub(crate) struct PeerServer {
-    pub(super) peers: Peers,
+    pub(crate) peers: Peers,
     shard_client: ShardClient,
     router: Router,
     unauthenticated: UnauthenticatedConnections,
-    pub(super) health: Health,
+    pub(crate) health: Health,
     /// Source of this node's usage counts.
     usage: LocalUsageClient,
     history: Arc<MetricHistory>,
@@ -81,12 +79,12 @@ impl PeerServer {
     }
 
     /// Returns whether this node leads all groups and every other replica is at most [`CAUGHT_UP_LAG_ENTRIES`] behind.
-    pub(super) fn followers_are_caught_up(&self) -> bool {
+    pub(crate) fn followers_are_caught_up(&self) -> bool {
         self.leads_all() && lag_entries(&self.health.shards()).is_some_and(|lag| lag <= CAUGHT_UP_LAG_ENTRIES)
     }
 
     /// Returns whether this node leads all groups.
-    pub(super) fn leads_all(&self) -> bool {
+    pub(crate) fn leads_all(&self) -> bool {
         leading_count(&self.health.shards()) == self.peers.leaders.groups().count() as u64
     }
 
@@ -295,7 +293,7 @@ impl PeerServer {
         })
     }
 
-    pub(super) fn node_status(&self) -> NodeStatus {
+    pub(crate) fn node_status(&self) -> NodeStatus {
         member_status(&self.peers, &self.health, &self.router)
     }
 
@@ -418,8 +416,8 @@ fn undecodable_message() -> io::Error {
 /// Interval at which a non-voting node checks whether it has caught up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed accept, which gives file descriptors time to be released.
-pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay before delivery to a shard with a full queue is retried.
 const QUEUE_FULL_DELAY: Duration = Duration::from_millis(1);
 /// Number of entries that a replica may lag and still count as caught up. Allows for the entries in flight.
-pub(super) const CAUGHT_UP_LAG_ENTRIES: u64 = 32;
+pub(crate) const CAUGHT_UP_LAG_ENTRIES: u64 = 32;

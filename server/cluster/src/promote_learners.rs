@@ -11,13 +11,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::PeerServer;
-use super::admin::replace::{restart_and_await_leaders, send_admin_request};
+use peers::Peers;
+use peers::handshake::HandshakeRequest;
+use peers::membership::{Member, Membership};
+use telemetry::process;
+
 use super::node_address::fetch_status;
-use crate::peers::Peers;
-use crate::peers::handshake::HandshakeRequest;
-use crate::peers::membership::{Member, Membership};
-use crate::telemetry::process;
+use super::peer_server::PeerServer;
+use crate::replace::{restart_and_await_leaders, send_admin_request};
 
 /// Promotes the learners if this node is the origin. Returns when all nodes are voters, or when a restart is due.
 pub(crate) async fn promote_learners(server: Rc<PeerServer>) {

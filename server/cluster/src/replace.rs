@@ -15,22 +15,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use commands::progress;
+use peers::channel;
+use peers::feature_level::require_feature_support;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
+use peers::identity::Identity;
+use peers::membership::{Member, Membership, NodeId};
 
-use crate::cluster::admin::configurations::{latest_membership, recording_order};
-use crate::cluster::admin::tier_check::require_same_tier;
-use crate::cluster::node_address::{NodeAddress, StatusError, fetch_member_status, is_up, join, verify_join_target};
-use crate::peers::channel;
-use crate::peers::feature_level::require_feature_support;
-use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, receive_handshake, send_handshake};
-use crate::peers::identity::Identity;
-use crate::peers::membership::{Member, Membership, NodeId};
+use crate::configurations::{latest_membership, recording_order};
+use crate::node_address::{NodeAddress, StatusError, fetch_member_status, is_up, join, verify_join_target};
+use crate::tier_check::require_same_tier;
 
 /// Replaces the node `lost`. `data` is the data directory of a surviving node, whose key authenticates the command.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the change is not safe or a node does not take part.
-pub(crate) async fn replace(
+pub async fn replace(
     data: &Path,
     (lost, also_lost): (&str, &[String]),
     target: &NodeAddress,
@@ -204,7 +204,7 @@ async fn fetch_status_with_retry(node: &Member) -> Result<NodeStatus, StatusErro
 }
 
 /// Loads the identity and the membership from a data directory. The identity's key authenticates the command.
-pub(crate) fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, Membership)> {
+pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, Membership)> {
     let membership = Membership::load(data)?.with_context(|| {
         format!(
             "{} is not the data directory of a cluster member. Run this command on a member's machine, and pass \

@@ -5,32 +5,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::admin::{ClusterNode, ClusterStatus, RaftGroup};
+use node::health::Health;
+use node::service::join_all;
+use node::shard_client::router::Router;
+use peers::Peers;
+use peers::handshake::NodeStatus;
+use peers::membership::{Member, Membership, NodeId};
+use telemetry::clock::now_ms;
 
-use crate::clock::now_ms;
-use crate::cluster::admin::configurations::report_differences;
-use crate::cluster::admin::diagnosis::Findings;
-use crate::cluster::admin::survey::{SurveyedNode, confirmed_leaders, survey_node};
-use crate::cluster::node_status::{member_status, standalone_status};
-use crate::health::Health;
-use crate::peers::Peers;
-use crate::peers::handshake::NodeStatus;
-use crate::peers::membership::{Member, Membership, NodeId};
-use crate::service::join_all;
-use crate::shard_client::router::Router;
+use crate::configurations::report_differences;
+use crate::diagnosis::Findings;
+use crate::node_status::{member_status, standalone_status};
+use crate::survey::{SurveyedNode, confirmed_leaders, survey_node};
 
 /// Surveys the other members of this node's cluster, and returns the report.
 ///
 /// # Errors
 ///
 /// A message for the operator, if this node is no longer a member.
-pub(crate) async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> anyhow::Result<ClusterStatus> {
+pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> anyhow::Result<ClusterStatus> {
     let own = member_status(peers, health, router);
     let surveys = peers.membership.nodes.iter().map(|member| Box::pin(survey_from(&own, member)));
     report_cluster(&own, &peers.membership, join_all(surveys.collect()).await)
 }
 
 /// Returns the report of a single server that listens on `address`.
-pub(crate) fn report_standalone(address: String, health: &Health, router: &Router) -> ClusterStatus {
+pub fn report_standalone(address: String, health: &Health, router: &Router) -> ClusterStatus {
     let status = standalone_status(health, router);
     let member = Member { id: status.id, address, key: status.key, is_learner: false };
     build(&status, &[SurveyedNode { member: &member, status: Some(status.clone()), error: None }], &[])
@@ -41,7 +41,7 @@ pub(crate) fn report_standalone(address: String, health: &Health, router: &Route
 /// # Errors
 ///
 /// A message for the operator, if `reporter` is no longer a member.
-pub(super) fn report_cluster(
+pub fn report_cluster(
     reporter: &NodeStatus,
     membership: &Membership,
     mut surveyed: Vec<SurveyedNode<'_>>,

@@ -13,27 +13,27 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use commands::{output, progress};
+use peers::feature_level::require_feature_support;
+use peers::handshake::{HandshakeRequest, NodeStatus};
+use peers::identity::Identity;
+use peers::membership::{Member, Membership};
 
-use crate::cluster::admin::configurations::latest_membership;
-use crate::cluster::admin::replace::{
+use crate::configurations::latest_membership;
+use crate::node_address::{NodeAddress, is_up, join, verify_join_target};
+use crate::peer_server::CAUGHT_UP_LAG_ENTRIES;
+use crate::replace::{
     UNREACHABLE_TIMEOUT, complete_interrupted_change, find_member, load_member, record_membership, resolve_also_lost,
     restart_and_await_leaders, send_admin_request,
 };
-use crate::cluster::admin::survey::{SurveyedNode, confirmed_leaders, survey_nodes};
-use crate::cluster::admin::tier_check::require_same_tier;
-use crate::cluster::node_address::{NodeAddress, is_up, join, verify_join_target};
-use crate::cluster::peer_server::CAUGHT_UP_LAG_ENTRIES;
-use crate::peers::feature_level::require_feature_support;
-use crate::peers::handshake::{HandshakeRequest, NodeStatus};
-use crate::peers::identity::Identity;
-use crate::peers::membership::{Member, Membership};
+use crate::survey::{SurveyedNode, confirmed_leaders, survey_nodes};
+use crate::tier_check::require_same_tier;
 
 /// Adds nodes as learners and promotes them. `data` is the data directory of a member.
 ///
 /// # Errors
 ///
 /// A message for the operator, if a node cannot join or a member does not take part.
-pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<String> {
+pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let mut cluster = latest_membership(local, &me).await;
     let mut statuses = Vec::new();
@@ -86,7 +86,7 @@ pub(crate) async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<
 /// # Errors
 ///
 /// A message for the operator, if the removal is not safe or a remaining node does not take part.
-pub(crate) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> anyhow::Result<String> {
+pub async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let cluster = latest_membership(local, &me).await;
     let other_lost = resolve_also_lost(&cluster, node, also_lost).await?;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::node_address::{StatusError, fetch_member_status};
-use crate::peers::handshake::NodeStatus;
-use crate::peers::membership::{Member, Membership, NodeId};
-use crate::service::join_all;
+use node::service::join_all;
+use peers::handshake::NodeStatus;
+use peers::membership::{Member, Membership, NodeId};
+
+use crate::node_address::{StatusError, fetch_member_status};
 
 /// The survey result for one member. `status` is `None` if the member did not respond.
-pub(crate) struct SurveyedNode<'a> {
+pub struct SurveyedNode<'a> {
     pub(crate) member: &'a Member,
     pub(crate) status: Option<NodeStatus>,
     /// The certificate error that prevented the request. See [`StatusError::CertificateRejected`].
@@ -28,12 +29,12 @@ impl SurveyedNode<'_> {
 }
 
 /// Fetches the status of all nodes concurrently.
-pub(crate) async fn survey_nodes(nodes: &[Member]) -> Vec<SurveyedNode<'_>> {
+pub async fn survey_nodes(nodes: &[Member]) -> Vec<SurveyedNode<'_>> {
     join_all(nodes.iter().map(|member| Box::pin(survey_node(member))).collect()).await
 }
 
 /// Fetches the status of one node.
-pub(super) async fn survey_node(member: &Member) -> SurveyedNode<'_> {
+pub(crate) async fn survey_node(member: &Member) -> SurveyedNode<'_> {
     let (status, error) = match fetch_member_status(member).await {
         Ok(status) => (Some(status), None),
         Err(StatusError::Unreachable(_)) => (None, None),

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use peers::handshake::NodeStatus;
+use peers::membership::NodeId;
+use telemetry::tier_health::TierMismatch;
 
-use crate::cluster::PeerServer;
-use crate::cluster::admin::survey::survey_nodes;
-use crate::peers::handshake::NodeStatus;
-use crate::peers::membership::NodeId;
-use crate::telemetry::tier_health::TierMismatch;
+use crate::peer_server::PeerServer;
+use crate::survey::survey_nodes;
 
 /// Compares the tiers of all nodes periodically. A mismatch is logged and reported as a health condition, and different
 /// buckets stop this node's uploads.
@@ -81,8 +81,9 @@ const RETRY_MAX: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
+    use peers::identity::Fingerprint;
+
     use super::*;
-    use crate::peers::identity::Fingerprint;
 
     #[test]
     fn tier_mismatch_names_the_nodes() {

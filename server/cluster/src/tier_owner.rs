@@ -7,16 +7,15 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use peers::membership::Membership;
 use tiering::bucket::Bucket;
-
-use crate::peers::membership::Membership;
 
 /// Checks that a node whose `--tier` is `url` may join `membership`. An empty `url` means no tier.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the cluster is new and empty, and the tier has another owner or is unreachable.
-pub(super) async fn check_tier_owner(url: &str, membership: &Membership) -> anyhow::Result<()> {
+pub(crate) async fn check_tier_owner(url: &str, membership: &Membership) -> anyhow::Result<()> {
     // An existing cluster has claimed its tier already, and an origin claims the tier when it starts.
     if url.is_empty() || membership.changes > 0 || membership.origin.is_some() {
         return Ok(());

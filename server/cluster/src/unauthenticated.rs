@@ -7,19 +7,19 @@ use tokio::task::AbortHandle;
 
 /// The unauthenticated connections. At the limit the oldest is closed, because a real peer authenticates immediately.
 #[derive(Default)]
-pub(super) struct UnauthenticatedConnections {
+pub(crate) struct UnauthenticatedConnections {
     next: Cell<u64>,
     open: RefCell<BTreeMap<u64, AbortHandle>>,
 }
 
 impl UnauthenticatedConnections {
     /// Allocates the ID of a new connection.
-    pub(super) fn next_id(&self) -> u64 {
+    pub(crate) fn next_id(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
     /// Registers a connection with the task that serves it.
-    pub(super) fn register(&self, connection_id: u64, task: AbortHandle) {
+    pub(crate) fn register(&self, connection_id: u64, task: AbortHandle) {
         let mut open = self.open.borrow_mut();
         open.insert(connection_id, task);
         if open.len() > UNAUTHENTICATED_MAX
@@ -30,7 +30,7 @@ impl UnauthenticatedConnections {
     }
 
     /// Unregisters a connection that has authenticated or closed.
-    pub(super) fn unregister(&self, connection_id: u64) {
+    pub(crate) fn unregister(&self, connection_id: u64) {
         self.open.borrow_mut().remove(&connection_id);
     }
 }

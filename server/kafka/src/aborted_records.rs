@@ -9,9 +9,9 @@ use engine::event::{ReadLimits, Reply, StreamStatus, Target, WholeFrames};
 use engine::format::batch::BatchPayload;
 use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 use model::StreamName;
+use node::shard_client::unexpected_reply;
 
 use super::inspect::Inspector;
-use crate::shard_client::unexpected_reply;
 
 /// The maximum number of requests to the shard for one query. The response states where the search ended.
 const STEPS_MAX: usize = 64;
@@ -24,7 +24,7 @@ const RANGES_MAX: usize = 1_000;
 ///
 /// # Errors
 /// 404 if the stream does not exist, and the errors of a read.
-pub(crate) async fn list_aborted(
+pub async fn list_aborted(
     inspector: Inspector<'_>,
     stream: StreamName,
     query: AbortedQuery,

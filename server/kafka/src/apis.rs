@@ -4,27 +4,27 @@ use std::ops::RangeInclusive;
 
 use api::kafka::{CheckedRequest, DecodeError, Request, RequestHeader};
 use kafka_protocol::messages::ApiKey;
+use node::offload::offload;
 
 use super::close_reason::CloseReason;
 use super::context::RequestContext;
 use super::limits::{INLINE_BYTES_MAX, INLINE_ELEMENTS_MAX};
 use super::outcome::{EncodedResponse, Encoder, IntoOutcome as _, LocalFuture, Outcome};
 use super::time_slice::detect_long_work;
-use crate::offload::offload;
 
 /// A supported API.
-pub(super) struct Api {
-    pub(super) key: ApiKey,
-    pub(super) versions: RangeInclusive<i16>,
-    pub(super) handler: Handler,
+pub(crate) struct Api {
+    pub(crate) key: ApiKey,
+    pub(crate) versions: RangeInclusive<i16>,
+    pub(crate) handler: Handler,
 }
 
 /// Returns the future that decodes and handles a request.
-pub(super) type Start<T> = fn(RequestContext, CheckedRequest) -> LocalFuture<Result<T, CloseReason>>;
+pub(crate) type Start<T> = fn(RequestContext, CheckedRequest) -> LocalFuture<Result<T, CloseReason>>;
 
 /// The handler of an API, by the way in which it is scheduled on its connection.
 #[derive(Clone, Copy)]
-pub(super) enum Handler {
+pub(crate) enum Handler {
     /// ApiVersions and SASL, which the connection handles itself. They need no authentication.
     Negotiation,
     /// Starts once all earlier responses are written, and runs to completion.
@@ -71,7 +71,7 @@ macro_rules! handler {
 macro_rules! apis {
     ($($key:ident $min:literal..=$max:literal $mode:ident $($path:ident)::*;)+) => {
         /// All supported APIs.
-        pub(super) static APIS: &[Api] =
+        pub(crate) static APIS: &[Api] =
             &[$(Api { key: ApiKey::$key, versions: $min..=$max, handler: handler!($mode $($path)::*) },)+];
     };
 }
@@ -135,7 +135,7 @@ apis! {
 }
 
 /// Returns the handler of a request, or `None` if its API or version is not supported.
-pub(super) fn handler_for(header: RequestHeader) -> Option<Handler> {
+pub(crate) fn handler_for(header: RequestHeader) -> Option<Handler> {
     APIS.iter().find(|api| api.key == header.api && api.versions.contains(&header.version)).map(|api| api.handler)
 }
 

@@ -8,19 +8,19 @@ use coordinators::registry::{Broker, RegistryRequest, RegistryResponse, Topic};
 use kafka_protocol::messages::BrokerId;
 use model::kafka::ErrorCode;
 use model::{Failure, GroupId, Rejected};
+use node::service::Services;
+use peers::feature_level::FeatureLevel;
 use replication::ReplicaId;
 
 use super::context::{KafkaWorker, RequestContext};
 use super::topics::{group_leader, leader_epoch, partition_group};
-use crate::peers::feature_level::FeatureLevel;
-use crate::service::Services;
 
 /// The brokers and leaders at one moment, so that a response never names a leader without its address.
-pub(super) struct Brokers {
+pub(crate) struct Brokers {
     /// The brokers that clients should use, by ID.
-    pub(super) online: Vec<Arc<Broker>>,
+    pub(crate) online: Vec<Arc<Broker>>,
     /// The members that this node cannot reach, or that no longer have a Kafka listener.
-    pub(super) offline: Vec<Arc<Broker>>,
+    pub(crate) offline: Vec<Arc<Broker>>,
     /// The offline members that became unreachable only seconds ago.
     recently_lost: Vec<Arc<Broker>>,
     /// The leader and the leader epoch of each group.
@@ -28,25 +28,25 @@ pub(super) struct Brokers {
 }
 
 /// The brokers that hold one partition. Every node has a replica of every group.
-pub(super) struct Replicas {
-    pub(super) leader: Option<BrokerId>,
-    pub(super) leader_epoch: i32,
+pub(crate) struct Replicas {
+    pub(crate) leader: Option<BrokerId>,
+    pub(crate) leader_epoch: i32,
     /// As many replicas as the topic was created with, the leader first.
-    pub(super) all: Vec<BrokerId>,
-    pub(super) in_sync: Vec<BrokerId>,
-    pub(super) offline: Vec<BrokerId>,
+    pub(crate) all: Vec<BrokerId>,
+    pub(crate) in_sync: Vec<BrokerId>,
+    pub(crate) offline: Vec<BrokerId>,
 }
 
 impl Replicas {
     /// Returns the partition's error code in a Metadata response.
-    pub(super) const fn error_code(&self) -> ErrorCode {
+    pub(crate) const fn error_code(&self) -> ErrorCode {
         if self.leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable }
     }
 }
 
 impl Brokers {
     /// Returns the registered members of the cluster. Just after a start, it waits briefly for this node to register.
-    pub(super) async fn load(cx: &RequestContext) -> Self {
+    pub(crate) async fn load(cx: &RequestContext) -> Self {
         let router = &cx.services().router;
         let registered = router.await_registry_view(|| is_registered(&cx.kafka));
         let _ = tokio::time::timeout(REGISTRATION_WAIT_MAX, registered).await;
@@ -77,33 +77,33 @@ impl Brokers {
     ///
     /// A response without topics omits it as soon as its groups have new leaders. The Java admin client sends
     /// ListTransactions to every broker in such a response, and waits for an unreachable one until the call times out.
-    pub(super) fn listed(&self, has_topics: bool) -> impl Iterator<Item = &Arc<Broker>> {
+    pub(crate) fn listed(&self, has_topics: bool) -> impl Iterator<Item = &Arc<Broker>> {
         self.online.iter().chain(self.recently_lost.iter().filter(move |_| has_topics))
     }
 
     /// Returns the broker to which clients should send administrative requests. Any broker would forward them.
-    pub(super) fn controller(&self) -> BrokerId {
+    pub(crate) fn controller(&self) -> BrokerId {
         let leader = self.leaders.get(&GroupId::METADATA).and_then(|(leader, _)| *leader);
         BrokerId(leader.or_else(|| Some(self.online.first()?.id)).unwrap_or(-1))
     }
 
     /// Returns the member with this broker ID.
-    pub(super) fn get(&self, id: i32) -> Option<&Arc<Broker>> {
+    pub(crate) fn get(&self, id: i32) -> Option<&Arc<Broker>> {
         self.online.iter().chain(&self.offline).find(|broker| broker.id == id)
     }
 
     /// Returns the number of replicas that every partition really has.
-    pub(super) fn replicas_count(&self) -> u32 {
+    pub(crate) fn replicas_count(&self) -> u32 {
         u32::try_from(self.online.len() + self.offline.len()).unwrap_or(u32::MAX).max(1)
     }
 
     /// Returns the number of replicas that clients see for a topic that was created with the factor `requested`.
-    pub(super) fn replication_factor(&self, requested: Option<u32>) -> u32 {
+    pub(crate) fn replication_factor(&self, requested: Option<u32>) -> u32 {
         self.replicas_count().min(requested.unwrap_or(u32::MAX))
     }
 
     /// Returns the leader and the replicas of a partition.
-    pub(super) fn replicas(&self, cx: &RequestContext, topic: &Topic, partition: u32) -> Replicas {
+    pub(crate) fn replicas(&self, cx: &RequestContext, topic: &Topic, partition: u32) -> Replicas {
         let group = partition_group(cx, topic, partition);
         let (leader, leader_epoch) = self.leaders.get(&group).copied().unwrap_or((None, -1));
         let ids = |brokers: &[Arc<Broker>]| brokers.iter().map(|broker| BrokerId(broker.id)).collect::<Vec<_>>();

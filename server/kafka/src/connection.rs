@@ -22,6 +22,11 @@ use std::time::Duration;
 use api::kafka::{CheckedRequest, DecodeError, RequestHeader, api_versions, api_versions_fallback};
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
+use node::connection::stream::{ClientStream, ConnectionFuture};
+use node::connection::timeouts::{ConnectionGuard, OpenRequest};
+use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::offload::offload;
+use node::shutdown_phase::ShutdownPhase;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -37,14 +42,9 @@ use super::outcome::{LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
 use super::time_slice::run_in_slices;
-use crate::connection::stream::{ClientStream, ConnectionFuture};
-use crate::connection::timeouts::{ConnectionGuard, OpenRequest};
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
-use crate::offload::offload;
-use crate::shutdown_phase::ShutdownPhase;
 
 /// Serves a connection until it closes.
-pub(crate) fn serve(
+pub fn serve(
     kafka: Rc<KafkaWorker>,
     stream: ClientStream,
     guard: ConnectionGuard,

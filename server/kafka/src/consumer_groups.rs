@@ -1,7 +1,7 @@
 //! The consumer group APIs, and the sampling of consumer lag.
 //!
-//! The handlers translate between the wire format and `coordinators::consumer_groups`, which makes the decisions. A group's
-//! coordinator is the leader of the data group that its ID hashes to, and requests are never forwarded to it.
+//! The handlers translate between the wire format and `coordinators::consumer_groups`, which makes the decisions. A
+//! group's coordinator is the leader of the data group that its ID hashes to, and requests are never forwarded to it.
 //!
 //! Every operation on a group needs the `read` permission in the basin. An offset also needs it for the stream of its
 //! partition.
@@ -10,7 +10,7 @@ mod admin;
 mod consumer_describe;
 mod consumer_heartbeat;
 mod coordinator;
-pub(crate) mod inspect;
+pub mod inspect;
 pub(crate) mod lag;
 mod membership;
 mod offset_fetch;
@@ -20,10 +20,10 @@ mod stored_offsets;
 mod transactional_commit;
 mod wait_permits;
 
-pub(super) use admin::{delete_groups, describe_groups, list_groups};
-pub(super) use consumer_describe::consumer_group_describe;
-pub(super) use consumer_heartbeat::consumer_group_heartbeat;
-pub(super) use membership::{heartbeat, join_group, leave_group, sync_group};
-pub(super) use offset_fetch::offset_fetch;
-pub(super) use offset_writes::{offset_commit, offset_delete};
-pub(super) use transactional_commit::txn_offset_commit;
+pub(crate) use admin::{delete_groups, describe_groups, list_groups};
+pub(crate) use consumer_describe::consumer_group_describe;
+pub(crate) use consumer_heartbeat::consumer_group_heartbeat;
+pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
+pub(crate) use offset_fetch::offset_fetch;
+pub(crate) use offset_writes::{offset_commit, offset_delete};
+pub(crate) use transactional_commit::txn_offset_commit;

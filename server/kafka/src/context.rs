@@ -9,18 +9,18 @@ use std::sync::Arc;
 use engine::event::BasinInfo;
 use model::token::AccessTarget;
 use model::{Operation, StreamName};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::{BudgetClient, MemoryCategory};
+use node::service::{Caller, Services};
+use node::settings::Settings;
+use node::settings::kafka::AdvertisedAddress;
+use node::shard_client::AuthorizedClient;
+use node::usage::worker::MeteredMinutes;
+use node::worker::Worker;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::limits::{RESPONSE_BYTES_MIN, SMALL_RESPONSE_ELEMENTS_MAX};
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::{BudgetClient, MemoryCategory};
-use crate::service::{Caller, Services};
-use crate::settings::Settings;
-use crate::settings::kafka::AdvertisedAddress;
-use crate::shard_client::AuthorizedClient;
-use crate::usage::worker::MeteredMinutes;
-use crate::worker_state::Worker;
 
 /// The context of one request from an authenticated client.
 #[derive(Clone)]
@@ -40,11 +40,11 @@ pub(crate) struct RequestContext {
     /// The connection on which the request arrived.
     pub(crate) connection: Rc<ConnectionState>,
     /// Set while this request is the one for which the worker builds a large response.
-    pub(super) large_response_turn: OnceCell<Rc<OwnedMutexGuard<()>>>,
+    pub(crate) large_response_turn: OnceCell<Rc<OwnedMutexGuard<()>>>,
 }
 
 /// The state that the Kafka connections of one worker share.
-pub(crate) struct KafkaWorker {
+pub struct KafkaWorker {
     /// The state that all protocols share.
     pub(crate) worker: Rc<Worker>,
     /// The server's settings.
@@ -60,8 +60,8 @@ pub(crate) struct KafkaWorker {
 
 /// The state of one connection that outlives its requests.
 pub(crate) struct ConnectionState {
-    pub(super) client: Rc<ClientConnection>,
-    pub(super) peer: SocketAddr,
+    pub(crate) client: Rc<ClientConnection>,
+    pub(crate) peer: SocketAddr,
     handler_states: HandlerStates,
 }
 
@@ -144,7 +144,7 @@ impl RequestContext {
 
 impl KafkaWorker {
     /// Creates the state for a listener that is bound to `address`.
-    pub(crate) fn new(worker: &Rc<Worker>, settings: &Settings, address: SocketAddr) -> Self {
+    pub fn new(worker: &Rc<Worker>, settings: &Settings, address: SocketAddr) -> Self {
         Self {
             worker: Rc::clone(worker),
             settings: settings.clone(),
@@ -156,19 +156,19 @@ impl KafkaWorker {
     }
 
     /// Returns true at most once per second, so that clients cannot flood the log with warnings.
-    pub(super) fn should_warn(&self) -> bool {
+    pub(crate) fn should_warn(&self) -> bool {
         let now = Some(self.worker.connections.seconds());
         self.warned_at.replace(now) != now
     }
 }
 
 impl ConnectionState {
-    pub(super) fn new(client: Rc<ClientConnection>, peer: SocketAddr) -> Self {
+    pub(crate) fn new(client: Rc<ClientConnection>, peer: SocketAddr) -> Self {
         Self { client, peer, handler_states: HandlerStates::default() }
     }
 
     /// Releases the values of [`RequestContext::connection_state`].
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         drop(self.handler_states.0.take());
     }
 }

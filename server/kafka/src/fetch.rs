@@ -25,6 +25,8 @@ use std::time::Duration;
 use kafka_protocol::messages::FetchRequest;
 use model::Operation;
 use model::kafka::ErrorCode;
+use node::memory::{Charge, MemoryCategory};
+use node::usage::Meter;
 use tokio::time::Instant;
 
 use self::committed::CommittedView;
@@ -41,8 +43,6 @@ use super::outcome::FetchOutcome;
 use super::partition_status::{LedPartition, PartitionStatus, confirmed_statuses, poll_statuses};
 use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::resolve_topic;
-use crate::memory::{Charge, MemoryCategory};
-use crate::usage::Meter;
 
 /// The state that a connection keeps between fetches.
 #[derive(Default)]

@@ -12,36 +12,36 @@ use std::task::{Context, Poll, ready};
 
 use api::kafka::LENGTH_BYTES;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
+use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::close_reason::CloseReason;
 use super::limits::{Deadline, IDLE_SECS_MAX, PROGRESS_BYTES, READ_BUFFER_BYTES, REQUEST_SECS_MAX, STALL_SECS_MAX};
-use crate::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
 
 /// A request without its length prefix.
-pub(super) struct Frame {
-    pub(super) bytes: Bytes,
+pub(crate) struct Frame {
+    pub(crate) bytes: Bytes,
     /// Covers `bytes` if the request has its own buffer, and is empty otherwise.
-    pub(super) charge: Charge,
+    pub(crate) charge: Charge,
 }
 
 /// The reading side of a connection.
-pub(super) struct FrameReader<'a, S> {
+pub(crate) struct FrameReader<'a, S> {
     stream: &'a RefCell<S>,
     deadline: &'a Deadline<'a>,
     /// Invariant: holds at most [`READ_BUFFER_BYTES`].
     buffer: BytesMut,
     /// Time for which the client may wait before its next request, in seconds. Each read resets it.
-    pub(super) idle_secs_max: u32,
+    pub(crate) idle_secs_max: u32,
 }
 
 impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
-    pub(super) fn new(stream: &'a RefCell<S>, deadline: &'a Deadline<'a>) -> Self {
+    pub(crate) fn new(stream: &'a RefCell<S>, deadline: &'a Deadline<'a>) -> Self {
         Self { stream, deadline, buffer: BytesMut::new(), idle_secs_max: IDLE_SECS_MAX }
     }
 
     /// Reads the next request. The reader must not be used again after an error or a cancellation.
-    pub(super) async fn read(&mut self, bytes_max: usize, budget: &Rc<BudgetClient>) -> Result<Frame, CloseReason> {
+    pub(crate) async fn read(&mut self, bytes_max: usize, budget: &Rc<BudgetClient>) -> Result<Frame, CloseReason> {
         self.deadline.set(std::mem::replace(&mut self.idle_secs_max, IDLE_SECS_MAX));
         self.fill(1).await?;
         self.deadline.set(STALL_SECS_MAX);
@@ -57,7 +57,7 @@ impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
     }
 
     /// Reads ahead, and completes if the client disconnects. Never completes once the read buffer is full.
-    pub(super) async fn wait_for_disconnect(&mut self) -> CloseReason {
+    pub(crate) async fn wait_for_disconnect(&mut self) -> CloseReason {
         match self.fill(READ_BUFFER_BYTES).await {
             Ok(()) => std::future::pending().await,
             Err(reason) => reason,
@@ -140,11 +140,11 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use node::connection::timeouts::{ConnectionGuard, ConnectionMonitor};
+    use node::memory::{MemoryPool, WorkerMemoryBudget};
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
-    use crate::connection::timeouts::{ConnectionGuard, ConnectionMonitor};
-    use crate::memory::{MemoryPool, WorkerMemoryBudget};
 
     fn connect() -> (ConnectionGuard, Rc<WorkerMemoryBudget>) {
         let budget = WorkerMemoryBudget::new(64 << 20, Arc::default());
@@ -191,7 +191,7 @@ mod tests {
             assert!(used <= bytes_max + bytes_max / 8);
             frame.unwrap().bytes.len()
         };
-        let all = crate::service::join_all((0..20).map(|_| Box::pin(transfer(250_000))).collect());
+        let all = node::service::join_all((0..20).map(|_| Box::pin(transfer(250_000))).collect());
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), all).await, Ok(vec![250_000; 20]));
     }
 

@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use engine::event::BasinInfo;
 use model::{BasinName, Failure};
+use node::auth::Access;
+use node::service::Services;
+use node::service::basins::auto_create_basin;
+use peers::feature_level::FeatureLevel;
 
 use super::close_reason::CloseReason;
 use super::context::KafkaWorker;
-use crate::auth::Access;
-use crate::peers::feature_level::FeatureLevel;
-use crate::service::Services;
-use crate::service::basins::auto_create_basin;
 
 /// An authenticated client, or an anonymous client of a server that does not require tokens.
-pub(super) struct Identity {
-    pub(super) access: Access,
-    pub(super) basin: BasinName,
+pub(crate) struct Identity {
+    pub(crate) access: Access,
+    pub(crate) basin: BasinName,
 }
 
 impl Identity {
@@ -24,7 +24,7 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the cluster does not support Kafka yet, the basin is missing, or the token is not known to be valid.
-    pub(super) async fn prepare_request(&self, kafka: &KafkaWorker) -> Result<Arc<BasinInfo>, CloseReason> {
+    pub(crate) async fn prepare_request(&self, kafka: &KafkaWorker) -> Result<Arc<BasinInfo>, CloseReason> {
         let services = &kafka.worker.services;
         if !services.has_feature_level(FeatureLevel::Kafka) {
             Box::pin(services.require_feature_level(FeatureLevel::Kafka)).await?;
@@ -38,7 +38,7 @@ impl Identity {
     }
 
     /// Looks up the basin in current metadata. With `may_create`, creates it if it does not exist.
-    pub(super) async fn refresh_basin(
+    pub(crate) async fn refresh_basin(
         &self,
         services: &Services,
         may_create: bool,
@@ -53,7 +53,7 @@ impl Identity {
     }
 
     /// Returns true if both have the same token, or none, and the same basin.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         let secret = |access: &Access| match access {
             Access::Open => None,
             Access::Token(token) => Some(token.secret),

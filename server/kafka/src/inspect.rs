@@ -11,26 +11,29 @@ use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::limits::LIST_ITEMS_MAX;
 use model::token::ResourceSet;
+use node::auth::Access;
+use node::service::Services;
+use peers::membership::NodeId;
 
 use super::offset_range::offset_ranges;
 use super::topics::locate_partition;
-use crate::auth::Access;
-use crate::peers::membership::NodeId;
-use crate::service::Services;
 
 const _: () = assert!(LIST_ITEMS_MAX <= Watch::STREAMS_MAX);
 
 /// A client that has been authorized for a request in a basin. Its stream scope limits the results.
 #[derive(Clone, Copy)]
-pub(crate) struct Inspector<'a> {
-    pub(crate) services: &'a Services,
-    pub(crate) access: &'a Access,
-    pub(crate) basin: &'a BasinInfo,
+pub struct Inspector<'a> {
+    /// The worker's services.
+    pub services: &'a Services,
+    /// The client's permissions.
+    pub access: &'a Access,
+    /// The basin that the request names.
+    pub basin: &'a BasinInfo,
 }
 
 impl Inspector<'_> {
     /// Returns true if the client's scope includes every stream.
-    pub(super) fn sees_all_streams(self) -> bool {
+    pub(crate) fn sees_all_streams(self) -> bool {
         match self.access {
             Access::Open => true,
             Access::Token(token) => matches!(&token.scope.streams, Some(ResourceSet::Prefix(it)) if it.is_empty()),
@@ -38,7 +41,7 @@ impl Inspector<'_> {
     }
 
     /// Returns true if the client's scope includes the stream of a partition.
-    pub(super) fn sees_partition(self, topic: &Topic, partition: u32) -> bool {
+    pub(crate) fn sees_partition(self, topic: &Topic, partition: u32) -> bool {
         match self.access {
             Access::Open => true,
             Access::Token(token) => {
@@ -48,13 +51,13 @@ impl Inspector<'_> {
     }
 
     /// Returns true if the topic is ready, and the client's scope includes its first partition.
-    pub(super) fn sees_topic(self, topic: &Topic) -> bool {
+    pub(crate) fn sees_topic(self, topic: &Topic) -> bool {
         topic.is_visible() && self.sees_partition(topic, 0)
     }
 }
 
 /// Lists a page of the topics that the client may see.
-pub(crate) fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicList {
+pub fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicList {
     let view = inspector.services.router.registry_view();
     let mut matching = view
         .topics(inspector.basin.id)
@@ -67,7 +70,7 @@ pub(crate) fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicL
 ///
 /// # Errors
 /// 404 `topic_not_found`, also if the client may not see the topic.
-pub(crate) async fn describe_topic(
+pub async fn describe_topic(
     inspector: Inspector<'_>,
     name: &str,
     query: PartitionQuery,
@@ -103,7 +106,7 @@ pub(crate) async fn describe_topic(
 }
 
 /// Returns true if a name has the query's prefix and follows its cursor.
-pub(super) fn is_in_page(query: &ListQuery, name: &str) -> bool {
+pub(crate) fn is_in_page(query: &ListQuery, name: &str) -> bool {
     name.starts_with(query.prefix.as_str()) && name > query.start_after.as_str()
 }
 

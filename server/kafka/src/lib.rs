@@ -3,18 +3,18 @@
 //! `connection` reads requests and writes responses, `sasl` authenticates the client, and `apis` maps each request to
 //! its handler. A handler receives a `context::RequestContext` and the decoded request, and returns the response.
 
-pub(crate) mod aborted_records;
+pub mod aborted_records;
 mod admin;
-pub(crate) mod apis;
-pub(crate) mod brokers;
+mod apis;
+mod brokers;
 mod close_reason;
-pub(crate) mod connection;
-pub(crate) mod consumer_groups;
-pub(crate) mod context;
+pub mod connection;
+pub mod consumer_groups;
+pub mod context;
 mod fetch;
 mod frame_reader;
 mod identity;
-pub(crate) mod inspect;
+pub mod inspect;
 mod isolation;
 mod leader_epoch;
 mod limits;
@@ -24,14 +24,15 @@ mod outcome;
 mod partition_status;
 mod produce;
 mod producer_id;
-pub(crate) mod reconciler;
+mod reconciler;
 #[cfg(test)]
-pub(crate) mod reference;
+mod reference;
 mod response_parts;
 mod response_queue;
 mod sasl;
+pub mod tasks;
 #[cfg(test)]
 mod test_frames;
 mod time_slice;
-pub(crate) mod topics;
-pub(crate) mod transactions;
+mod topics;
+pub mod transactions;

@@ -3,36 +3,36 @@
 
 use std::cell::Cell;
 
-use crate::connection::timeouts::ConnectionGuard;
+use node::connection::timeouts::ConnectionGuard;
 
 /// Size of a connection's read buffer, which the memory budget does not count. Larger requests get their own buffer.
-pub(super) const READ_BUFFER_BYTES: usize = 16 << 10;
+pub(crate) const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Memory charge per array element of a request, for the decoded element and its counterpart in the response.
-pub(super) const ELEMENT_BYTES: usize = 256;
+pub(crate) const ELEMENT_BYTES: usize = 256;
 /// Maximum elements of a request or a response that a worker decodes or encodes itself. A helper thread handles more.
-pub(super) const INLINE_ELEMENTS_MAX: usize = 4096;
+pub(crate) const INLINE_ELEMENTS_MAX: usize = 4096;
 /// The same limit for the size of a message.
-pub(super) const INLINE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const INLINE_BYTES_MAX: usize = 4 << 20;
 /// Maximum requests per connection whose responses are not written yet. At the limit, the connection is not read.
-pub(super) const PIPELINE_REQUESTS_MAX: usize = 64;
+pub(crate) const PIPELINE_REQUESTS_MAX: usize = 64;
 /// Memory that is reserved for a response before its request starts.
-pub(super) const RESPONSE_BYTES_MIN: usize = 256;
+pub(crate) const RESPONSE_BYTES_MIN: usize = 256;
 /// Maximum elements of a response that is built concurrently with others. Larger ones wait for their turn.
-pub(super) const SMALL_RESPONSE_ELEMENTS_MAX: usize = 512;
+pub(crate) const SMALL_RESPONSE_ELEMENTS_MAX: usize = 512;
 /// Minimum transfer that counts as progress. Otherwise a client could hold memory by moving one byte at a time.
-pub(super) const PROGRESS_BYTES: usize = 16 << 10;
+pub(crate) const PROGRESS_BYTES: usize = 16 << 10;
 /// Time between two requests, in seconds. It equals the default of Kafka's `connections.max.idle.ms`.
-pub(super) const IDLE_SECS_MAX: u32 = 600;
+pub(crate) const IDLE_SECS_MAX: u32 = 600;
 /// Time between AddOffsetsToTxn and the next request on its connection, in seconds.
 ///
 /// Clients continue at once, except for librdkafka after an outage. It then waits for a broker that it has discarded,
 /// until any of its connections closes (its issues 5456 and 5511). That helps only once its cache of coordinators has
 /// expired, which takes 15 s.
-pub(super) const ADD_OFFSETS_IDLE_SECS_MAX: u32 = 18;
+pub(crate) const ADD_OFFSETS_IDLE_SECS_MAX: u32 = 18;
 /// Time for which a request may make no progress while it arrives or waits for memory, in seconds.
-pub(super) const STALL_SECS_MAX: u32 = 30;
+pub(crate) const STALL_SECS_MAX: u32 = 30;
 /// Time for a whole request to arrive, even if it makes steady progress, in seconds.
-pub(super) const REQUEST_SECS_MAX: u32 = 120;
+pub(crate) const REQUEST_SECS_MAX: u32 = 120;
 /// Time for a new connection to authenticate if that is required, in seconds.
 const SETUP_SECS_MAX: u32 = 20;
 /// Maximum size of a request, and separately of its decoded elements.
@@ -40,24 +40,24 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// The limits on one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RequestLimits {
-    pub(super) bytes_max: usize,
-    pub(super) elements_max: usize,
+pub(crate) struct RequestLimits {
+    pub(crate) bytes_max: usize,
+    pub(crate) elements_max: usize,
 }
 
 impl RequestLimits {
     /// The limits for a client that has not authenticated. Its requests never need a buffer of their own.
-    pub(super) const UNAUTHENTICATED: Self = Self { bytes_max: READ_BUFFER_BYTES, elements_max: 16 };
+    pub(crate) const UNAUTHENTICATED: Self = Self { bytes_max: READ_BUFFER_BYTES, elements_max: 16 };
 
     /// Returns limits within which a request always fits into the fair share of an otherwise idle worker.
-    pub(super) fn for_memory_budget(worker_bytes_max: usize) -> Self {
+    pub(crate) fn for_memory_budget(worker_bytes_max: usize) -> Self {
         let bytes_max = (worker_bytes_max / 8).min(REQUEST_BYTES_MAX);
         Self { bytes_max, elements_max: bytes_max / ELEMENT_BYTES }
     }
 }
 
 /// The time at which the connection monitor closes a connection.
-pub(super) struct Deadline<'a> {
+pub(crate) struct Deadline<'a> {
     guard: &'a ConnectionGuard,
     /// The latest possible deadline, until the connection is set up.
     setup_deadline: Cell<u32>,
@@ -65,29 +65,29 @@ pub(super) struct Deadline<'a> {
 
 impl<'a> Deadline<'a> {
     /// Starts the timeout for the setup of a new connection.
-    pub(super) fn new(guard: &'a ConnectionGuard) -> Self {
+    pub(crate) fn new(guard: &'a ConnectionGuard) -> Self {
         let deadline = Self { guard, setup_deadline: Cell::new(guard.monitor.seconds() + SETUP_SECS_MAX) };
         deadline.clear();
         deadline
     }
 
     /// Returns the time on the monitor's clock, in seconds.
-    pub(super) fn now(&self) -> u32 {
+    pub(crate) fn now(&self) -> u32 {
         self.guard.monitor.seconds()
     }
 
     /// Sets the deadline to `secs` from now.
-    pub(super) fn set(&self, secs: u32) {
+    pub(crate) fn set(&self, secs: u32) {
         self.guard.connection.set_deadline(self.now().saturating_add(secs).min(self.setup_deadline.get()));
     }
 
     /// Removes the deadline, because the client now waits for the server.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.set(u32::MAX);
     }
 
     /// Lets later deadlines exceed the timeout for the setup.
-    pub(super) fn end_setup(&self) {
+    pub(crate) fn end_setup(&self) {
         self.setup_deadline.set(u32::MAX);
     }
 }

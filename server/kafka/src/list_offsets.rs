@@ -12,6 +12,10 @@ use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionRespon
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use model::Operation;
 use model::kafka::ErrorCode;
+use node::memory::MemoryCategory;
+use node::offload::offload;
+use node::service::join_all;
+use node::shard_client::unexpected_reply;
 use tokio::time::Instant;
 
 use self::search::{FoundOffset, TimeSearch};
@@ -20,10 +24,6 @@ use super::isolation::Isolation;
 use super::partition_status::{LedPartition, PartitionStatus, confirmed_statuses, kafka_offset};
 use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::{TopicKey, resolve_topic};
-use crate::memory::MemoryCategory;
-use crate::offload::offload;
-use crate::service::join_all;
-use crate::shard_client::unexpected_reply;
 
 /// The offset that a client requests for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,19 +7,18 @@ use std::collections::BTreeMap;
 
 use engine::event::{BasinInfo, Op, Reply, Target, Watch, WatchMode, WatchedStream};
 use model::ShardId;
-
-use crate::auth::Access;
-use crate::service::{Services, join_all};
+use node::auth::Access;
+use node::service::{Services, join_all};
 
 /// The offsets of a partition.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct OffsetRange {
+pub(crate) struct OffsetRange {
     /// The offset of the first record, if this node has a replica.
-    pub(super) start: Option<u64>,
+    pub(crate) start: Option<u64>,
     /// The offset of the next record, unless the partition is unavailable.
-    pub(super) end: Option<u64>,
+    pub(crate) end: Option<u64>,
     /// The last stable offset, if this node has a replica.
-    pub(super) last_stable: Option<u64>,
+    pub(crate) last_stable: Option<u64>,
 }
 
 impl OffsetRange {
@@ -27,13 +26,13 @@ impl OffsetRange {
     ///
     /// The consumer's isolation level is unknown. It counts as `read_committed` unless it has passed the last stable
     /// offset, so that an open transaction does not look like a slow consumer.
-    pub(super) fn lag(self, offset: u64) -> Option<u64> {
+    pub(crate) fn lag(self, offset: u64) -> Option<u64> {
         Some(self.last_stable.filter(|stable| offset <= *stable).or(self.end)?.saturating_sub(offset))
     }
 }
 
 /// Returns the range of each of at most [`Watch::STREAMS_MAX`] partitions, given by the results of `locate_partition`.
-pub(super) async fn offset_ranges(
+pub(crate) async fn offset_ranges(
     services: &Services,
     basin: &BasinInfo,
     partitions: &[Option<(ShardId, Target)>],

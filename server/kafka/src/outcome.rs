@@ -6,14 +6,14 @@ use std::sync::Arc;
 use api::kafka::{EncodeError, RequestHeader, Response, encode_fetch_response, encode_response};
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchResponse, ProduceResponse};
+use node::memory::Charge;
+use node::offload::offload;
+use telemetry::metrics::WorkerMetrics;
+use telemetry::metrics::kafka::KafkaMetrics;
 
 use super::close_reason::CloseReason;
 use super::context::RequestContext;
 use super::limits::{INLINE_BYTES_MAX, INLINE_ELEMENTS_MAX};
-use crate::memory::Charge;
-use crate::offload::offload;
-use crate::telemetry::metrics::WorkerMetrics;
-use crate::telemetry::metrics::kafka::KafkaMetrics;
 
 /// A boxed future that stays on its worker.
 pub(crate) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -42,8 +42,8 @@ pub(crate) struct FetchOutcome {
 #[derive(Default)]
 pub(crate) struct EncodedResponse {
     /// Non-empty chunks. There are none if the request gets no response.
-    pub(super) chunks: Vec<Bytes>,
-    pub(super) charges: Vec<Charge>,
+    pub(crate) chunks: Vec<Bytes>,
+    pub(crate) charges: Vec<Charge>,
 }
 
 /// The response to a request, or the reason to close the connection instead.
@@ -64,7 +64,7 @@ pub(crate) trait IntoOutcome {
 }
 
 impl Encoder {
-    pub(super) fn new(cx: &RequestContext, header: RequestHeader, is_large: bool) -> Self {
+    pub(crate) fn new(cx: &RequestContext, header: RequestHeader, is_large: bool) -> Self {
         Self { header, metrics: Arc::clone(&cx.worker().metrics), is_large }
     }
 
@@ -113,7 +113,7 @@ impl IntoOutcome for FetchOutcome {
 }
 
 /// Encodes a response that is always small, and counts its errors.
-pub(super) fn small_outcome(response: &impl Response, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
+pub(crate) fn small_outcome(response: &impl Response, header: RequestHeader, metrics: &KafkaMetrics) -> Outcome {
     let chunks = encode(response, header, metrics).map_err(|error| unencodable(header, error))?;
     Ok(EncodedResponse { chunks, charges: Vec::new() })
 }

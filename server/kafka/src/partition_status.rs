@@ -12,32 +12,32 @@ use coordinators::registry::Topic;
 use engine::event::{Op, Reply, StreamStatus, Watch, WatchMode, WatchedStream};
 use model::kafka::{ErrorCode, TopicId};
 use model::{Failure, Operation, ShardId, Unavailable};
+use node::service::join_all;
+use node::shard_client::{AuthorizedClient, unexpected_reply};
 
 use super::context::RequestContext;
 use super::isolation::Isolation;
 use super::time_slice::{collect_paced, extend_paced, pace};
 use super::topics::{PartitionRoute, resolve_partition};
-use crate::service::join_all;
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 /// A partition that this node leads and the client may use.
-pub(super) struct LedPartition {
-    pub(super) topic_id: TopicId,
-    pub(super) route: PartitionRoute,
+pub(crate) struct LedPartition {
+    pub(crate) topic_id: TopicId,
+    pub(crate) route: PartitionRoute,
 }
 
 /// A partition together with its status, or the error to report for it.
-pub(super) type PartitionStatus = Result<(LedPartition, StreamStatus), ErrorCode>;
+pub(crate) type PartitionStatus = Result<(LedPartition, StreamStatus), ErrorCode>;
 
 /// The new statuses of some partitions, each with the number that the caller gave it.
-pub(super) type StatusChanges = Vec<(usize, Result<StreamStatus, ErrorCode>)>;
+pub(crate) type StatusChanges = Vec<(usize, Result<StreamStatus, ErrorCode>)>;
 
 impl LedPartition {
     /// Authorizes an operation on a partition. `known_epoch` is the client's leader epoch, or negative if it has none.
     ///
     /// # Errors
     /// The error of `topic`, those of [`resolve_partition`], FENCED_LEADER_EPOCH and UNKNOWN_LEADER_EPOCH.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         cx: &RequestContext,
         topic: &Result<Arc<Topic>, ErrorCode>,
         (partition, known_epoch): (i32, i32),
@@ -53,7 +53,7 @@ impl LedPartition {
     }
 
     /// Like [`Self::resolve`], for a request that reveals only offsets. Permission to check the tail is enough.
-    pub(super) fn resolve_for_offsets(
+    pub(crate) fn resolve_for_offsets(
         cx: &RequestContext,
         topic: &Result<Arc<Topic>, ErrorCode>,
         partition: (i32, i32),
@@ -66,7 +66,7 @@ impl LedPartition {
 }
 
 /// Returns the current status of each partition. It may be stale if this node has been deposed without knowing it.
-pub(super) async fn poll_statuses(
+pub(crate) async fn poll_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
@@ -93,7 +93,7 @@ async fn poll_together(cx: &RequestContext, partitions: Vec<Result<LedPartition,
 }
 
 /// Like [`poll_statuses`], but linearizable: a status includes every record that was acknowledged before the call.
-pub(super) async fn confirmed_statuses(
+pub(crate) async fn confirmed_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
@@ -114,7 +114,7 @@ pub(super) async fn confirmed_statuses(
 
 /// Waits until one of the partitions fails, or passes the given offset with its end for `isolation`. The result may
 /// be empty.
-pub(super) fn wait_for_change(
+pub(crate) fn wait_for_change(
     cx: &RequestContext,
     isolation: Isolation,
     partitions: &mut dyn Iterator<Item = (usize, &LedPartition, u64)>,
@@ -183,7 +183,7 @@ fn check_status(topic_id: TopicId, status: Result<StreamStatus, Failure>) -> Res
 }
 
 /// Converts a sequence number to a Kafka offset.
-pub(super) fn kafka_offset(seq_num: u64) -> i64 {
+pub(crate) fn kafka_offset(seq_num: u64) -> i64 {
     i64::try_from(seq_num).unwrap_or(i64::MAX)
 }
 

@@ -21,6 +21,9 @@ use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, ShardId, StreamName};
+use node::rate_limit::append_throttle::AppendThrottle;
+use node::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
+use node::usage::worker::MeteredStream;
 use records::InvalidBatch;
 use tokio::time::{Instant, timeout_at};
 
@@ -32,9 +35,6 @@ use super::context::RequestContext;
 use super::outcome::ProduceOutcome;
 use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
-use crate::rate_limit::append_throttle::AppendThrottle;
-use crate::shard_client::{PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply};
-use crate::usage::worker::MeteredStream;
 
 /// Submits the batches of a request, and returns the future of its result.
 pub(crate) async fn produce(

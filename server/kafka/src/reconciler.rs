@@ -17,14 +17,14 @@ use engine::event::{BasinInfo, Op, ProducersAction, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch, TopicId};
 use model::lineage::{needs_renewal, restores_between};
 use model::{Failure, GroupId, Rejected, Unavailable};
+use node::auth::Access;
+use node::service::{Services, join_all};
+use node::shard_client::unexpected_reply;
+use node::worker::Worker;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::transactions::coordinator::find_unfinished;
-use crate::auth::Access;
-use crate::service::{Services, join_all};
-use crate::shard_client::unexpected_reply;
-use crate::worker_state::Worker;
 
 /// Runs the reconciler. Never returns.
 pub(crate) async fn run_reconciler(worker: Rc<Worker>) {

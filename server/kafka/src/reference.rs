@@ -1,10 +1,16 @@
 //! Generator of the table of APIs in `docs/reference/kafka-compatibility.md`.
 
+use reference::markdown::table;
+
 use super::apis::APIS;
-use crate::reference::markdown::table;
+
+#[test]
+fn kafka_api_table_is_current() {
+    reference::check_section("kafka-compatibility.md", &render());
+}
 
 /// Returns the table, ordered by API key.
-pub(crate) fn render() -> String {
+fn render() -> String {
     let mut apis: Vec<_> = APIS.iter().collect();
     apis.sort_by_key(|api| api.key as i16);
     let rows = apis.into_iter().map(|api| {

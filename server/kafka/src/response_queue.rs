@@ -10,30 +10,30 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::ApiKey;
+use node::connection::send_fairness::SendQuota;
+use node::connection::timeouts::{ConnectionGuard, OpenRequest};
+use node::memory::Charge;
+use telemetry::metrics::kafka::KafkaMetrics;
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
 use super::close_reason::CloseReason;
 use super::limits::{PIPELINE_REQUESTS_MAX, PROGRESS_BYTES};
 use super::outcome::{EncodedResponse, LocalFuture, Outcome};
-use crate::connection::send_fairness::SendQuota;
-use crate::connection::timeouts::{ConnectionGuard, OpenRequest};
-use crate::memory::Charge;
-use crate::telemetry::metrics::kafka::KafkaMetrics;
 
 /// The resources of a request that has started. They are held until its response is written.
-pub(super) struct Ticket {
-    pub(super) api: ApiKey,
+pub(crate) struct Ticket {
+    pub(crate) api: ApiKey,
     /// The time at which the whole request had arrived.
-    pub(super) arrived_at: Instant,
+    pub(crate) arrived_at: Instant,
     /// Covers the part of the response that the handler has not charged.
-    pub(super) response_charge: Charge,
+    pub(crate) response_charge: Charge,
     /// Makes a graceful shutdown wait for the response.
-    pub(super) _open: OpenRequest,
+    pub(crate) _open: OpenRequest,
 }
 
 /// The writing side of a connection.
-pub(super) struct ResponseQueue<'a> {
+pub(crate) struct ResponseQueue<'a> {
     guard: &'a ConnectionGuard,
     metrics: &'a KafkaMetrics,
     /// Requests that are running, or whose responses wait for an earlier one.
@@ -60,7 +60,7 @@ struct Sending {
 }
 
 impl<'a> ResponseQueue<'a> {
-    pub(super) fn new(guard: &'a ConnectionGuard, metrics: &'a KafkaMetrics) -> Self {
+    pub(crate) fn new(guard: &'a ConnectionGuard, metrics: &'a KafkaMetrics) -> Self {
         let (started, sending) = Default::default();
         Self {
             guard,
@@ -74,23 +74,23 @@ impl<'a> ResponseQueue<'a> {
     }
 
     /// Returns true if all responses have reached the socket.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0 && !self.needs_flush
     }
 
     /// Returns true if another request may start.
-    pub(super) fn has_space(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         self.len() < PIPELINE_REQUESTS_MAX
     }
 
     /// Adds a request that is complete.
-    pub(super) fn push_complete(&mut self, mut ticket: Ticket, outcome: Outcome) {
+    pub(crate) fn push_complete(&mut self, mut ticket: Ticket, outcome: Outcome) {
         ticket.complete(&outcome, self.metrics);
         self.started.push_back((ticket, Progress::Complete(outcome)));
     }
 
     /// Adds a request that is still running. The queue polls it.
-    pub(super) fn push_running(&mut self, ticket: Ticket, outcome: LocalFuture<Outcome>) {
+    pub(crate) fn push_running(&mut self, ticket: Ticket, outcome: LocalFuture<Outcome>) {
         self.started.push_back((ticket, Progress::Running(outcome)));
     }
 
@@ -98,7 +98,7 @@ impl<'a> ResponseQueue<'a> {
     ///
     /// # Errors
     /// Fails if a write fails, or if a request has ended the connection and all earlier responses are written.
-    pub(super) fn advance(
+    pub(crate) fn advance(
         &mut self,
         stream: &mut (impl AsyncWrite + Unpin),
         cx: &mut Context<'_>,
@@ -120,7 +120,7 @@ impl<'a> ResponseQueue<'a> {
 
     /// Lets the running requests complete without their connection. A shard still holds their records, so they must
     /// stay charged, and be metered once they are durable.
-    pub(super) fn detach_running(&mut self) {
+    pub(crate) fn detach_running(&mut self) {
         for (_, progress) in self.started.drain(..) {
             if let Progress::Running(outcome) = progress {
                 tokio::task::spawn_local(outcome);
@@ -233,11 +233,11 @@ mod tests {
     use std::sync::Arc;
     use std::task::Waker;
 
+    use node::connection::timeouts::ConnectionMonitor;
+    use node::memory::{MemoryCategory, WorkerMemoryBudget};
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::connection::timeouts::ConnectionMonitor;
-    use crate::memory::{MemoryCategory, WorkerMemoryBudget};
 
     fn respond(text: &'static str) -> Outcome {
         Ok(EncodedResponse { chunks: text.split_whitespace().map(Bytes::from).collect(), charges: Vec::new() })

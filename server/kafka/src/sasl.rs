@@ -18,6 +18,9 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
 use model::{BasinName, Failure};
+use node::auth::Access;
+use node::auth::scram::ScramHash;
+use telemetry::clock::now_ms;
 
 use self::credentials::{Credentials, SaslError};
 use self::scram::{ClientFirst, ScramExchange};
@@ -25,12 +28,9 @@ use super::close_reason::CloseReason;
 use super::context::{ConnectionState, KafkaWorker};
 use super::identity::Identity;
 use super::outcome::{EncodedResponse, Outcome};
-use crate::auth::Access;
-use crate::auth::scram::ScramHash;
-use crate::clock::now_ms;
 
 /// The authentication state of a connection.
-pub(super) struct SaslSession {
+pub(crate) struct SaslSession {
     kafka: Rc<KafkaWorker>,
     connection: Rc<ConnectionState>,
     identity: Option<Identity>,
@@ -72,7 +72,7 @@ enum StepError {
 }
 
 impl SaslSession {
-    pub(super) fn new(kafka: &Rc<KafkaWorker>, connection: &Rc<ConnectionState>) -> Self {
+    pub(crate) fn new(kafka: &Rc<KafkaWorker>, connection: &Rc<ConnectionState>) -> Self {
         let anonymous = || Identity { access: Access::Open, basin: kafka.settings.kafka_basin.0.clone() };
         Self {
             kafka: Rc::clone(kafka),
@@ -85,22 +85,22 @@ impl SaslSession {
     }
 
     /// Returns the client's identity, or `None` while it may only negotiate.
-    pub(super) fn identity(&self) -> Option<&Identity> {
+    pub(crate) fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref().filter(|_| self.exchange.is_none() && self.failure.is_none())
     }
 
     /// Returns true if the next frame is a SASL token instead of a request.
-    pub(super) fn expects_raw_token(&self) -> bool {
+    pub(crate) fn expects_raw_token(&self) -> bool {
         self.exchange.as_ref().is_some_and(|exchange| exchange.is_raw)
     }
 
     /// Fails if the last response reported a failure.
-    pub(super) fn check_not_failed(&self) -> Result<(), CloseReason> {
+    pub(crate) fn check_not_failed(&self) -> Result<(), CloseReason> {
         self.failure.as_ref().map_or(Ok(()), |refusal| Err(CloseReason::AuthenticationFailed(refusal.to_string())))
     }
 
     /// Starts an exchange.
-    pub(super) fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> SaslHandshakeResponse {
+    pub(crate) fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> SaslHandshakeResponse {
         let requested = MECHANISMS.into_iter().find(|(name, _)| *name == request.mechanism.as_str());
         match requested {
             _ if self.exchange.is_some() => self.failure = Some(SaslError::UnexpectedRequest),
@@ -115,7 +115,7 @@ impl SaslSession {
     }
 
     /// Handles one message of an exchange.
-    pub(super) async fn authenticate(
+    pub(crate) async fn authenticate(
         &mut self,
         request: SaslAuthenticateRequest,
         version: i16,
@@ -134,7 +134,7 @@ impl SaslSession {
     }
 
     /// Handles one message of an exchange that has no Kafka headers, and therefore no way to report a failure.
-    pub(super) async fn authenticate_raw(&mut self, token: &[u8]) -> Outcome {
+    pub(crate) async fn authenticate_raw(&mut self, token: &[u8]) -> Outcome {
         let challenge = self.step(token).await?;
         self.check_not_failed()?;
         let length = u32::try_from(challenge.len()).expect("a challenge is short").to_be_bytes();

@@ -9,7 +9,7 @@ use model::{GroupId, Position};
 use records::{NewRecord, build_batch};
 
 /// Returns a Kafka frame that has one record for each timestamp.
-pub(super) fn kafka_frame(first_seq_num: u64, timestamps: &[i64], compression: Compression) -> (FrameHeader, Bytes) {
+pub(crate) fn kafka_frame(first_seq_num: u64, timestamps: &[i64], compression: Compression) -> (FrameHeader, Bytes) {
     let record = |timestamp: &i64| NewRecord { timestamp: *timestamp, value: Some(b"value"), ..NewRecord::default() };
     let mut batch = build_batch(&timestamps.iter().map(record).collect::<Vec<_>>(), compression, None).to_vec();
     BatchHeader::patch(&mut batch, first_seq_num, 7);
@@ -17,7 +17,7 @@ pub(super) fn kafka_frame(first_seq_num: u64, timestamps: &[i64], compression: C
 }
 
 /// Returns a sparse frame of S2 records, each of which has a body of 100 bytes. Without records it is a gap.
-pub(super) fn s2_frame(numbers: std::ops::Range<u64>, records: impl IntoIterator<Item = u64>) -> (FrameHeader, Bytes) {
+pub(crate) fn s2_frame(numbers: std::ops::Range<u64>, records: impl IntoIterator<Item = u64>) -> (FrameHeader, Bytes) {
     let mut builder = BatchBuilder::new(vec![b'x'; 100].into());
     builder.push(None, Span::default(), Span::new(0, 100).unwrap()).unwrap();
     let batch = builder.finish().unwrap();

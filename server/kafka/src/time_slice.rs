@@ -12,9 +12,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use telemetry::metrics::kafka::KafkaMetrics;
 use tokio::sync::Mutex;
-
-use crate::telemetry::metrics::kafka::KafkaMetrics;
 
 thread_local! {
     /// The end of the running task's time slice.
@@ -26,7 +25,7 @@ thread_local! {
 }
 
 /// Runs the task of a connection. Each poll gets a new time slice, and `metrics` receives the CPU time of long polls.
-pub(super) async fn run_in_slices<F: Future>(task: F, metrics: &KafkaMetrics) -> F::Output {
+pub(crate) async fn run_in_slices<F: Future>(task: F, metrics: &KafkaMetrics) -> F::Output {
     let mut task = pin!(task);
     poll_fn(|cx| {
         let started_at = Instant::now();
@@ -47,7 +46,7 @@ pub(super) async fn run_in_slices<F: Future>(task: F, metrics: &KafkaMetrics) ->
 /// Lets other tasks run if this one has used up its time slice.
 ///
 /// The caller must be polled whenever it is woken. Otherwise it would block the tasks behind it in the queue.
-pub(super) async fn pace() {
+pub(crate) async fn pace() {
     if Instant::now() >= SLICE_END.get() {
         // Boxed, so that the futures of handlers stay small.
         Box::pin(wait_for_next_slice()).await;
@@ -55,14 +54,14 @@ pub(super) async fn pace() {
 }
 
 /// Collects items within time slices. Producing one item must take little time.
-pub(super) async fn collect_paced<I: Iterator>(items: I) -> Vec<I::Item> {
+pub(crate) async fn collect_paced<I: Iterator>(items: I) -> Vec<I::Item> {
     let mut collected = Vec::with_capacity(items.size_hint().0);
     extend_paced(&mut collected, items).await;
     collected
 }
 
 /// Like [`collect_paced`], for an existing collection.
-pub(super) async fn extend_paced<I: Iterator>(collection: &mut impl Extend<I::Item>, items: I) {
+pub(crate) async fn extend_paced<I: Iterator>(collection: &mut impl Extend<I::Item>, items: I) {
     // An outer loop needs no check of its own, even if there are no items.
     pace().await;
     for item in items {
@@ -72,7 +71,7 @@ pub(super) async fn extend_paced<I: Iterator>(collection: &mut impl Extend<I::It
 }
 
 /// Runs a handler. Also returns whether its polls took several time slices in total, as they do for a large response.
-pub(super) async fn detect_long_work<F: Future>(handler: F) -> (F::Output, bool) {
+pub(crate) async fn detect_long_work<F: Future>(handler: F) -> (F::Output, bool) {
     let (mut handler, mut busy) = (pin!(handler), Duration::ZERO);
     let output = poll_fn(|cx| {
         let started_at = Instant::now();

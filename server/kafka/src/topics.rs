@@ -9,11 +9,11 @@ use coordinators::registry::{Broker, Topic};
 use engine::event::{BasinInfo, Target};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{GroupId, Operation, ShardId, Slot, StreamName};
+use node::service::Services;
+use node::shard_client::router::Router;
 
 use super::context::RequestContext;
 use super::time_slice::pace;
-use crate::service::Services;
-use crate::shard_client::router::Router;
 
 /// The way in which a request names a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,7 +109,7 @@ pub(crate) fn locate_partition(
 }
 
 /// Returns a topic in any state, even one that is not ready yet or is being deleted.
-pub(super) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<Topic>> {
+pub(crate) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<Topic>> {
     let view = cx.services().router.registry_view();
     match key {
         TopicKey::Name(name) => view.topic(cx.basin.id, name).cloned(),
@@ -118,7 +118,7 @@ pub(super) fn find_topic(cx: &RequestContext, key: TopicKey<'_>) -> Option<Arc<T
 }
 
 /// Returns the ready topics that the client may see, in the order of their names.
-pub(super) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
+pub(crate) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
     let all: Vec<_> = cx.services().router.registry_view().topics(cx.basin.id).cloned().collect();
     let mut visible = Vec::new();
     for topic in all {
@@ -131,7 +131,7 @@ pub(super) async fn visible_topics(cx: &RequestContext) -> Vec<Arc<Topic>> {
 }
 
 /// Returns the error for a topic that does not exist.
-pub(super) fn unknown_topic(cx: &RequestContext, key: TopicKey<'_>) -> ErrorCode {
+pub(crate) fn unknown_topic(cx: &RequestContext, key: TopicKey<'_>) -> ErrorCode {
     let is_hidden = |name: TopicName| !may_describe(cx, &name.partition_stream(0));
     match key {
         TopicKey::Name(name) if TopicName::try_from(name).is_ok_and(is_hidden) => ErrorCode::TopicAuthorizationFailed,
@@ -141,7 +141,7 @@ pub(super) fn unknown_topic(cx: &RequestContext, key: TopicKey<'_>) -> ErrorCode
 }
 
 /// Returns true if the client may see the topic whose first partition is `stream`. Any operation on it suffices.
-pub(super) fn may_describe(cx: &RequestContext, stream: &StreamName) -> bool {
+pub(crate) fn may_describe(cx: &RequestContext, stream: &StreamName) -> bool {
     use Operation::*;
     [Read, Append, CheckTail, Trim, ListStreams, CreateStream, DeleteStream, GetStreamConfig, ReconfigureStream]
         .into_iter()
@@ -151,23 +151,23 @@ pub(super) fn may_describe(cx: &RequestContext, stream: &StreamName) -> bool {
 /// Returns true if the client may perform an operation on all partitions of a topic.
 ///
 /// A scope is one name or one prefix, so a scope that includes the first two partitions includes all.
-pub(super) fn permits_topic(cx: &RequestContext, operation: Operation, topic: &Topic) -> bool {
+pub(crate) fn permits_topic(cx: &RequestContext, operation: Operation, topic: &Topic) -> bool {
     (0..topic.partitions_count.min(2)).all(|partition| cx.permits(operation, Some(&topic.stream(partition))))
 }
 
 /// Returns the Raft group or the storage-class group that holds a partition.
-pub(super) fn partition_group(cx: &RequestContext, topic: &Topic, partition: u32) -> GroupId {
+pub(crate) fn partition_group(cx: &RequestContext, topic: &Topic, partition: u32) -> GroupId {
     let by_name = || cx.services().router.group(Slot::of(&cx.basin.name, &topic.stream(partition)));
     topic.class_group(partition).unwrap_or_else(by_name)
 }
 
 /// Returns the Raft group that coordinates a consumer group or a transactional ID.
-pub(super) fn coordinator_group(cx: &RequestContext, group_id: &str) -> GroupId {
+pub(crate) fn coordinator_group(cx: &RequestContext, group_id: &str) -> GroupId {
     cx.services().router.group(Slot::of_consumer_group(&cx.basin.name, group_id))
 }
 
 /// Returns the leader of a group, if this node knows one that has a Kafka listener.
-pub(super) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionLeader> {
+pub(crate) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionLeader> {
     // The term is read first. A leader that has just changed then gets too low an epoch, which clients correct.
     let epoch = leader_epoch(router.leaders().term(group));
     let node = router.leaders().leader_of(group)?;
@@ -176,7 +176,7 @@ pub(super) fn group_leader(router: &Router, group: GroupId) -> Option<PartitionL
 }
 
 /// Converts a Raft term. It saturates after about 2,000 restores.
-pub(super) fn leader_epoch(term: u64) -> i32 {
+pub(crate) fn leader_epoch(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }
 

@@ -9,15 +9,15 @@
 //! of its participants.
 
 mod admin;
-pub(super) mod coordinator;
-pub(crate) mod inspect;
+pub(crate) mod coordinator;
+pub mod inspect;
 pub(crate) mod markers;
 mod participants;
 mod permissions;
 mod producer;
 
-pub(super) use admin::{authorize_describe, describe_transactions, list_transactions};
-pub(super) use coordinator::{allocate_producer_id, authorize, require_feature_level};
-pub(super) use participants::{WriteApi, confirm_participants};
-pub(super) use permissions::authorize_end;
-pub(super) use producer::{add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_producer};
+pub(crate) use admin::{authorize_describe, describe_transactions, list_transactions};
+pub(crate) use coordinator::{allocate_producer_id, authorize, require_feature_level};
+pub(crate) use participants::{WriteApi, confirm_participants};
+pub(crate) use permissions::authorize_end;
+pub(crate) use producer::{add_offsets_to_txn, add_partitions_to_txn, end_txn, init_transactional_producer};

@@ -7,11 +7,10 @@
 //! and the lookup run once per connection, and again after each change to the set of tokens.
 
 pub(crate) mod list_filter;
-pub(crate) mod network;
-pub(crate) mod operation;
+pub mod network;
 pub(crate) mod root_setting;
-pub(crate) mod scram;
-pub(crate) mod secret;
+pub mod scram;
+pub mod secret;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -26,13 +25,13 @@ use model::{
     AccessToken, Batch, Command, Failure, InvalidName, Rejected, SecretHash, StreamName, TokenId, Unavailable,
 };
 use subtle::ConstantTimeEq as _;
+use telemetry::clock::now_ms;
 
 use self::network::{ConnectionSource, NetworkDenial, NetworkGuard};
-use crate::clock::now_ms;
 
 /// Authenticates the requests of a worker. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Authenticator(Arc<AuthenticatorState>);
+pub struct Authenticator(Arc<AuthenticatorState>);
 
 struct AuthenticatorState {
     tokens: Arc<TokenDirectory>,
@@ -45,7 +44,7 @@ struct AuthenticatorState {
 
 /// The permissions of the client of one request.
 #[derive(Debug, Clone)]
-pub(crate) enum Access {
+pub enum Access {
     /// Unrestricted access: the server does not require a token, and the client did not present a Millrace token.
     Open,
     /// Access limited to the scope of this token.
@@ -54,11 +53,11 @@ pub(crate) enum Access {
 
 /// The state that authentication keeps for one connection.
 #[derive(Default)]
-pub(crate) struct TokenCache {
+pub struct TokenCache {
     /// The last `Authorization` header and its lookup result.
     last: RefCell<Option<CachedToken>>,
     /// The address against which network policies are checked.
-    pub(crate) source: ConnectionSource,
+    pub source: ConnectionSource,
 }
 
 struct CachedToken {
@@ -71,7 +70,7 @@ impl Authenticator {
     /// Creates an authenticator that accepts `tokens` and `root`. It also accepts anonymous clients unless
     /// `is_required` is set.
     #[must_use]
-    pub(crate) fn new(
+    pub fn new(
         tokens: Arc<TokenDirectory>,
         is_required: bool,
         root: Option<AccessToken>,
@@ -87,7 +86,7 @@ impl Authenticator {
 
     /// Returns true if requests without a token are rejected.
     #[must_use]
-    pub(crate) fn is_required(&self) -> bool {
+    pub fn is_required(&self) -> bool {
         self.0.is_required
     }
 
@@ -100,7 +99,7 @@ impl Authenticator {
     /// Returns the stored token that shard 0 must still know when it issues a new token on behalf of the client.
     /// Returns `None` for open access and for the root token from the settings.
     #[must_use]
-    pub(crate) fn issuer(&self, access: &Access) -> Option<Arc<AccessToken>> {
+    pub fn issuer(&self, access: &Access) -> Option<Arc<AccessToken>> {
         match access {
             Access::Open => None,
             Access::Token(token) if self.root().is_some_and(|root| root.secret == token.secret) => None,
@@ -120,7 +119,7 @@ impl Authenticator {
 
     /// Returns all committed access tokens.
     #[must_use]
-    pub(crate) fn tokens(&self) -> &Arc<TokenDirectory> {
+    pub fn tokens(&self) -> &Arc<TokenDirectory> {
         &self.0.tokens
     }
 
@@ -128,7 +127,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// 401 `authn`, or 403 `network_policy_denied`.
-    pub(crate) fn authenticate(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
+    pub fn authenticate(&self, headers: &HeaderMap, cache: &TokenCache) -> Result<Access, ApiError> {
         let access = self.identify(headers, cache)?;
         match self.check_network(&access, cache, headers) {
             Ok(()) => Ok(access),
@@ -140,12 +139,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// The reason to refuse the client.
-    pub(crate) fn check_network(
-        &self,
-        access: &Access,
-        cache: &TokenCache,
-        headers: &HeaderMap,
-    ) -> Result<(), NetworkDenial> {
+    pub fn check_network(&self, access: &Access, cache: &TokenCache, headers: &HeaderMap) -> Result<(), NetworkDenial> {
         let Access::Token(token) = access else { return Ok(()) };
         token.network_policy.as_ref().map_or(Ok(()), |id| self.0.network.check(id, &cache.source, headers))
     }
@@ -175,7 +169,7 @@ impl Authenticator {
 
     /// Returns the permissions of a client that presents `secret`, or `None` if it must be rejected. Does not check
     /// whether the token has expired, or its network policy.
-    pub(crate) fn access_for_secret(&self, secret: &[u8]) -> Option<Access> {
+    pub fn access_for_secret(&self, secret: &[u8]) -> Option<Access> {
         match self.find(&secret::hash(secret)) {
             Some(token) => Some(Access::Token(token)),
             // A secret in Millrace's format must be valid even on an open server. Otherwise a revoked token would get
@@ -186,7 +180,7 @@ impl Authenticator {
     }
 
     /// Returns the token with this ID.
-    pub(crate) fn find_by_id(&self, id: &str) -> Option<Arc<Grant>> {
+    pub fn find_by_id(&self, id: &str) -> Option<Arc<Grant>> {
         match &self.0.root {
             Some(root) if id == ROOT_ID => Some(Arc::clone(root)),
             Some(_) | None => self.find(&self.0.tokens.get_by_id(&TokenId::try_from(id).ok()?)?.secret),
@@ -195,7 +189,7 @@ impl Authenticator {
 
     /// Returns the token with this secret hash. The timing of the lookup can leak information about hashes only, not
     /// about secrets.
-    pub(crate) fn find(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
+    pub fn find(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
         match &self.0.root {
             Some(root) if root.secret == *secret => Some(Arc::clone(root)),
             // A root token in the settings supersedes the generated one, even before the log records that.
@@ -211,12 +205,12 @@ impl Authenticator {
 
 impl Access {
     /// Access for internal operations, which run on behalf of no client.
-    pub(crate) const INTERNAL: Self = Self::Open;
+    pub const INTERNAL: Self = Self::Open;
 
     /// Returns true if the token was revoked or has expired. Costs one atomic load, plus a clock read if the token has
     /// an expiry time.
     #[must_use]
-    pub(crate) fn is_revoked_or_expired(&self) -> bool {
+    pub fn is_revoked_or_expired(&self) -> bool {
         match self {
             Self::Open => false,
             Self::Token(token) => token.is_revoked() || (token.expires_at_ms.is_some() && token.is_expired(now_ms())),
@@ -236,7 +230,7 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the token was revoked or has expired, or if this node lags too far behind to know.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), Failure> {
         if self.is_revoked_or_expired() {
             Err(Rejected::TokenNoLongerValid.into())
         } else if self.is_up_to_date() {
@@ -248,7 +242,7 @@ impl Access {
 
     /// Returns the expiry time of the token, in milliseconds since the Unix epoch.
     #[must_use]
-    pub(crate) fn expires_at_ms(&self) -> Option<u64> {
+    pub fn expires_at_ms(&self) -> Option<u64> {
         match self {
             Self::Open => None,
             Self::Token(token) => token.expires_at_ms,
@@ -257,7 +251,7 @@ impl Access {
 
     /// Returns true for an anonymous client of a server that does not require tokens.
     #[must_use]
-    pub(crate) const fn is_open(&self) -> bool {
+    pub const fn is_open(&self) -> bool {
         match self {
             Self::Open => true,
             Self::Token(_) => false,
@@ -268,7 +262,7 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`; the message names the operation.
-    pub(crate) fn authorize(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
+    pub fn authorize(&self, operation: Operation, on: AccessTarget<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !token.scope.permits(operation, on) => Err(permission_denied(operation)),
             Self::Open | Self::Token(_) => Ok(()),
@@ -279,7 +273,7 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`; the message names the first operation.
-    pub(crate) fn permit_any(&self, operations: &[Operation], on: AccessTarget<'_>) -> Result<(), ApiError> {
+    pub fn permit_any(&self, operations: &[Operation], on: AccessTarget<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !operations.iter().any(|op| token.scope.permits(*op, on)) => {
                 Err(permission_denied(operations[0]))
@@ -293,7 +287,7 @@ impl Access {
     ///
     /// # Errors
     /// 403 `permission_denied`.
-    pub(crate) fn permit_batch(&self, batch: &Batch) -> Result<(), ApiError> {
+    pub fn permit_batch(&self, batch: &Batch) -> Result<(), ApiError> {
         let Self::Token(token) = self else { return Ok(()) };
         let operations = token.scope.operations();
         if !batch.has_commands() {
@@ -315,7 +309,7 @@ impl Access {
     /// Returns true if the token includes `operation`, on any resource. Used to decide if a missing stream may be
     /// created automatically.
     #[must_use]
-    pub(crate) fn has_operation(&self, operation: Operation) -> bool {
+    pub fn has_operation(&self, operation: Operation) -> bool {
         match self {
             Self::Open => true,
             Self::Token(token) => token.scope.operations().has(operation),
@@ -326,7 +320,7 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the prefixed name is too long.
-    pub(crate) fn add_stream_prefix(&self, name: StreamName) -> Result<StreamName, InvalidName> {
+    pub fn add_stream_prefix(&self, name: StreamName) -> Result<StreamName, InvalidName> {
         match self.stream_prefix() {
             "" => Ok(name),
             prefix => StreamName::try_from(format!("{prefix}{name}").as_str()),
@@ -345,7 +339,7 @@ impl Access {
 
     /// Returns the ID of the token, if the client presented one.
     #[must_use]
-    pub(crate) fn token_id(&self) -> Option<&TokenId> {
+    pub fn token_id(&self) -> Option<&TokenId> {
         match self {
             Self::Open => None,
             Self::Token(token) => Some(&token.id),
@@ -354,7 +348,7 @@ impl Access {
 
     /// Returns the prefix that is prepended to the client's stream names. It is usually empty.
     #[must_use]
-    pub(crate) fn stream_prefix(&self) -> &str {
+    pub fn stream_prefix(&self) -> &str {
         match self {
             Self::Open => "",
             Self::Token(token) => token.stream_prefix(),
@@ -362,14 +356,14 @@ impl Access {
     }
 
     /// Removes the token's prefix from the stream names in an error message.
-    pub(crate) fn strip_prefix_from_error(&self, error: &mut ApiError) {
+    pub fn strip_prefix_from_error(&self, error: &mut ApiError) {
         if let api::status::ErrorBody::Coded(_, message) = &mut error.body {
             self.strip_prefix_from_message(message);
         }
     }
 
     /// Removes the token's prefix from the stream names in `message`.
-    pub(crate) fn strip_prefix_from_message(&self, message: &mut String) {
+    pub fn strip_prefix_from_message(&self, message: &mut String) {
         let prefix = self.stream_prefix();
         if !prefix.is_empty() {
             *message = message.replace(&format!("stream `{prefix}"), "stream `");

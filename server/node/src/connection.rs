@@ -1,8 +1,8 @@
 //! Protection of the client connections of every protocol: timeouts, bounded buffers, fair sending and flood limits.
 
-pub(crate) mod h2_flood_guard;
-pub(crate) mod proxy_protocol;
-pub(crate) mod recv_buffer;
-pub(crate) mod send_fairness;
-pub(crate) mod stream;
-pub(crate) mod timeouts;
+pub mod h2_flood_guard;
+pub mod proxy_protocol;
+pub mod recv_buffer;
+pub mod send_fairness;
+pub mod stream;
+pub mod timeouts;

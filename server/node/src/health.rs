@@ -1,9 +1,9 @@
 //! The health of a node, shared by the HTTP, gRPC and peer endpoints.
 
-pub(crate) mod caught_up;
+pub mod caught_up;
 mod disk_stall;
 pub(crate) mod event_log;
-pub(crate) mod events;
+pub mod events;
 mod log_usage;
 pub(crate) mod readiness;
 
@@ -15,32 +15,36 @@ use std::time::Instant;
 
 use engine::driver::Node;
 use engine::shard::ShardStats;
+use peers::membership::NodeId;
+use telemetry::certificates::CertificateWatcher;
+use telemetry::metrics::catalog;
+use telemetry::metrics::page::MetricsPage;
+use telemetry::tier_health::TierHealth;
+use telemetry::{clock, version};
 
 use self::disk_stall::StallDetector;
 use self::event_log::EventLog;
 use self::log_usage::LogUsageMonitor;
 use self::readiness::Readiness;
-use crate::certificates::CertificateWatcher;
-use crate::peers::membership::NodeId;
-use crate::telemetry::metrics::catalog;
-use crate::telemetry::metrics::page::MetricsPage;
-use crate::telemetry::tier_health::TierHealth;
-use crate::{clock, version};
 
 /// A handle to the health state of the shards, the tier and the certificates.
 #[derive(Clone)]
-pub(crate) struct Health {
+pub struct Health {
     /// Weak, so that a health check in progress does not keep the shards from stopping.
     node: Weak<Node>,
-    pub(crate) readiness: Arc<Readiness>,
+    /// The state behind `/readyz`.
+    pub readiness: Arc<Readiness>,
     tier: Arc<TierHealth>,
-    pub(crate) certificates: CertificateWatcher,
-    pub(crate) events: Arc<EventLog>,
+    /// The certificates whose expiry is reported.
+    pub certificates: CertificateWatcher,
+    /// The latest events of this node.
+    pub events: Arc<EventLog>,
     is_disk_stalled: Arc<AtomicBool>,
 }
 
 impl Health {
-    pub(crate) fn new(node: &Arc<Node>, tier: Arc<TierHealth>, certificates: CertificateWatcher) -> Self {
+    /// Creates the health state of a node that has just started.
+    pub fn new(node: &Arc<Node>, tier: Arc<TierHealth>, certificates: CertificateWatcher) -> Self {
         let groups: Vec<_> = node.leaders().map(|leaders| leaders.groups().collect()).unwrap_or_default();
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
@@ -51,7 +55,7 @@ impl Health {
     /// Reports stalls of the disk and changes in log usage, until the sender of `stop` is dropped.
     ///
     /// This needs a thread of its own, because a stalled write can block a worker.
-    pub(crate) fn watch_disks(&self, stop: &Receiver<()>) {
+    pub fn watch_disks(&self, stop: &Receiver<()>) {
         let (mut stalls, mut usage, started_at) =
             (StallDetector::default(), LogUsageMonitor::default(), Instant::now());
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -76,19 +80,19 @@ impl Health {
     }
 
     /// Returns true if a write to a log has recently been pending for seconds.
-    pub(crate) fn is_disk_stalled(&self) -> bool {
+    pub fn is_disk_stalled(&self) -> bool {
         self.is_disk_stalled.load(Ordering::Relaxed)
     }
 
     /// Returns the latest statistics of each shard.
     #[must_use]
-    pub(crate) fn shards(&self) -> Vec<ShardStats> {
+    pub fn shards(&self) -> Vec<ShardStats> {
         self.node.upgrade().map(|node| node.stats()).unwrap_or_default()
     }
 
     /// Returns the name and statistics of each storage-class shard that this node currently serves.
     #[must_use]
-    pub(crate) fn classes(&self) -> Vec<(&'static str, ShardStats)> {
+    pub fn classes(&self) -> Vec<(&'static str, ShardStats)> {
         self.node.upgrade().map(|node| node.class_stats()).unwrap_or_default()
     }
 
@@ -100,13 +104,13 @@ impl Health {
     /// Returns the number of groups in which this node cannot vote, because it is new or has lost data.
     ///
     /// Derived from the voting groups, so that a shard that has not started counts as non-voting in all of its groups.
-    pub(crate) fn non_voting_count(&self) -> u64 {
+    pub fn non_voting_count(&self) -> u64 {
         let voting_count = self.shards().iter().map(|shard| shard.groups.voting_count).sum();
         (self.readiness.groups().len() as u64).saturating_sub(voting_count)
     }
 
     /// Writes the health metrics.
-    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+    pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
@@ -114,13 +118,13 @@ impl Health {
     }
 
     /// Returns the health state of the tier.
-    pub(crate) fn tier(&self) -> &TierHealth {
+    pub fn tier(&self) -> &TierHealth {
         &self.tier
     }
 
     /// Returns one line for each condition that needs an operator's attention. Empty if the node is healthy.
     #[must_use]
-    pub(crate) fn conditions(&self) -> Vec<String> {
+    pub fn conditions(&self) -> Vec<String> {
         let mut lines = log_usage::conditions(&self.shards());
         lines.extend(self.is_disk_stalled().then(|| disk_stall::CONDITION.to_owned()));
         lines.extend(self.tier.conditions());

@@ -25,14 +25,14 @@ use crate::shard_client::router::Router;
 
 /// A parsed and validated init file.
 #[derive(Debug)]
-pub(crate) struct InitFile {
+pub struct InitFile {
     path: PathBuf,
     resources: ResourceSpec,
 }
 
 /// The numbers of resources that applying an init file created, updated and left unchanged.
 #[derive(Debug)]
-pub(crate) struct InitSummary {
+pub struct InitSummary {
     path: PathBuf,
     created: usize,
     updated: usize,
@@ -62,7 +62,7 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is not a valid resource spec.
-    pub(crate) fn load(path: &Path) -> anyhow::Result<Option<Self>> {
+    pub fn load(path: &Path) -> anyhow::Result<Option<Self>> {
         if path.as_os_str().is_empty() {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ impl InitFile {
     /// # Errors
     ///
     /// A message for the operator that names the resource that failed, and the reason.
-    pub(crate) async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
+    pub async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
         let (client, router) = (services.shard_client.authorized(&Access::INTERNAL), &services.router);
         let is_needed = resources.basins.iter().any(|basin| {

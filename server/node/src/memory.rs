@@ -16,7 +16,7 @@
 //! progress. Stalls are therefore detected per response, not per connection.
 
 mod charge;
-pub(crate) mod chunk;
+pub mod chunk;
 pub(crate) mod eviction;
 mod stall_age;
 #[cfg(test)]
@@ -29,33 +29,20 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use api::ApiError;
-pub(crate) use charge::Charge;
 use model::{BasinId, Failure, Unavailable};
-use stall_age::StallAges;
+pub use telemetry::memory_category::MemoryCategory;
+use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
-pub(crate) use wait_queue::MemoryWaiter;
-use wait_queue::WaitQueue;
 
 use crate::auth::Access;
-pub(crate) use crate::telemetry::memory_category::MemoryCategory;
-use crate::telemetry::metrics::WorkerMetrics;
-
-impl MemoryCategory {
-    /// Returns the pool that this category is charged to.
-    const fn pool(self) -> MemoryPool {
-        match self {
-            Self::Received => MemoryPool::Received,
-            Self::Bodies | Self::Inputs | Self::Appends => MemoryPool::Inbound,
-            Self::Acks | Self::Responses | Self::Reads => MemoryPool::Responses,
-            Self::Sessions => MemoryPool::Sessions,
-            Self::Requests => MemoryPool::Requests,
-        }
-    }
-}
+pub use charge::Charge;
+use stall_age::StallAges;
+pub use wait_queue::MemoryWaiter;
+use wait_queue::WaitQueue;
 
 /// A partition of a worker's memory budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MemoryPool {
+pub enum MemoryPool {
     /// Received data that no handler has read yet. One quarter of the budget, in addition to it. A connection over its
     /// share is briefly not read from.
     Received,
@@ -74,6 +61,17 @@ impl MemoryPool {
     /// All pools, in index order.
     pub(crate) const ALL: [Self; 5] = [Self::Received, Self::Inbound, Self::Responses, Self::Sessions, Self::Requests];
 
+    /// Returns the pool that `category` is charged to.
+    const fn of(category: MemoryCategory) -> Self {
+        match category {
+            MemoryCategory::Received => Self::Received,
+            MemoryCategory::Bodies | MemoryCategory::Inputs | MemoryCategory::Appends => Self::Inbound,
+            MemoryCategory::Acks | MemoryCategory::Responses | MemoryCategory::Reads => Self::Responses,
+            MemoryCategory::Sessions => Self::Sessions,
+            MemoryCategory::Requests => Self::Requests,
+        }
+    }
+
     /// Returns the name of the pool in logs and metrics.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
@@ -88,7 +86,7 @@ impl MemoryPool {
 }
 
 /// The memory budget of one worker.
-pub(crate) struct WorkerMemoryBudget {
+pub struct WorkerMemoryBudget {
     pools: [PoolState; MemoryPool::ALL.len()],
     /// The worker's coarse clock, in seconds.
     seconds: Cell<u32>,
@@ -139,7 +137,7 @@ enum ShareKey {
 }
 
 /// The entity that memory is charged to: a connection, plus the token and basin of a request if they are known.
-pub(crate) struct BudgetClient {
+pub struct BudgetClient {
     budget: Rc<WorkerMemoryBudget>,
     account: Rc<ConnectionAccount>,
     token: Option<Rc<FairShare>>,
@@ -163,7 +161,7 @@ impl WorkerMemoryBudget {
     /// Splits `bytes_max` into pools. In addition, received data gets a quarter of `bytes_max` and open requests get
     /// half.
     #[must_use]
-    pub(crate) fn new(bytes_max: usize, metrics: Arc<WorkerMetrics>) -> Rc<Self> {
+    pub fn new(bytes_max: usize, metrics: Arc<WorkerMetrics>) -> Rc<Self> {
         let state = |eighths: usize| PoolState {
             bytes_max: bytes_max / 8 * eighths,
             used: Cell::new(0),
@@ -181,7 +179,7 @@ impl WorkerMemoryBudget {
 
     /// Creates the budget client of a new connection, without a token or basin.
     #[must_use]
-    pub(crate) fn connect(self: &Rc<Self>) -> Rc<BudgetClient> {
+    pub fn connect(self: &Rc<Self>) -> Rc<BudgetClient> {
         Rc::new(BudgetClient { budget: Rc::clone(self), account: Rc::default(), token: None, basin: None })
     }
 
@@ -204,7 +202,7 @@ impl WorkerMemoryBudget {
 
     /// Returns the used bytes and the capacity of a pool.
     #[must_use]
-    pub(crate) fn usage(&self, pool: MemoryPool) -> (usize, usize) {
+    pub fn usage(&self, pool: MemoryPool) -> (usize, usize) {
         let state = self.pool_state(pool);
         (state.used.get(), state.bytes_max)
     }
@@ -330,19 +328,19 @@ impl BudgetClient {
     }
 
     /// Charges `bytes` if the pool has room and the fair share allows it.
-    pub(crate) fn try_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+    pub fn try_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
         let mut charge = Charge::new(self, category);
         charge.try_grow(bytes).then_some(charge)
     }
 
     /// Tries to charge `bytes` for optional work. A failure does not trigger eviction.
-    pub(crate) fn try_charge_optional(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
+    pub fn try_charge_optional(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Option<Charge> {
         let mut charge = Charge::new(self, category);
         charge.try_grow_optional(bytes).then_some(charge)
     }
 
     /// Charges `bytes` even beyond the limit. Use it for memory that is already allocated or is required for progress.
-    pub(crate) fn force_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
+    pub fn force_charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
         let mut charge = Charge::new(self, category);
         charge.resize(bytes);
         charge
@@ -352,11 +350,7 @@ impl BudgetClient {
     ///
     /// # Errors
     /// 429 if the memory does not become available in time.
-    pub(crate) async fn charge_or_wait(
-        self: &Rc<Self>,
-        category: MemoryCategory,
-        bytes: usize,
-    ) -> Result<Charge, ApiError> {
+    pub async fn charge_or_wait(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Result<Charge, ApiError> {
         if let Some(charge) = self.try_charge(category, bytes) {
             return Ok(charge);
         }
@@ -364,24 +358,24 @@ impl BudgetClient {
     }
 
     /// Charges `bytes`, waiting as long as necessary. The caller must have a timeout.
-    pub(crate) async fn charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
+    pub async fn charge(self: &Rc<Self>, category: MemoryCategory, bytes: usize) -> Charge {
         let mut waiter = MemoryWaiter::default();
         std::future::poll_fn(|cx| waiter.poll(self, category, bytes, cx)).await
     }
 
     /// Returns true if a charge of `bytes` would fit.
-    pub(crate) fn can_charge(&self, category: MemoryCategory, bytes: usize) -> bool {
-        self.fit(category.pool(), bytes) == Fit::Yes
+    pub fn can_charge(&self, category: MemoryCategory, bytes: usize) -> bool {
+        self.fit(MemoryPool::of(category), bytes) == Fit::Yes
     }
 
     /// Returns true if the pool has `bytes` free, regardless of fair shares and waiters.
-    pub(crate) fn has_free(&self, category: MemoryCategory, bytes: usize) -> bool {
-        bytes <= self.budget.pool_state(category.pool()).free()
+    pub fn has_free(&self, category: MemoryCategory, bytes: usize) -> bool {
+        bytes <= self.budget.pool_state(MemoryPool::of(category)).free()
     }
 
     /// Returns true if the connection would hold at most `SMALL_BYTES` of the pool after a charge of `bytes`.
     pub(crate) fn holds_little(&self, category: MemoryCategory, bytes: usize) -> bool {
-        self.account.held.get(category.pool()) + bytes <= SMALL_BYTES
+        self.account.held.get(MemoryPool::of(category)) + bytes <= SMALL_BYTES
     }
 
     fn fit(&self, pool: MemoryPool, bytes: usize) -> Fit {
@@ -410,7 +404,7 @@ impl BudgetClient {
     }
 
     fn add(&self, category: MemoryCategory, bytes: usize) {
-        let pool = category.pool();
+        let pool = MemoryPool::of(category);
         let state = self.budget.pool_state(pool);
         state.used.set(state.used.get() + bytes);
         self.account.held.add(pool, bytes);
@@ -422,7 +416,7 @@ impl BudgetClient {
     }
 
     fn sub(&self, category: MemoryCategory, bytes: usize) {
-        let pool = category.pool();
+        let pool = MemoryPool::of(category);
         let state = self.budget.pool_state(pool);
         state.used.set(state.used.get() - bytes);
         self.account.held.sub(pool, bytes);
@@ -433,7 +427,7 @@ impl BudgetClient {
 }
 
 /// Returns the 429 error for a request whose memory is not available.
-pub(crate) fn memory_busy_error() -> ApiError {
+pub fn memory_busy_error() -> ApiError {
     Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into()
 }
 

@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// Runs `work` on a helper thread. If the future is dropped, work that has started still runs to its end.
-pub(crate) async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let permits = PERMITS.with(Arc::clone);
     // The semaphore assigns a permit to a waiter even if it is not polled, as with the response body of a stalled
     // reader. A separate task is always polled, so it uses the permit and returns it.

@@ -22,11 +22,11 @@ use serde::Deserialize;
 /// The origins listed in the `cors-origin` setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct AllowedOrigins(Vec<String>);
+pub struct AllowedOrigins(Vec<String>);
 
 /// The host and origin rules that a worker applies to every request.
 #[derive(Debug)]
-pub(crate) struct OriginPolicy {
+pub struct OriginPolicy {
     /// If true, the host must be an IP address, a `localhost` name or a listed host.
     checks_host: bool,
     /// If true, a request from a web page must have an allowed origin.
@@ -42,12 +42,7 @@ impl OriginPolicy {
     /// Creates the policy. The origin is checked unless the server `requires_tokens`. The host is checked only if the
     /// server also `is_loopback`, because its valid names are unknown otherwise.
     #[must_use]
-    pub(crate) const fn new(
-        requires_tokens: bool,
-        is_loopback: bool,
-        is_cors_enabled: bool,
-        listed: AllowedOrigins,
-    ) -> Self {
+    pub const fn new(requires_tokens: bool, is_loopback: bool, is_cors_enabled: bool, listed: AllowedOrigins) -> Self {
         let last_host = RefCell::new(String::new());
         Self {
             checks_host: !requires_tokens && is_loopback,
@@ -62,7 +57,7 @@ impl OriginPolicy {
     ///
     /// # Errors
     /// 400 `bad_header` or 403 `permission_denied`. The message names the setting to change.
-    pub(crate) fn check(&self, parts: &Parts) -> Result<(), ApiError> {
+    pub fn check(&self, parts: &Parts) -> Result<(), ApiError> {
         let header = parts.headers.get(HOST);
         let has_repeats = parts.headers.len() > parts.headers.keys_len();
         if has_repeats && parts.headers.get_all(HOST).iter().nth(1).is_some() {
@@ -92,7 +87,7 @@ impl OriginPolicy {
 
     /// Returns the request's origin if CORS allows that origin to read the response.
     #[must_use]
-    pub(crate) fn cors_origin<'a>(&self, parts: &'a Parts) -> Option<&'a HeaderValue> {
+    pub fn cors_origin<'a>(&self, parts: &'a Parts) -> Option<&'a HeaderValue> {
         let origin = parts.headers.get(ORIGIN).filter(|_| self.is_cors_enabled)?;
         let may_read = if self.checks_origin {
             self.allows_origin(origin, host_of(parts, parts.headers.get(HOST)))
@@ -150,7 +145,7 @@ impl AllowedOrigins {
     "invalid origin `{0}`; use the form that browsers send, without a path, such as `https://app.example.org` or \
      `http://192.0.2.7:3000`, or `*` for any origin"
 )]
-pub(crate) struct InvalidOrigin(String);
+pub struct InvalidOrigin(String);
 
 impl FromStr for AllowedOrigins {
     type Err = InvalidOrigin;

@@ -7,9 +7,9 @@
 //! charged to all applicable buckets or to none. A rejection has no side effects and includes the time to wait before a
 //! retry.
 
-pub(crate) mod append_throttle;
+pub mod append_throttle;
 pub(crate) mod bucket;
-pub(crate) mod catch_up;
+pub mod catch_up;
 pub(crate) mod per_key;
 pub(crate) mod setting;
 
@@ -18,20 +18,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use model::{BasinName, StreamName, TokenId};
+pub(crate) use telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
+use telemetry::metrics::WorkerMetrics;
+
 use per_key::KeyedLimiter;
 use setting::ScopeLimits;
 
-pub(crate) use crate::telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
-use crate::telemetry::metrics::WorkerMetrics;
-
 /// A worker's handle to the limits. Counts rejections in the worker's metrics.
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     shared: Option<Arc<SharedLimits>>,
     metrics: Arc<WorkerMetrics>,
 }
 
 /// The limiter state that all workers share.
-pub(crate) struct SharedLimits {
+pub struct SharedLimits {
     /// Indexed by [`LimitScope`].
     limiters: [Option<KeyedLimiter>; SCOPES.len()],
     hasher: RandomState,
@@ -40,7 +40,7 @@ pub(crate) struct SharedLimits {
 
 /// The hashed token, basin and stream names of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LimitKeys([Option<u64>; SCOPES.len()]);
+pub struct LimitKeys([Option<u64>; SCOPES.len()]);
 
 /// Determines how the retry delay of a rejected batch is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) enum RetryMode {
 }
 
 /// Permit for one open session. Released on drop.
-pub(crate) struct SessionPermit {
+pub struct SessionPermit {
     shared: Option<Arc<SharedLimits>>,
     keys: LimitKeys,
 }
@@ -60,7 +60,7 @@ pub(crate) struct SessionPermit {
 impl SharedLimits {
     /// Creates the state from the token, basin and stream limits. Returns `None` if nothing is limited.
     #[must_use]
-    pub(crate) fn new(limits: [&ScopeLimits; SCOPES.len()]) -> Option<Arc<Self>> {
+    pub fn new(limits: [&ScopeLimits; SCOPES.len()]) -> Option<Arc<Self>> {
         let limiters = limits.map(KeyedLimiter::new);
         limiters
             .iter()
@@ -127,19 +127,19 @@ impl SharedLimits {
 impl RateLimiter {
     /// Creates a worker's handle to the shared state.
     #[must_use]
-    pub(crate) const fn new(shared: Option<Arc<SharedLimits>>, metrics: Arc<WorkerMetrics>) -> Self {
+    pub const fn new(shared: Option<Arc<SharedLimits>>, metrics: Arc<WorkerMetrics>) -> Self {
         Self { shared, metrics }
     }
 
     /// Returns the limit keys of a request. `stream` is the full name, including any token prefix.
     #[must_use]
-    pub(crate) fn keys(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
+    pub fn keys(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
         self.keys_for(token, basin, Some(stream))
     }
 
     /// Returns the limit keys of a write that belongs to no stream.
     #[must_use]
-    pub(crate) fn basin_keys(&self, token: Option<&TokenId>, basin: &BasinName) -> LimitKeys {
+    pub fn basin_keys(&self, token: Option<&TokenId>, basin: &BasinName) -> LimitKeys {
         self.keys_for(token, basin, None)
     }
 
@@ -157,7 +157,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// Fails if a limit is reached. Nothing is charged, and the error contains the retry delay.
-    pub(crate) fn admit(&self, keys: &LimitKeys, bytes: u64) -> Result<(), LimitExceeded> {
+    pub fn admit(&self, keys: &LimitKeys, bytes: u64) -> Result<(), LimitExceeded> {
         let Some(shared) = &self.shared else { return Ok(()) };
         shared.admit(keys, bytes, RetryMode::Independent, shared.now_ns()).inspect_err(|exceeded| {
             self.metrics.rate_limited_total(*exceeded).add(1);
@@ -192,7 +192,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// Fails if a session limit is reached.
-    pub(crate) fn acquire_stream_permit(
+    pub fn acquire_stream_permit(
         &self,
         token: Option<&TokenId>,
         basin: &BasinName,
@@ -205,7 +205,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// See [`RateLimiter::acquire_stream_permit`].
-    pub(crate) fn acquire_basin_permit(
+    pub fn acquire_basin_permit(
         &self,
         token: Option<&TokenId>,
         basin: &BasinName,

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use engine::event::{LastAdministrator, Op};
 use model::{AccessToken, BasinId, Failure, NamePrefix, Scope, SecretHash, TokenId};
+use telemetry::clock::now_ms;
 
 use super::root_token_output::{self, RootTokenOutput, SavedRootToken};
 use crate::auth::secret::{self, Secret};
 use crate::auth::{Access, Authenticator, ROOT_ID, scram};
-use crate::clock::now_ms;
 use crate::service::Services;
 use crate::shard_client::AuthorizedClient;
 use crate::shard_client::router::Router;
@@ -34,14 +34,14 @@ pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken 
 
 /// Returns the root token for a secret from the settings. This token is never stored.
 #[must_use]
-pub(crate) fn from_settings(secret: &str) -> AccessToken {
+pub fn from_settings(secret: &str) -> AccessToken {
     let scram = Some(Box::new(scram::derive(ROOT_ID, secret.as_bytes())));
     AccessToken { scram, ..root_token(secret::hash(secret.as_bytes()), 0) }
 }
 
 /// The action that start-up took on the root token that is stored in the log.
 #[derive(Default)]
-pub(crate) enum RootTokenOutcome {
+pub enum RootTokenOutcome {
     /// No action: a root token exists, or none is needed.
     #[default]
     Unchanged,
@@ -63,7 +63,7 @@ pub(crate) enum RootTokenOutcome {
 /// # Errors
 ///
 /// A message for the operator, if a new token cannot be stored durably.
-pub(crate) async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow::Result<RootTokenOutcome> {
+pub async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow::Result<RootTokenOutcome> {
     let Services { shard_client, authenticator, router, .. } = services;
     let client = shard_client.authorized(&Access::INTERNAL);
     // The shard replies only after it has published all basins and tokens in its log.
@@ -96,7 +96,7 @@ pub(crate) async fn reconcile(services: &Services, output: &RootTokenOutput) -> 
 }
 
 /// Removes the file of a previously generated root token that is no longer valid.
-pub(crate) fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenOutcome, file: &Path) {
+pub fn remove_stale_file(authenticator: &Authenticator, root: &RootTokenOutcome, file: &Path) {
     match root {
         RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) | RootTokenOutcome::Revoked => {
             root_token_output::remove_stale_file(file, |secret| authenticator.find(secret).is_some());

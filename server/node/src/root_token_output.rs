@@ -21,7 +21,7 @@ const STDOUT: &str = "-";
 
 /// The destination of a generated root token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RootTokenOutput {
+pub enum RootTokenOutput {
     /// The start-up banner on stdout.
     Banner,
     /// The default file in the data directory. An existing file holds an obsolete token, and is replaced.
@@ -31,7 +31,7 @@ pub(crate) enum RootTokenOutput {
 }
 
 /// A generated root token that the operator can retrieve.
-pub(crate) enum SavedRootToken {
+pub enum SavedRootToken {
     /// The banner prints the secret.
     Printed(Secret),
     /// The secret is in this file.
@@ -41,7 +41,7 @@ pub(crate) enum SavedRootToken {
 impl RootTokenOutput {
     /// Returns the destination that the settings select.
     #[must_use]
-    pub(crate) fn from_settings(settings: &Settings) -> Self {
+    pub fn from_settings(settings: &Settings) -> Self {
         let configured = &settings.root_token_out;
         if configured.as_os_str() == STDOUT || (configured.as_os_str().is_empty() && io::stdout().is_terminal()) {
             return Self::Banner;
@@ -59,7 +59,7 @@ impl RootTokenOutput {
     /// # Errors
     ///
     /// A message for the operator, if it does not.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub fn check(&self) -> anyhow::Result<()> {
         match self {
             Self::Banner | Self::DataDirectory(_) => Ok(()),
             Self::File(path) if path.parent().is_some_and(Path::is_dir) => Ok(()),
@@ -71,7 +71,7 @@ impl RootTokenOutput {
 
     /// Returns the file in the data directory where an earlier start may have left a token.
     #[must_use]
-    pub(crate) fn default_file(settings: &Settings) -> PathBuf {
+    pub fn default_file(settings: &Settings) -> PathBuf {
         settings.data.join(FILE)
     }
 
@@ -121,7 +121,7 @@ impl SavedRootToken {
 
     /// Returns the banner lines for the token.
     #[must_use]
-    pub(crate) fn banner_lines(&self) -> String {
+    pub fn banner_lines(&self) -> String {
         match self {
             Self::Printed(secret) => format!(
                 "# This root token is shown only once: store it safely. It has all permissions and does not expire.\n\

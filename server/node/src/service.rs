@@ -1,12 +1,12 @@
 //! The protocol-independent service layer for basins, streams, access tokens and leases. The REST and gRPC handlers
 //! only translate between it and the wire.
 
-pub(crate) mod basins;
+pub mod basins;
 mod claims;
 mod description;
-pub(crate) mod encryption;
+pub mod encryption;
 mod feature_level;
-pub(crate) mod leases;
+pub mod leases;
 mod listing;
 mod network_policies;
 pub(crate) mod streams;
@@ -31,27 +31,27 @@ use crate::usage::WorkerMeters;
 use crate::usage::cluster::ClusterUsageClient;
 
 /// The services of one worker, shared by all protocols.
-pub(crate) struct Services {
+pub struct Services {
     /// Client for the shards.
-    pub(crate) shard_client: ShardClient,
+    pub shard_client: ShardClient,
     /// Basin lookup and stream placement.
-    pub(crate) router: Router,
+    pub router: Router,
     /// Authenticates requests.
-    pub(crate) authenticator: Authenticator,
+    pub authenticator: Authenticator,
     /// The worker's usage counters.
-    pub(crate) meters: WorkerMeters,
+    pub meters: WorkerMeters,
     /// Client for usage queries over all nodes.
-    pub(crate) usage_client: ClusterUsageClient,
+    pub usage_client: ClusterUsageClient,
     /// The server's only location.
-    pub(crate) location: Arc<str>,
+    pub location: Arc<str>,
     /// The available storage classes, with the default first.
-    pub(crate) storage_classes: Arc<[&'static str]>,
+    pub storage_classes: Arc<[&'static str]>,
     /// True if this node serves the Kafka API.
-    pub(crate) has_kafka_listener: bool,
+    pub has_kafka_listener: bool,
     /// Counts the requests that wait for a lease.
-    pub(crate) lease_waits: leases::LeaseWaiters,
+    pub lease_waits: leases::LeaseWaiters,
     /// The worker's shutdown phase.
-    pub(crate) shutdown: ShutdownState,
+    pub shutdown: ShutdownState,
 }
 
 impl Services {
@@ -60,7 +60,7 @@ impl Services {
     ///
     /// # Errors
     /// Fails if a group has no leader or this node lags too far behind.
-    pub(crate) async fn read_barrier(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
+    pub async fn read_barrier(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
         if !self.shard_client.has_peers() {
             return Ok(());
         }
@@ -76,7 +76,7 @@ impl Services {
     ///
     /// # Errors
     /// See [`Self::read_barrier`].
-    pub(crate) async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
+    pub async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
         match name {
             Some(name)
                 if self.authenticator.tokens().is_up_to_date()
@@ -93,7 +93,7 @@ impl Services {
     ///
     /// # Errors
     /// 401 `authn`, or 403 `network_policy_denied`.
-    pub(crate) async fn authenticate(&self, headers: &HeaderMap, token_cache: &TokenCache) -> Result<Access, ApiError> {
+    pub async fn authenticate(&self, headers: &HeaderMap, token_cache: &TokenCache) -> Result<Access, ApiError> {
         match self.authenticator.authenticate(headers, token_cache) {
             Ok(access) if access.is_up_to_date() => Ok(access),
             Ok(_) | Err(_) if self.shard_client.has_peers() => {
@@ -105,7 +105,7 @@ impl Services {
     }
 
     /// Refreshes basins and access tokens periodically while they are in use. Never returns.
-    pub(crate) async fn run_metadata_refresh(&self) {
+    pub async fn run_metadata_refresh(&self) {
         loop {
             if self.authenticator.tokens().should_renew_lease()
                 && let Err(reason) = self.refresh_metadata(None).await
@@ -142,7 +142,7 @@ impl Services {
 
     /// Waits briefly until the reachable nodes have applied the changes to the metadata group. Unlike
     /// [`Self::propagate_metadata`], it guarantees nothing, but a failed node does not delay it.
-    pub(crate) async fn propagate_to_reachable_nodes(&self) {
+    pub async fn propagate_to_reachable_nodes(&self) {
         let propagate = async {
             let (group, index) = (GroupId::METADATA, self.applied_index(GroupId::METADATA).await.ok()?);
             Some(join_all(self.shard_client.broadcast(&Op::AwaitApplied { group, index })?).await)
@@ -179,7 +179,7 @@ impl Services {
 }
 
 /// Awaits all futures. Every wake-up polls all unfinished ones, so use it only for a few, such as one per shard.
-pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
+pub async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
     let mut outputs: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     std::future::poll_fn(|cx| {
         for (future, output) in futures.iter_mut().zip(&mut outputs).filter(|(_, output)| output.is_none()) {
@@ -202,16 +202,16 @@ const METADATA_REFRESH_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The client of a request, bound to the services of the worker that received it.
 #[derive(Clone, Copy)]
-pub(crate) struct Caller<'a> {
+pub struct Caller<'a> {
     /// The worker's services.
-    pub(crate) services: &'a Services,
+    pub services: &'a Services,
     /// The client's permissions.
-    pub(crate) access: &'a Access,
+    pub access: &'a Access,
 }
 
 impl<'a> Caller<'a> {
     /// Returns a shard client with this client's permissions.
-    pub(crate) const fn shard_client(&self) -> AuthorizedClient<'a> {
+    pub const fn shard_client(&self) -> AuthorizedClient<'a> {
         self.services.shard_client.authorized(self.access)
     }
 }
@@ -220,7 +220,7 @@ impl<'a> Caller<'a> {
 ///
 /// # Errors
 /// 400 `bad_header`.
-pub(crate) fn request_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
+pub fn request_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     match headers.get("s2-request-token").map(HeaderValue::as_bytes) {
         Some(token) if token.len() > REQUEST_TOKEN_BYTES_MAX => {
             let reason = "Invalid header `s2-request-token`: request token must not exceed 36 bytes in length";

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use api::{ApiError, Code};
+use telemetry::metrics::WorkerMetrics;
 
 use crate::auth::Access;
 use crate::connection::timeouts::{ClientConnection, ConnectionMonitor, WRITE_SECS_MAX};
 use crate::rate_limit::{LimitKeys, SessionPermit};
-use crate::telemetry::metrics::WorkerMetrics;
 
 /// The open sessions of a worker.
-pub(crate) struct SessionRegistry {
+pub struct SessionRegistry {
     max: usize,
     next_id: Cell<u64>,
     open: RefCell<BTreeMap<u64, Rc<SessionEntry>>>,
@@ -32,7 +32,7 @@ struct SessionEntry {
 }
 
 /// A session's entry in the registry. Released on drop.
-pub(crate) struct SessionSlot {
+pub struct SessionSlot {
     sessions: Rc<SessionRegistry>,
     monitor: Rc<ConnectionMonitor>,
     id: u64,
@@ -46,7 +46,7 @@ pub(crate) struct SessionSlot {
 impl SessionRegistry {
     /// Creates a registry for at most `max` sessions.
     #[must_use]
-    pub(crate) fn new(max: usize, metrics: Arc<WorkerMetrics>) -> Self {
+    pub fn new(max: usize, metrics: Arc<WorkerMetrics>) -> Self {
         Self { max, next_id: Cell::new(0), open: RefCell::default(), metrics }
     }
 
@@ -54,7 +54,7 @@ impl SessionRegistry {
     ///
     /// # Errors
     /// 429 `rate_limited` if the worker is at its limit. The client may retry.
-    pub(crate) fn register(
+    pub fn register(
         self: &Rc<Self>,
         monitor: &Rc<ConnectionMonitor>,
         connection: &Rc<ClientConnection>,
@@ -85,13 +85,13 @@ impl SessionRegistry {
     }
 
     /// Wakes every session.
-    pub(crate) fn wake_all(&self) {
+    pub fn wake_all(&self) {
         let wakers: Vec<_> = self.open.borrow().values().filter_map(|s| s.waker.borrow().clone()).collect();
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Wakes the sessions whose token has expired.
-    pub(crate) fn wake_expired(&self, now_ms: u64) {
+    pub fn wake_expired(&self, now_ms: u64) {
         let expired = |s: &&Rc<SessionEntry>| s.expires_at_ms.get().is_some_and(|at| at <= now_ms);
         let wakers: Vec<_> =
             self.open.borrow().values().filter(expired).filter_map(|s| s.waker.borrow().clone()).collect();
@@ -99,7 +99,7 @@ impl SessionRegistry {
     }
 
     /// Closes the connections of clients that did not read their last chunk in time.
-    pub(crate) fn close_stalled(&self, monitor: &ConnectionMonitor, now: u32) {
+    pub fn close_stalled(&self, monitor: &ConnectionMonitor, now: u32) {
         let stalled =
             |s: &&Rc<SessionEntry>| s.yielded_at.get().is_some_and(|at| now.saturating_sub(at) > WRITE_SECS_MAX);
         let connections: Vec<_> =
@@ -111,7 +111,7 @@ impl SessionRegistry {
 impl SessionSlot {
     /// Ties the session to the token that opened it.
     #[must_use]
-    pub(crate) fn with_access(mut self, access: &Access) -> Self {
+    pub fn with_access(mut self, access: &Access) -> Self {
         self.session.expires_at_ms.set(access.expires_at_ms());
         self.access = access.clone();
         self
@@ -119,18 +119,18 @@ impl SessionSlot {
 
     /// Attaches the permit for the session limits.
     #[must_use]
-    pub(crate) fn with_permit(mut self, permit: SessionPermit) -> Self {
+    pub fn with_permit(mut self, permit: SessionPermit) -> Self {
         self.permit = Some(permit);
         self
     }
 
     /// Releases the permit, so that another can be acquired.
-    pub(crate) fn release_permit(&mut self) {
+    pub fn release_permit(&mut self) {
         self.permit = None;
     }
 
     /// Returns `error` with the token's stream prefix removed.
-    pub(crate) fn client_error(&self, error: &ApiError) -> ApiError {
+    pub fn client_error(&self, error: &ApiError) -> ApiError {
         let mut client_error = error.clone();
         self.access.strip_prefix_from_error(&mut client_error);
         client_error
@@ -138,7 +138,7 @@ impl SessionSlot {
 
     /// Returns the rate limit keys of the session. A permit must be attached.
     #[must_use]
-    pub(crate) fn limit_keys(&self) -> LimitKeys {
+    pub fn limit_keys(&self) -> LimitKeys {
         self.permit.as_ref().expect("an append session has a permit").keys()
     }
 
@@ -146,12 +146,12 @@ impl SessionSlot {
     ///
     /// # Errors
     /// See [`Access::check`].
-    pub(crate) fn check_token(&self) -> Result<(), ApiError> {
+    pub fn check_token(&self) -> Result<(), ApiError> {
         Ok(self.access.check()?)
     }
 
     /// Records a poll of the session's body, which means that the previous chunk was consumed.
-    pub(crate) fn on_poll(&self, cx: &Context<'_>) {
+    pub fn on_poll(&self, cx: &Context<'_>) {
         self.session.yielded_at.set(None);
         match &mut *self.session.waker.borrow_mut() {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -160,7 +160,7 @@ impl SessionSlot {
     }
 
     /// Records that the session's body yielded a chunk, and starts the write timeout.
-    pub(crate) fn on_yield(&self) {
+    pub fn on_yield(&self) {
         self.session.yielded_at.set(Some(self.monitor.seconds()));
     }
 }

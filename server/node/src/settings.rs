@@ -7,12 +7,12 @@ mod args;
 mod check;
 mod environment;
 mod file;
-pub(crate) mod kafka;
-pub(crate) mod listen_address;
+pub mod kafka;
+pub mod listen_address;
 mod parse;
 mod print;
 #[cfg(test)]
-pub(crate) mod reference;
+mod reference;
 mod warnings;
 
 use std::ffi::OsString;
@@ -22,24 +22,24 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use commands::size::ByteSize;
+use peers::compression::PeerCompression;
 use serde::Deserialize;
+use telemetry::log::LogFormat;
 
-pub(crate) use self::args::SettingsArgs;
-pub(crate) use self::check::{SEGMENTS_MIN, WORKER_BYTES_MIN};
+pub use self::args::SettingsArgs;
+pub use self::check::{SEGMENTS_MIN, WORKER_BYTES_MIN};
 use self::environment::Environment;
-pub(crate) use self::file::SettingsFile;
+pub use self::file::SettingsFile;
 use self::file::read_file;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::parse::ParseSetting;
-pub(crate) use self::print::ResolvedSetting;
+pub use self::print::ResolvedSetting;
 use self::print::{Source, ToToml, UNSET};
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::http::origin::AllowedOrigins;
-use crate::peers::compression::PeerCompression;
+use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
-use crate::telemetry::log::LogFormat;
 
 /// Declares each setting once, under its help heading, and generates the struct of final values, the flags and
 /// environment variables, and the keys of the settings file.
@@ -56,8 +56,8 @@ macro_rules! settings {
     )+) => {
         /// Every setting with its final value.
         #[derive(Debug, Clone)]
-        pub(crate) struct Settings {
-            $($($(#[doc = $doc])+ pub(crate) $name: $type,)+)+
+        pub struct Settings {
+            $($($(#[doc = $doc])+ pub $name: $type,)+)+
         }
 
         impl Default for Settings {
@@ -363,7 +363,7 @@ settings! {
 /// The authentication mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum AuthChoice {
+pub enum AuthChoice {
     /// Decide from the listen address and the other settings.
     Auto,
     /// Do not require access tokens.
@@ -375,7 +375,7 @@ pub(crate) enum AuthChoice {
 /// The runtime for the shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum DriverChoice {
+pub enum DriverChoice {
     /// The default, which is `inline`.
     Auto,
     /// Run each shard on a worker thread.
@@ -387,7 +387,7 @@ pub(crate) enum DriverChoice {
 /// A storage class, which determines when a record is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum StorageClass {
+pub enum StorageClass {
     /// Acknowledged once on the nodes' disks.
     Native,
     /// Acknowledged once in the tier's bucket.
@@ -399,7 +399,7 @@ pub(crate) enum StorageClass {
 /// The compression of records in the tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum TierCompression {
+pub enum TierCompression {
     /// Compress each MiB separately with zstd.
     Zstd,
     /// Do not compress.
@@ -408,7 +408,7 @@ pub(crate) enum TierCompression {
 
 /// The command-line arguments of `millrace serve`.
 #[derive(Debug)]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     flags: Flags,
     extra: ActionFlags,
     matches: ArgMatches,
@@ -503,30 +503,30 @@ const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 
 /// The result of combining the command line, the environment and the settings file.
 #[derive(Debug)]
-pub(crate) struct LoadedSettings {
+pub struct LoadedSettings {
     /// The final values, once `sizing` has replaced the zeros that stand for a default.
-    pub(crate) settings: Settings,
+    pub settings: Settings,
     /// Number of shards, set by `sizing`. `settings.shards` stays 0 unless the operator has set it.
-    pub(crate) shards_count: u16,
+    pub shards_count: u16,
     /// Each value with its source, for `--print-config`.
-    pub(crate) resolved: Vec<ResolvedSetting>,
+    pub resolved: Vec<ResolvedSetting>,
     /// The settings file.
-    pub(crate) file: Option<SettingsFile>,
+    pub file: Option<SettingsFile>,
     /// Problems that do not prevent a start.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// True with `--print-config`.
-    pub(crate) print_config: bool,
+    pub print_config: bool,
     /// True with `--json`.
     pub(crate) json: bool,
     /// True with `--check-config`.
-    pub(crate) check_config: bool,
+    pub check_config: bool,
     /// True with `--accept-data-loss`, which truncates a corrupt log before the corruption.
-    pub(crate) accept_data_loss: bool,
+    pub accept_data_loss: bool,
 }
 
 impl LoadedSettings {
     /// Records the values that the server has chosen, for `--print-config`.
-    pub(crate) fn record_effective_values(&mut self) {
+    pub fn record_effective_values(&mut self) {
         for setting in &mut self.resolved {
             setting.effective = effective_value(&self.settings, self.shards_count, setting.name);
         }
@@ -534,7 +534,7 @@ impl LoadedSettings {
 
     /// Returns the output of `--print-config`.
     #[must_use]
-    pub(crate) fn printed(&self) -> String {
+    pub fn printed(&self) -> String {
         if self.json {
             let settings: Vec<_> = self.resolved.iter().map(ResolvedSetting::redacted).collect();
             return format!("{:#}\n", serde_json::json!({ "settings": settings }));
@@ -544,7 +544,7 @@ impl LoadedSettings {
 
     /// Appends the source of a setting to an error message that begins with `<setting> is `.
     #[must_use]
-    pub(crate) fn with_source(&self, message: String) -> String {
+    pub fn with_source(&self, message: String) -> String {
         let matching = self.resolved.iter().find(|setting| message.starts_with(&format!("{} is ", setting.name)));
         matching.map_or_else(|| message.clone(), |setting| format!("{message} (source: {})", setting.source))
     }
@@ -556,7 +556,7 @@ impl ServeArgs {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read, or a key or value is invalid.
-    pub(crate) fn load(self) -> anyhow::Result<LoadedSettings> {
+    pub fn load(self) -> anyhow::Result<LoadedSettings> {
         self.load_with(&std::env::vars_os().collect())
     }
 
@@ -597,7 +597,7 @@ impl ServeArgs {
 impl Settings {
     /// Returns the available storage classes, with the default class first.
     #[must_use]
-    pub(crate) fn storage_classes(&self) -> Vec<&'static str> {
+    pub fn storage_classes(&self) -> Vec<&'static str> {
         let mut classes = vec![(StorageClass::Native, "native")];
         classes.extend((!self.tier.is_empty()).then_some((StorageClass::Standard, "standard")));
         classes.extend((!self.tier_express.is_empty()).then_some((StorageClass::Express, "express")));
@@ -607,7 +607,7 @@ impl Settings {
 
     /// Returns the chunk size and compression for tier uploads.
     #[must_use]
-    pub(crate) fn tier_packing(&self) -> tiering::ChunkOptions {
+    pub fn tier_packing(&self) -> tiering::ChunkOptions {
         let compression = match self.tier_compression {
             TierCompression::Zstd => tiering::Compression::Zstd,
             TierCompression::None => tiering::Compression::None,
@@ -620,7 +620,7 @@ impl Settings {
 
     /// Returns the addresses in `--join`.
     #[must_use]
-    pub(crate) fn join_addresses(&self) -> Vec<String> {
+    pub fn join_addresses(&self) -> Vec<String> {
         self.join.split_terminator(',').map(|address| address.trim().to_owned()).collect()
     }
 
@@ -631,7 +631,7 @@ impl Settings {
 
     /// Returns whether requests need an access token.
     #[must_use]
-    pub(crate) fn requires_tokens(&self) -> bool {
+    pub fn requires_tokens(&self) -> bool {
         match self.auth {
             AuthChoice::Required => true,
             AuthChoice::Off => false,
@@ -641,7 +641,7 @@ impl Settings {
 
     /// Returns whether `/metrics` is served without an access token.
     #[must_use]
-    pub(crate) fn serves_metrics_without_auth(&self) -> bool {
+    pub fn serves_metrics_without_auth(&self) -> bool {
         self.metrics_no_auth || !self.requires_tokens()
     }
 }
@@ -668,7 +668,7 @@ fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option
 }
 
 /// Returns the shard count of an existing data directory.
-pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
+pub fn recorded_shards_count(data: &Path) -> Option<u16> {
     let text = std::fs::read_to_string(data.join("millrace.toml")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
 }

@@ -9,8 +9,8 @@
 //! the slab.
 
 pub(crate) mod class;
-pub(crate) mod leader_wait;
-pub(crate) mod router;
+pub mod leader_wait;
+pub mod router;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -22,19 +22,19 @@ use std::time::Duration;
 use engine::driver::WorkerPort;
 use engine::event::{GroupEnvelope, HOME_NODE, Op, Reply, SessionId};
 use model::{Failure, GroupId, ShardId, Unavailable};
+use peers::feature_level::{FeatureLevel, UnsupportedPeer};
+use peers::forward::{ForwardOutcome, ForwardResult};
+use peers::{PeerConnectionPool, Peers};
 use replication::ReplicaId;
 
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use crate::auth::Access;
-use crate::peers::feature_level::{FeatureLevel, UnsupportedPeer};
-use crate::peers::forward::{ForwardOutcome, ForwardResult};
-use crate::peers::{PeerConnectionPool, Peers};
 use crate::shard_client::router::Router;
 
 /// A worker's client for its shards. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct ShardClient(Rc<ShardClientState>);
+pub struct ShardClient(Rc<ShardClientState>);
 
 struct ShardClientState {
     worker: u16,
@@ -53,7 +53,7 @@ struct ShardClientState {
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
-pub(crate) struct PendingReply {
+pub struct PendingReply {
     client: ShardClient,
     token: u64,
     destination: RequestDestination,
@@ -72,13 +72,13 @@ enum RequestDestination {
 
 /// A shard client that acts with the permissions of one API client.
 #[derive(Clone, Copy)]
-pub(crate) struct AuthorizedClient<'a> {
+pub struct AuthorizedClient<'a> {
     client: &'a ShardClient,
     access: &'a Access,
 }
 
 /// The reason that a request was not sent. The request had no effect.
-pub(crate) enum SubmitError {
+pub enum SubmitError {
     /// The shard queue is full; see [`ShardClient::wait_for_queue_space`].
     QueueFull(Box<Op>),
     /// The client's access token has expired, was revoked, or may have been revoked.
@@ -90,7 +90,7 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub(crate) fn submit(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
         self.client.send(shard, op).map_err(|op| SubmitError::QueueFull(Box::new(op)))
     }
@@ -100,7 +100,7 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub(crate) async fn request(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+    pub async fn request(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         if self.is_direct(&op) {
             return into_result(self.submit_or_busy(shard, op)?.await);
         }
@@ -112,7 +112,7 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Fails if the shard queue is full or the client's token is no longer valid.
-    pub(crate) fn submit_here(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
+    pub fn submit_here(self, shard: ShardId, op: Op) -> Result<PendingReply, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
         self.client.send_local(Some(HOME_NODE), shard, op).map_err(|op| SubmitError::QueueFull(Box::new(op)))
     }
@@ -121,7 +121,7 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
-    pub(crate) async fn request_here(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+    pub async fn request_here(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         match self.submit_here(shard, op) {
             Ok(pending) => into_result(pending.await),
             Err(SubmitError::QueueFull(_)) => Err(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into()),
@@ -181,7 +181,7 @@ fn into_result(reply: Reply) -> Result<Reply, Failure> {
 impl ShardClient {
     /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
     #[must_use]
-    pub(crate) fn new(port: WorkerPort, peer_connections: Option<Rc<PeerConnectionPool>>, router: &Router) -> Self {
+    pub fn new(port: WorkerPort, peer_connections: Option<Rc<PeerConnectionPool>>, router: &Router) -> Self {
         Self(Rc::new(ShardClientState {
             worker: port.worker(),
             port: RefCell::new(port),
@@ -197,13 +197,13 @@ impl ShardClient {
 
     /// Returns a client that acts with the permissions of `access`.
     #[must_use]
-    pub(crate) const fn authorized<'a>(&'a self, access: &'a Access) -> AuthorizedClient<'a> {
+    pub const fn authorized<'a>(&'a self, access: &'a Access) -> AuthorizedClient<'a> {
         AuthorizedClient { client: self, access }
     }
 
     /// Returns true if this node is part of a cluster.
     #[must_use]
-    pub(crate) fn has_peers(&self) -> bool {
+    pub fn has_peers(&self) -> bool {
         self.0.peer_connections.is_some()
     }
 
@@ -221,19 +221,19 @@ impl ShardClient {
 
     /// Returns this node's cluster, or `None` on a single node.
     #[must_use]
-    pub(crate) fn peers(&self) -> Option<&Peers> {
+    pub fn peers(&self) -> Option<&Peers> {
         self.0.peer_connections.as_deref().map(PeerConnectionPool::peers)
     }
 
     /// Returns the storage-class groups and their shards.
     #[must_use]
-    pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
+    pub fn classes(&self) -> &[(GroupId, ShardId)] {
         &self.0.classes
     }
 
     /// Returns the number of shards per storage class on this node.
     #[must_use]
-    pub(crate) fn class_shards_count(&self) -> u8 {
+    pub fn class_shards_count(&self) -> u8 {
         GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
     }
 
@@ -277,7 +277,7 @@ impl ShardClient {
     }
 
     /// Handles the outcome of a forwarded request. An unknown outcome is resolved by the local shard.
-    pub(crate) fn on_forward_outcome(&self, router: &Router, token: u64, outcome: ForwardOutcome) {
+    pub fn on_forward_outcome(&self, router: &Router, token: u64, outcome: ForwardOutcome) {
         let (origin, requested_us) = match outcome {
             ForwardOutcome::Replied(reply) => return self.complete(token, reply),
             ForwardOutcome::Unresolved(origin, requested_us) => (origin, requested_us),
@@ -302,12 +302,7 @@ impl ShardClient {
     /// # Errors
     /// Returns the message if the shard's queue for peer messages is full.
     #[expect(clippy::result_large_err, reason = "the message is returned by value, so that a retry needs no copy")]
-    pub(crate) fn deliver(
-        &self,
-        shard: ShardId,
-        from: ReplicaId,
-        envelope: GroupEnvelope,
-    ) -> Result<(), GroupEnvelope> {
+    pub fn deliver(&self, shard: ShardId, from: ReplicaId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         self.0.port.borrow().deliver(shard, from, envelope)
     }
 
@@ -316,7 +311,7 @@ impl ShardClient {
     /// # Errors
     /// Returns the request if the shard queue is full.
     #[expect(clippy::result_large_err, reason = "as above")]
-    pub(crate) fn send_local(&self, via_node: Option<ReplicaId>, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
+    pub fn send_local(&self, via_node: Option<ReplicaId>, shard: ShardId, op: Op) -> Result<PendingReply, Op> {
         let destination = if matches!(op, Op::Follow(_) | Op::Watch(_)) {
             RequestDestination::Follow(shard)
         } else {
@@ -341,12 +336,7 @@ impl ShardClient {
     }
 
     /// Like `send_local`, but waits for space in the shard queue.
-    pub(crate) async fn send_local_when_ready(
-        &self,
-        via_node: Option<ReplicaId>,
-        shard: ShardId,
-        mut op: Op,
-    ) -> PendingReply {
+    pub async fn send_local_when_ready(&self, via_node: Option<ReplicaId>, shard: ShardId, mut op: Op) -> PendingReply {
         loop {
             match self.send_local(via_node, shard, op) {
                 Ok(pending) => return pending,
@@ -358,14 +348,14 @@ impl ShardClient {
 
     /// Returns a session ID that this worker has never used.
     #[must_use]
-    pub(crate) fn new_session(&self) -> SessionId {
+    pub fn new_session(&self) -> SessionId {
         let number = self.0.next_session_number.get();
         self.0.next_session_number.set(number + 1);
         SessionId { worker: self.0.worker, number }
     }
 
     /// Ends a session on the node or local shard that holds it.
-    pub(crate) fn end_session(&self, shard: ShardId, session: SessionId) {
+    pub fn end_session(&self, shard: ShardId, session: SessionId) {
         if !self
             .0
             .peer_connections
@@ -377,36 +367,36 @@ impl ShardClient {
     }
 
     /// Ends a session on a local shard.
-    pub(crate) fn end_local_session(&self, shard: ShardId, session: SessionId) {
+    pub fn end_local_session(&self, shard: ShardId, session: SessionId) {
         self.send_one_way(shard, Op::EndSession(session));
     }
 
     /// Returns the number of free slots in the queue to a shard.
     #[must_use]
-    pub(crate) fn free_queue_slots(&self, shard: ShardId) -> usize {
+    pub fn free_queue_slots(&self, shard: ShardId) -> usize {
         self.0.port.borrow().free_slots(shard)
     }
 
     /// Registers the task to be woken when a full shard queue may have space again.
-    pub(crate) fn wait_for_queue_space(&self, cx: &Context<'_>) {
+    pub fn wait_for_queue_space(&self, cx: &Context<'_>) {
         self.0.queue_waiters.borrow_mut().push(cx.waker().clone());
         self.wake_pump();
     }
 
     /// Returns true while append latency suffers on this node, so that catch-up reads should slow down.
     #[must_use]
-    pub(crate) fn is_throttled(&self) -> bool {
+    pub fn is_throttled(&self) -> bool {
         self.0.port.borrow().is_throttled()
     }
 
     /// Returns the time in microseconds on the clock that arrival times use.
     #[must_use]
-    pub(crate) fn now_us(&self) -> u64 {
+    pub fn now_us(&self) -> u64 {
         self.0.port.borrow().now_us()
     }
 
     /// Flushes requests and dispatches replies. Never returns.
-    pub(crate) async fn pump(&self) {
+    pub async fn pump(&self) {
         let mut ready = Vec::new();
         let mut asleep = false;
         let mut retry = Box::pin(tokio::time::sleep(Duration::ZERO));
@@ -506,7 +496,7 @@ impl Drop for PendingReply {
 }
 
 /// Panics on a reply of the wrong kind. A shard replies to each kind of request with the matching reply or a failure.
-pub(crate) fn unexpected_reply(request: &str, reply: &Reply) -> ! {
+pub fn unexpected_reply(request: &str, reply: &Reply) -> ! {
     panic!("unexpected reply to {request}: {reply:?}")
 }
 
@@ -583,10 +573,11 @@ impl ReplySlots {
 
 /// Retry delay that is sent to a client when a shard queue is full.
 const RETRY_AFTER_MS: u32 = 50;
-/// Time that a request waits for a leader, and the interval between its retries.
-pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
-pub(crate) const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Time that a request waits for a leader.
+pub const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
+/// Interval between the retries of a request that waits for a leader.
+pub const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry interval for a full shard queue when no replies arrive.
 const QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 /// Slots in the queue to a shard that append sessions and Kafka producers leave to other requests.
-pub(crate) const RESERVED_QUEUE_SLOTS: usize = 512;
+pub const RESERVED_QUEUE_SLOTS: usize = 512;

@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 /// A shutdown phase. Phases only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ShutdownPhase {
+pub enum ShutdownPhase {
     /// Normal operation.
     Serving,
     /// New S2 requests are rejected. Sessions continue and advise their clients to reconnect. Kafka is unaffected.
@@ -19,21 +19,22 @@ pub(crate) enum ShutdownPhase {
 }
 
 /// The current shutdown phase of one worker, which its tasks can wait on.
-pub(crate) struct ShutdownState {
+pub struct ShutdownState {
     phase: Cell<ShutdownPhase>,
     /// Notified on each phase change.
     changed: Notify,
 }
 
-impl ShutdownState {
-    /// Creates the state in the `Serving` phase.
-    pub(crate) fn new() -> Self {
+impl Default for ShutdownState {
+    fn default() -> Self {
         Self { phase: Cell::new(ShutdownPhase::Serving), changed: Notify::new() }
     }
+}
 
+impl ShutdownState {
     /// Returns the current phase.
     #[must_use]
-    pub(crate) fn phase(&self) -> ShutdownPhase {
+    pub fn phase(&self) -> ShutdownPhase {
         self.phase.get()
     }
 
@@ -45,7 +46,7 @@ impl ShutdownState {
     }
 
     /// Returns the output of `future`, or `None` if the worker reaches `phase` first.
-    pub(crate) async fn run_until<T>(&self, phase: ShutdownPhase, future: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_until<T>(&self, phase: ShutdownPhase, future: impl Future<Output = T>) -> Option<T> {
         let reached = async {
             while self.phase.get() < phase {
                 self.changed.notified().await;

@@ -9,27 +9,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use telemetry::certificates::{
+    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots, optional_path,
+};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{CipherSuite, ServerConfig};
 
-use crate::certificates::{
-    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates, load_roots, optional_path,
-};
 use crate::settings::Settings;
 
 /// The TLS configuration for new client connections.
 #[derive(Clone)]
-pub(crate) struct Tls(Arc<Certificates<ServerConfig>>);
+pub struct Tls(Arc<Certificates<ServerConfig>>);
 
 impl Tls {
     /// Loads the certificate files from the settings. Returns `None` if none are configured.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn load(settings: &Settings) -> anyhow::Result<Option<Self>> {
+    pub fn load(settings: &Settings) -> anyhow::Result<Option<Self>> {
         let ca = optional_path(&settings.tls_client_ca);
         let Some(cert) = optional_path(&settings.tls_cert) else {
             return ca.map_or(Ok(None), |path| load_roots(&path).map(|_| None));
@@ -42,7 +42,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the certificate cannot be generated or read.
-    pub(crate) fn load_self_signed(settings: &Settings) -> anyhow::Result<Option<Self>> {
+    pub fn load_self_signed(settings: &Settings) -> anyhow::Result<Option<Self>> {
         if !settings.tls_self_signed {
             return Ok(None);
         }
@@ -62,7 +62,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the certificate cannot be read or generated.
-    pub(crate) fn self_signed_for_startup(settings: &Settings) -> anyhow::Result<Option<TlsAcceptor>> {
+    pub fn self_signed_for_startup(settings: &Settings) -> anyhow::Result<Option<TlsAcceptor>> {
         if !settings.tls_self_signed {
             return Ok(None);
         }
@@ -86,17 +86,17 @@ impl Tls {
     }
 
     /// Returns an acceptor with the active certificate.
-    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+    pub fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(self.0.active())
     }
 
     /// Returns the path of the certificate that a client must trust.
-    pub(crate) fn cert_path(&self) -> &Path {
+    pub fn cert_path(&self) -> &Path {
         &self.0.files().cert
     }
 
     /// Returns the certificates for the certificate watcher.
-    pub(crate) fn certificates(&self) -> Arc<dyn ReloadableCertificates> {
+    pub fn certificates(&self) -> Arc<dyn ReloadableCertificates> {
         self.0.clone()
     }
 }

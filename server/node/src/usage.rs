@@ -7,14 +7,14 @@
 //! Stored bytes are sampled from the shards instead of counted. In a cluster, each node counts its own requests, and a
 //! query sums all nodes.
 
-pub(crate) mod aggregator;
-pub(crate) mod cluster;
+pub mod aggregator;
+pub mod cluster;
 pub(crate) mod file;
-pub(crate) mod meter;
-pub(crate) mod query;
-pub(crate) mod storage;
-pub(crate) mod worker;
+pub mod meter;
+pub mod query;
+pub mod storage;
+pub mod worker;
 
-pub(crate) use aggregator::UsageAggregator;
-pub(crate) use meter::Meter;
-pub(crate) use worker::WorkerMeters;
+pub use aggregator::UsageAggregator;
+pub use meter::Meter;
+pub use worker::WorkerMeters;

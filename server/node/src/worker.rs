@@ -7,48 +7,61 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
+use telemetry::log;
+use telemetry::metrics::WorkerMetrics;
+use telemetry::process::EXIT_WORKER_FAILED;
+
 use crate::connection::timeouts::ConnectionMonitor;
 use crate::health::Health;
-use crate::http::origin::OriginPolicy;
-use crate::http::session::SessionRegistry;
+use crate::origin::OriginPolicy;
 use crate::rate_limit::RateLimiter;
 use crate::rate_limit::catch_up::CatchUpRate;
 use crate::service::Services;
+use crate::session::SessionRegistry;
 use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::metrics::WorkerMetrics;
 
 /// The state that the connections of one worker share. It belongs to the worker's thread.
-pub(crate) struct Worker {
+pub struct Worker {
     /// The protocol-independent services behind the API.
-    pub(crate) services: Services,
+    pub services: Services,
     /// The metrics of this worker.
-    pub(crate) metrics: Arc<WorkerMetrics>,
+    pub metrics: Arc<WorkerMetrics>,
     /// Health of the node.
-    pub(crate) health: Health,
+    pub health: Health,
     /// Open connections and their timeouts.
-    pub(crate) connections: Rc<ConnectionMonitor>,
+    pub connections: Rc<ConnectionMonitor>,
     /// Open sessions.
-    pub(crate) sessions: Rc<SessionRegistry>,
+    pub sessions: Rc<SessionRegistry>,
     /// Rate and session limits of tokens, basins and streams.
-    pub(crate) rate_limiter: RateLimiter,
+    pub rate_limiter: RateLimiter,
     /// Rate limit for catch-up reads, if one is configured.
-    pub(crate) catch_up_rate: Option<Rc<CatchUpRate>>,
+    pub catch_up_rate: Option<Rc<CatchUpRate>>,
     /// Host and CORS policy.
-    pub(crate) origin_policy: OriginPolicy,
+    pub origin_policy: OriginPolicy,
 }
 
 impl Worker {
     /// Advances to a later shutdown phase and notifies connections and sessions.
-    pub(crate) fn enter_phase(&self, phase: ShutdownPhase) {
+    pub fn enter_phase(&self, phase: ShutdownPhase) {
         self.services.shutdown.enter(phase);
         self.connections.enter_phase(phase);
         self.sessions.wake_all();
     }
 
     /// Spawns the task of a connection or of an HTTP/2 stream. A panic ends only that task.
-    pub(crate) fn spawn_isolated(self: &Rc<Self>, future: impl Future + 'static) {
+    pub fn spawn_isolated(self: &Rc<Self>, future: impl Future + 'static) {
         tokio::task::spawn_local(catch_panic(Rc::clone(self), future));
     }
+}
+
+/// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
+pub fn spawn_essential(name: &'static str, future: impl Future<Output = ()> + 'static) {
+    tokio::task::spawn_local(async move {
+        let mut future = pin!(future);
+        poll_fn(|cx| catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(Poll::Ready(()))).await;
+        tracing::error!(task = name, "essential worker task stopped; exiting");
+        log::exit(EXIT_WORKER_FAILED);
+    });
 }
 
 async fn catch_panic(worker: Rc<Worker>, future: impl Future) {

@@ -12,7 +12,7 @@ use std::path::Path;
 /// # Errors
 ///
 /// If writing, syncing or renaming fails.
-pub(crate) fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let tmp = dir.join(format!("{name}.tmp"));
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&tmp)?;
     file.write_all(text.as_bytes())?;

@@ -31,16 +31,16 @@ use super::mtls::{ChannelBinding, PeerCertificates, attest, server_name, verify_
 use super::source_addresses;
 
 /// A bidirectional byte stream, with or without TLS.
-pub(crate) type Channel = Box<dyn Duplex>;
+pub type Channel = Box<dyn Duplex>;
 
 /// See [`Channel`].
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The identity of the side that opened a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// A plain-text connection from this machine.
     Local,
     /// A TLS client that holds the key with this fingerprint.
@@ -65,7 +65,7 @@ pub(crate) async fn open_plaintext(address: &str) -> io::Result<Channel> {
 /// # Errors
 ///
 /// If the connection or the TLS handshake fails.
-pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
+pub async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
     start_tls(connect(address).await?, address, me).await
 }
 
@@ -92,7 +92,7 @@ async fn start_tls(stream: TcpStream, address: &str, me: Option<&Identity>) -> i
 /// # Errors
 ///
 /// If the connection fails, or the other end has a different key.
-pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
+pub async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
     let mut by_name = pin!(open_via(address, address, key, me));
     let mut by_source = pin!(async {
         let source = source_addresses::substitute(address, key)?.to_string();
@@ -127,7 +127,7 @@ async fn open_via(route: &str, address: &str, key: Fingerprint, me: Option<&Iden
 /// # Errors
 ///
 /// If the connection or the TLS handshake fails.
-pub(crate) async fn open_unverified(address: &str) -> io::Result<Channel> {
+pub async fn open_unverified(address: &str) -> io::Result<Channel> {
     let mut config = client_config(None, None).map_err(io::Error::other)?;
     Arc::make_mut(&mut config).alpn_protocols.clear();
     let connecting = TlsConnector::from(config).connect(server_name(address), connect(address).await?);
@@ -139,7 +139,7 @@ pub(crate) async fn open_unverified(address: &str) -> io::Result<Channel> {
 /// # Errors
 ///
 /// If the caller sends nothing, fails the TLS handshake, or uses plain text where that is not allowed.
-pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
+pub async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
     configure_socket(&stream)?;
     let mut first = [0];
     with_handshake_timeout(stream.peek(&mut first)).await?;

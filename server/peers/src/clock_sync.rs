@@ -9,21 +9,21 @@ use std::time::Duration;
 
 use engine::driver::cluster_clock::{self, SKEW_MS_MAX};
 use serde::{Deserialize, Serialize};
+use telemetry::metrics::catalog;
+use telemetry::metrics::page::MetricsPage;
 
 use super::membership::NodeId;
-use crate::telemetry::metrics::catalog;
-use crate::telemetry::metrics::page::MetricsPage;
 
 /// The latest clock sample from each peer. The clock of an unreachable peer is assumed to keep its offset.
 #[derive(Debug)]
-pub(crate) struct PeerClocks {
+pub struct PeerClocks {
     nodes_count: usize,
     samples: Mutex<BTreeMap<NodeId, ClockSample>>,
 }
 
 /// A node's system time and cluster time, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct ClockReading {
+pub struct ClockReading {
     machine_ms: u64,
     agreed_ms: Option<u64>,
 }
@@ -40,14 +40,14 @@ struct ClockSample {
     "the clocks of the peer and this node differ by {seconds} s, and no majority confirms either. A wrong clock could \
      expire records early: correct the clock, or start the other nodes"
 )]
-pub(super) struct ClockSkew {
+pub(crate) struct ClockSkew {
     seconds: u64,
 }
 
 impl ClockReading {
     /// Returns this node's current time.
     #[must_use]
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         Self { machine_ms: cluster_clock::system_ms(), agreed_ms: cluster_clock::cluster_ms() }
     }
 }
@@ -55,7 +55,7 @@ impl ClockReading {
 impl PeerClocks {
     /// Creates the state for a cluster of `nodes_count` nodes, including this one.
     #[must_use]
-    pub(crate) fn new(nodes_count: usize) -> Self {
+    pub fn new(nodes_count: usize) -> Self {
         Self { nodes_count, samples: Mutex::default() }
     }
 
@@ -64,7 +64,7 @@ impl PeerClocks {
     /// # Errors
     ///
     /// If the two clocks are far apart and no majority shows which is right. The two nodes must then not form a quorum.
-    pub(super) fn record_and_check(
+    pub(crate) fn record_and_check(
         &self,
         node: NodeId,
         time: ClockReading,
@@ -96,7 +96,7 @@ impl PeerClocks {
     }
 
     /// Writes the clock metrics.
-    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+    pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let round_trips = samples.iter().map(|(node, sample)| ([node], sample.round_trip.as_secs_f64()));
         page.family(&catalog::PEER_ROUND_TRIP_SECONDS, round_trips)?;

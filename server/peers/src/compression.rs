@@ -19,7 +19,7 @@ use super::frame::{self, FrameEncoding};
 /// The policy for compressing messages to other nodes. Small messages are never compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum PeerCompression {
+pub enum PeerCompression {
     /// Compress only on slow connections.
     Auto,
     /// Compress on all connections.
@@ -29,14 +29,14 @@ pub(crate) enum PeerCompression {
 }
 
 /// Encodes and writes the messages of one connection.
-pub(super) struct FrameWriter {
+pub(crate) struct FrameWriter {
     policy: CompressionPolicy,
     compressor: Compressor,
     delta: Option<DeltaCodec>,
 }
 
 impl FrameWriter {
-    pub(super) const fn new(setting: PeerCompression, delta: Option<DeltaCodec>) -> Self {
+    pub(crate) const fn new(setting: PeerCompression, delta: Option<DeltaCodec>) -> Self {
         Self { policy: CompressionPolicy::new(setting), compressor: Compressor::new(Compression::Zstd), delta }
     }
 
@@ -46,7 +46,7 @@ impl FrameWriter {
     /// # Errors
     ///
     /// If the connection is closed.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &mut self,
         to: &mut (impl AsyncWrite + Unpin),
         mut message: EncodedFrame,
@@ -96,7 +96,7 @@ impl FrameWriter {
 /// Runs `work` on `bytes` bytes inline if they are few, and otherwise on a blocking thread.
 ///
 /// One MiB takes 1 to 3 ms, and this thread also serves clients and, with the inline driver, a shard.
-pub(super) async fn offload_if_large<T: Send + 'static>(
+pub(crate) async fn offload_if_large<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {

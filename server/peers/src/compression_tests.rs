@@ -6,10 +6,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::peers::frame::MESSAGE_BYTES_MAX;
-use crate::peers::inbox::Inbox;
-use crate::peers::outbox::Outbox;
-use crate::peers::traffic::SentCounters;
+use crate::frame::MESSAGE_BYTES_MAX;
+use crate::inbox::Inbox;
+use crate::outbox::Outbox;
+use crate::traffic::SentCounters;
 
 /// Sends messages to a receiver that pauses before each one. Returns the number of bytes on the wire.
 async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duration) -> u64 {

@@ -10,6 +10,7 @@ use engine::driver::ClusterDirectory;
 use engine::event::GroupEnvelope;
 use engine::peer_codec::{DeltaCodec, PeerFrame};
 use replication::ReplicaId;
+use telemetry::{clock, version};
 use tokio::io::AsyncWriteExt as _;
 
 use super::Peers;
@@ -25,15 +26,14 @@ use super::keepalive::Keepalive;
 use super::membership::NodeId;
 use super::mtls::PeerCertificates;
 use super::outbox::Outbox;
-use crate::{clock, version};
 
 /// The outgoing connections of one worker.
-pub(crate) struct PeerConnectionPool {
+pub struct PeerConnectionPool {
     peers: Peers,
     directory: Arc<ClusterDirectory>,
     replication: BTreeMap<ReplicaId, Rc<Outbox>>,
     /// The requests that are forwarded to other nodes.
-    pub(crate) forwarder: Forwarder,
+    pub forwarder: Forwarder,
 }
 
 impl PeerConnectionPool {
@@ -42,7 +42,7 @@ impl PeerConnectionPool {
     /// # Errors
     ///
     /// If the system's random number generator fails.
-    pub(crate) fn new(peers: Peers, directory: Arc<ClusterDirectory>) -> io::Result<Self> {
+    pub fn new(peers: Peers, directory: Arc<ClusterDirectory>) -> io::Result<Self> {
         let others = || peers.membership.ids().filter(|id| *id != peers.me);
         let outboxes = || others().map(|id| (id, Rc::new(peers.outbox(id)))).collect();
         let forwarder = Forwarder::new(peers.me, peers.leaders.clone(), outboxes(), u64::from_le_bytes(random()?));
@@ -50,7 +50,7 @@ impl PeerConnectionPool {
     }
 
     /// Returns a member that has not shown support for `level`, if there is one.
-    pub(crate) fn unsupported_peer(&self, level: FeatureLevel) -> Option<UnsupportedPeer> {
+    pub fn unsupported_peer(&self, level: FeatureLevel) -> Option<UnsupportedPeer> {
         // A node that is about to join has no connection yet.
         let joining = self.peers.reconfiguration.next().into_iter().flat_map(|next| next.ids());
         // A node that is down may return with an older version, so only an open connection counts.
@@ -61,12 +61,12 @@ impl PeerConnectionPool {
     }
 
     /// Returns the cluster to which the connections belong.
-    pub(crate) const fn peers(&self) -> &Peers {
+    pub const fn peers(&self) -> &Peers {
         &self.peers
     }
 
     /// Sends a replication message to a peer. Delivery is not guaranteed.
-    pub(crate) fn send(&self, to: ReplicaId, envelope: GroupEnvelope) {
+    pub fn send(&self, to: ReplicaId, envelope: GroupEnvelope) {
         let is_supported =
             |outbox: &Outbox| !matches!(envelope, GroupEnvelope::Group(group, _) if outbox.is_unknown_group(group));
         if let Some(outbox) = self.replication.get(&to).filter(|outbox| outbox.has_capacity() && is_supported(outbox)) {
@@ -75,7 +75,7 @@ impl PeerConnectionPool {
     }
 
     /// Keeps all connections open, and calls `on_outcome` with the outcome of each forwarded request.
-    pub(crate) async fn maintain(self: Rc<Self>, on_outcome: impl Fn(u64, ForwardOutcome) + Clone + 'static) {
+    pub async fn maintain(self: Rc<Self>, on_outcome: impl Fn(u64, ForwardOutcome) + Clone + 'static) {
         for (to, outbox) in &self.replication {
             let (pool, outbox, to) = (Rc::clone(&self), Rc::clone(outbox), *to);
             tokio::task::spawn_local(async move {
@@ -108,7 +108,7 @@ impl PeerConnectionPool {
     /// Repeats the handshake with each peer periodically, on a connection that carries no messages.
     ///
     /// The peers learn this node's current incarnation, and report their time. One worker of each node runs this.
-    pub(crate) async fn refresh_handshakes(self: Rc<Self>) {
+    pub async fn refresh_handshakes(self: Rc<Self>) {
         let (mut refreshed_at, mut was_skewed) = (Instant::now(), false);
         loop {
             tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;

@@ -10,14 +10,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use replication::ReplicaId;
+use telemetry::metrics::catalog;
+use telemetry::metrics::page::MetricsPage;
 
 use super::membership::NodeId;
-use crate::telemetry::metrics::catalog;
-use crate::telemetry::metrics::page::MetricsPage;
 
 /// Open connections by peer.
 #[derive(Debug)]
-pub(crate) struct Connectivity {
+pub struct Connectivity {
     /// Number of connections to one peer when all are open.
     expected_count: usize,
     peers: Mutex<BTreeMap<ReplicaId, PeerConnections>>,
@@ -32,7 +32,7 @@ struct PeerConnections {
 
 impl Connectivity {
     /// Creates the state with every peer disconnected.
-    pub(crate) fn new(peers: impl Iterator<Item = ReplicaId>, workers_count: u16) -> Self {
+    pub fn new(peers: impl Iterator<Item = ReplicaId>, workers_count: u16) -> Self {
         let peers = peers.map(|peer| (peer, PeerConnections::default())).collect();
         Self { expected_count: LANES_COUNT * usize::from(workers_count), peers: Mutex::new(peers) }
     }
@@ -63,14 +63,14 @@ impl Connectivity {
     }
 
     /// Returns the peers to which at least one connection is missing.
-    pub(crate) fn unreachable(&self) -> Vec<NodeId> {
+    pub fn unreachable(&self) -> Vec<NodeId> {
         let peers = self.lock();
         let unreachable = peers.iter().filter(|(_, connections)| connections.open_count < self.expected_count);
         unreachable.map(|(peer, _)| NodeId(peer.0)).collect()
     }
 
     /// Returns each unreachable peer with the seconds since its disconnection. Omits peers that were never connected.
-    pub(crate) fn unreachable_secs(&self) -> Vec<(NodeId, u64)> {
+    pub fn unreachable_secs(&self) -> Vec<(NodeId, u64)> {
         let peers = self.lock();
         let unreachable = peers.iter().filter(|(_, connections)| connections.open_count < self.expected_count);
         unreachable
@@ -79,7 +79,7 @@ impl Connectivity {
     }
 
     /// Writes the connection state of each peer.
-    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+    pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let peers = self.lock();
         let states = peers.iter().map(|(peer, state)| ([NodeId(peer.0)], state.open_count >= self.expected_count));
         page.family(&catalog::PEER_CONNECTED, states)

@@ -9,12 +9,14 @@ use super::handshake::{NodeStatus, ProtocolVersions};
 use super::membership::NodeId;
 
 /// The highest feature level that this version supports.
-pub(crate) const FEATURE_LEVEL: u32 = ProtocolVersions::SUPPORTED.feature_level();
+pub const FEATURE_LEVEL: u32 = ProtocolVersions::SUPPORTED.feature_level();
 
 /// A set of features whose stored formats older versions cannot read. Each level includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FeatureLevel {
+pub enum FeatureLevel {
+    /// Network policies, the Kafka API, key compaction and retention by size.
     Kafka = 1,
+    /// Kafka transactions and the `consumer` group protocol.
     Transactions = 2,
 }
 
@@ -30,7 +32,8 @@ impl FeatureLevel {
 
 /// A member that prevents the feature level from being raised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum UnsupportedPeer {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum UnsupportedPeer {
     #[error("node {} runs a version of Millrace without {}; upgrade that node first", .0, .1.features())]
     Outdated(NodeId, FeatureLevel),
     #[error(
@@ -54,7 +57,7 @@ impl UnsupportedPeer {
 }
 
 /// Returns the reason to reject a node that supports only the level `supported` in a cluster at the level `active`.
-pub(crate) fn rejection_reason(node: NodeId, supported: u32, active: u32) -> Option<String> {
+pub fn rejection_reason(node: NodeId, supported: u32, active: u32) -> Option<String> {
     (supported < active).then(|| {
         format!(
             "node {node} supports only feature level {supported}, but the cluster's data may need level {active}. \
@@ -68,7 +71,7 @@ pub(crate) fn rejection_reason(node: NodeId, supported: u32, active: u32) -> Opt
 /// # Errors
 ///
 /// A message for the operator, if a node is too old.
-pub(crate) fn require_feature_support<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
+pub fn require_feature_support<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
     let nodes: Vec<_> = nodes.into_iter().collect();
     // Version 0.4.0 is the first with this level.
     if let Some(old) = nodes.iter().find(|node| node.feature_level_max < FeatureLevel::Transactions as u32) {

@@ -20,7 +20,7 @@ use super::handshake::ProtocolVersions;
 use super::outbox::Outbox;
 
 /// The forwarded requests of one worker.
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     me: ReplicaId,
     leaders: Arc<Leaders>,
     /// The outbox of the forwarding connection to each peer.
@@ -53,7 +53,7 @@ struct ForwardedRequest {
 }
 
 /// The result of trying to forward a request.
-pub(crate) enum ForwardResult {
+pub enum ForwardResult {
     /// The request is queued for sending.
     Queued,
     /// The request was not sent, and fails with this reply.
@@ -63,7 +63,8 @@ pub(crate) enum ForwardResult {
 }
 
 /// The outcome of a forwarded request.
-pub(crate) enum ForwardOutcome {
+pub enum ForwardOutcome {
+    /// The reply to the request.
     Replied(Reply),
     /// An append with an unknown outcome, and the time in microseconds at which it was sent. See [`Op::ResolveForwarded`].
     Unresolved(Origin, u64),
@@ -99,18 +100,18 @@ impl Forwarder {
     }
 
     /// Returns the outbox for each peer.
-    pub(crate) fn outboxes(&self) -> impl Iterator<Item = (ReplicaId, Rc<Outbox>)> + '_ {
+    pub fn outboxes(&self) -> impl Iterator<Item = (ReplicaId, Rc<Outbox>)> + '_ {
         self.outboxes.iter().map(|(id, outbox)| (*id, Rc::clone(outbox)))
     }
 
     /// Returns true if every connected peer can serve [`Op::ListGroupStreams`].
-    pub(crate) fn can_forward_listings(&self) -> bool {
+    pub fn can_forward_listings(&self) -> bool {
         let mut connected = self.outboxes.values().filter(|outbox| outbox.is_connected());
         connected.all(|outbox| outbox.protocol.get() >= ProtocolVersions::GROUP_LISTINGS)
     }
 
     /// Returns the node that must handle `op`, or `None` if this node handles it.
-    pub(crate) fn route(&self, op: &Op) -> Option<ReplicaId> {
+    pub fn route(&self, op: &Op) -> Option<ReplicaId> {
         let leader = || op.group().and_then(|group| self.leaders.remote_leader(group));
         if matches!(op, Op::Coordinator { request, .. } if !request.may_be_forwarded()) {
             return None;
@@ -122,7 +123,7 @@ impl Forwarder {
     }
 
     /// Forwards a request. The peer's response carries the same `token`.
-    pub(crate) fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> ForwardResult {
+    pub fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> ForwardResult {
         let outbox = self.outboxes.get(&to).filter(|outbox| outbox.is_connected());
         let Some(outbox) = outbox else { return ForwardResult::Replied(Reply::Failed(Unavailable::NotLeader.into())) };
         if matches!(op, Op::ListGroupStreams { .. }) && outbox.protocol.get() < ProtocolVersions::GROUP_LISTINGS {
@@ -170,7 +171,7 @@ impl Forwarder {
     }
 
     /// Cancels a request whose client no longer waits for the reply.
-    pub(crate) fn cancel(&self, token: u64) {
+    pub fn cancel(&self, token: u64) {
         let Some(request) = self.remove(token) else { return };
         if request.is_follow {
             self.outboxes[&request.to].enqueue(PeerFrame::Cancel(token).encode());
@@ -178,7 +179,7 @@ impl Forwarder {
     }
 
     /// Ends a session. Returns true if its appends were forwarded to another node.
-    pub(crate) fn end_session(&self, session: SessionId) -> bool {
+    pub fn end_session(&self, session: SessionId) -> bool {
         self.poisoned_sessions.borrow_mut().remove(&session);
         let Some(Some(to)) = self.session_routes.borrow_mut().remove(&session) else { return false };
         self.outboxes[&to].enqueue(PeerFrame::Request(0, Op::EndSession(session)).encode());
@@ -236,7 +237,7 @@ impl Forwarder {
 }
 
 /// Makes an append's times relative to its arrival at the leader, which is the form that is sent between nodes.
-pub(crate) fn relative_times(times: AppendTimes) -> AppendTimes {
+pub fn relative_times(times: AppendTimes) -> AppendTimes {
     map_times(times, |us| us.saturating_sub(times.arrived_us))
 }
 

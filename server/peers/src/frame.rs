@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The encoding of a frame's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FrameEncoding {
+pub(crate) enum FrameEncoding {
     /// Unmodified bytes.
     Plain,
     /// One zstd frame. Allowed only after the handshake, when the peer is authenticated.
@@ -26,12 +26,12 @@ pub(super) enum FrameEncoding {
 /// # Errors
 ///
 /// If the connection is closed.
-pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &EncodedFrame) -> io::Result<()> {
+pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &EncodedFrame) -> io::Result<()> {
     write_as(to, FrameEncoding::Plain, frame).await
 }
 
 /// Writes a frame whose body is already in the given encoding, without flushing.
-pub(super) async fn write_as(
+pub(crate) async fn write_as(
     to: &mut (impl AsyncWrite + Unpin),
     encoding: FrameEncoding,
     frame: &EncodedFrame,
@@ -61,7 +61,7 @@ pub(super) async fn write_as(
 /// # Errors
 ///
 /// If the connection fails, or the frame is invalid or not plain.
-pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
+pub async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
     match read_any(from, bytes_max).await? {
         Some((FrameEncoding::Plain, bytes)) => Ok(Some(bytes)),
         Some((FrameEncoding::Compressed | FrameEncoding::Delta, _)) => {
@@ -72,7 +72,7 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) 
 }
 
 /// Reads a frame in any encoding. `bytes_max` limits the encoded size; the decoded message may be larger.
-pub(super) async fn read_any(
+pub(crate) async fn read_any(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
 ) -> io::Result<Option<(FrameEncoding, Bytes)>> {

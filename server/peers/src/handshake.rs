@@ -14,6 +14,7 @@ use engine::shard::LedGroupStatus;
 use replication::{AcceptedConfigurations, ConfigurationId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use telemetry::version;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::clock_sync::ClockReading;
@@ -21,18 +22,19 @@ use super::frame;
 use super::identity::Fingerprint;
 use super::incarnation::Incarnation;
 use super::membership::{ClusterId, Membership, NodeId};
-use crate::version;
 
 /// The first message from the side that opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "hello", rename_all = "kebab-case")]
-pub(crate) enum HandshakeRequest {
+pub enum HandshakeRequest {
     /// Requests the node's status.
     #[serde(rename = "who")]
     Status,
-    /// Admits a waiting node to this cluster. `code` is the join code that the node printed, if it printed one.
+    /// Admits a waiting node to this cluster.
     Join {
+        /// The members of the cluster, including the new node.
         membership: Membership,
+        /// The join code that the node printed, if it printed one.
         code: Option<String>,
         /// The feature level at which a new cluster starts, or 0 if the cluster exists. Sent since version 0.5.0.
         #[serde(default)]
@@ -40,19 +42,28 @@ pub(crate) enum HandshakeRequest {
     },
     /// Records the membership for the node's next start. Members only.
     #[serde(rename = "change")]
-    RecordMembership { membership: Membership },
+    RecordMembership {
+        /// The new membership.
+        membership: Membership,
+    },
     /// Restarts the node, which activates the recorded membership. Members only.
     #[serde(rename = "begin-again")]
     Restart,
     /// Drains the node, so that it leads no group that another node can lead, or undoes that. Members only.
     #[serde(rename = "rest")]
     Drain {
+        /// False to undo a drain.
         #[serde(rename = "is_resting")]
         is_drained: bool,
     },
-    /// Transfers the leadership of a group that the node leads to the node `to`. Members only.
+    /// Transfers the leadership of a group that the node leads. Members only.
     #[serde(rename = "move")]
-    TransferLeadership { group: u32, to: NodeId },
+    TransferLeadership {
+        /// The ID of the Raft group.
+        group: u32,
+        /// The new leader.
+        to: NodeId,
+    },
     /// Requests the node's usage counts. The query follows in a separate message. Members only.
     #[serde(rename = "count")]
     UsageQuery,
@@ -61,15 +72,23 @@ pub(crate) enum HandshakeRequest {
     /// Opens a peer connection between two members.
     #[serde(rename = "link")]
     Connect {
+        /// The kind of traffic that the connection carries.
         lane: ConnectionKind,
+        /// The caller's cluster.
         cluster: ClusterId,
+        /// The caller.
         from: NodeId,
+        /// The node that the caller expects to reach.
         to: NodeId,
+        /// The protocol versions that the caller supports.
         protocol: ProtocolVersions,
+        /// The version of the caller's binary, for error messages.
         version: String,
-        /// This field and the next have defaults, so that a node that is too old gets a clear rejection.
+        /// The caller's own incarnations. This field and the next have defaults, so that a node that is too old gets a
+        /// clear rejection.
         #[serde(default, rename = "lives")]
         incarnations: Vec<Incarnation>,
+        /// The Raft configurations that the caller accepts.
         #[serde(default)]
         configurations: Configurations,
     },
@@ -77,7 +96,7 @@ pub(crate) enum HandshakeRequest {
 
 /// The wire form of [`AcceptedConfigurations`]. Each configuration is a number and a hash.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Configurations {
+pub struct Configurations {
     active: (u32, u64),
     next: Option<(u32, u64)>,
 }
@@ -99,7 +118,7 @@ impl From<Configurations> for AcceptedConfigurations {
 /// The kind of traffic on a peer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ConnectionKind {
+pub enum ConnectionKind {
     /// Raft messages.
     #[serde(rename = "mail")]
     Replication,
@@ -113,14 +132,14 @@ pub(crate) enum ConnectionKind {
 /// - 9: Millrace 0.4.0.
 /// - 10: listings can be forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ProtocolVersions {
+pub struct ProtocolVersions {
     min: u16,
     max: u16,
 }
 
 impl ProtocolVersions {
     /// The versions that this build supports.
-    pub(crate) const SUPPORTED: Self = Self { min: 9, max: 10 };
+    pub const SUPPORTED: Self = Self { min: 9, max: 10 };
     /// The first version with [`engine::event::Op::ListGroupStreams`].
     pub(crate) const GROUP_LISTINGS: u16 = 10;
 
@@ -129,7 +148,7 @@ impl ProtocolVersions {
 
     /// Returns the highest feature level that a node with these versions supports.
     #[must_use]
-    pub(crate) const fn feature_level(self) -> u32 {
+    pub const fn feature_level(self) -> u32 {
         Self::feature_level_of(self.max)
     }
 
@@ -141,7 +160,7 @@ impl ProtocolVersions {
 
     /// Returns the highest version that both sides support.
     #[must_use]
-    pub(crate) fn negotiate(self, other: Self) -> Option<u16> {
+    pub fn negotiate(self, other: Self) -> Option<u16> {
         let latest = self.max.min(other.max);
         (latest >= self.min.max(other.min)).then_some(latest)
     }
@@ -156,25 +175,34 @@ impl From<anyhow::Result<()>> for HandshakeResponse {
 /// The response to a [`HandshakeRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "welcome", rename_all = "kebab-case")]
-pub(crate) enum HandshakeResponse {
+pub enum HandshakeResponse {
     /// The node's status.
     Node(Box<NodeStatus>),
     /// The node has durably joined the cluster.
     Joined,
     /// The request has been carried out or is under way.
     Done,
-    /// The peer connection is accepted with this protocol version. `class_shards` is per storage class.
+    /// The peer connection is accepted.
     #[serde(rename = "linked")]
-    Connected { protocol: u16, time: ClockReading, class_shards: u8 },
+    Connected {
+        /// The negotiated protocol version.
+        protocol: u16,
+        /// The responder's clock.
+        time: ClockReading,
+        /// The number of shards of each storage class.
+        class_shards: u8,
+    },
     /// The caller's data directory is stale: it has no record of this incarnation, which the responder has seen.
     #[serde(rename = "forgotten")]
     StaleDirectory {
+        /// The incarnation of the caller that its directory lacks.
         #[serde(rename = "life")]
         incarnation: Incarnation,
     },
     /// The request is rejected.
     #[serde(rename = "refused")]
     Rejected {
+        /// A message for the operator.
         #[serde(rename = "why")]
         reason: String,
     },
@@ -182,101 +210,114 @@ pub(crate) enum HandshakeResponse {
 
 /// The status that a node reports to any caller on its peer port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct NodeStatus {
-    pub(crate) id: NodeId,
-    pub(crate) key: Fingerprint,
-    pub(crate) version: String,
-    pub(crate) groups_count: u32,
+pub struct NodeStatus {
+    /// The node's ID.
+    pub id: NodeId,
+    /// The fingerprint of the node's public key.
+    pub key: Fingerprint,
+    /// The version of the node's binary.
+    pub version: String,
+    /// The number of data groups.
+    pub groups_count: u32,
     /// The node's availability zone, or empty if none is configured.
     #[serde(default)]
-    pub(crate) zone: String,
+    pub zone: String,
     /// The active membership. `None` until the node has joined a cluster.
-    pub(crate) cluster: Option<Membership>,
+    pub cluster: Option<Membership>,
     /// The membership that the node has recorded for its next start, if it differs from `cluster`.
     #[serde(default)]
-    pub(crate) next_cluster: Option<Membership>,
+    pub next_cluster: Option<Membership>,
     /// True if the node serves standalone while it waits to join. The other nodes will replicate its data.
     #[serde(default)]
-    pub(crate) has_data: bool,
+    pub has_data: bool,
     /// Number of groups in which the node does not vote yet, because it replaces another node or has lost data.
     #[serde(default)]
     #[serde(rename = "mute_count")]
-    pub(crate) non_voting_count: u64,
+    pub non_voting_count: u64,
     /// The leader of each group, as far as the node knows.
-    pub(crate) leaders: Vec<(u32, NodeId)>,
+    pub leaders: Vec<(u32, NodeId)>,
     /// Number of groups that the node leads and serves: it has committed an entry of its term, and so all earlier ones.
     #[serde(default)]
-    pub(crate) serving_count: u64,
+    pub serving_count: u64,
     /// Largest follower lag in the groups that the node serves, in entries. `None` while a follower is unreachable.
     #[serde(default)]
-    pub(crate) lag_entries: Option<u64>,
+    pub lag_entries: Option<u64>,
     /// True if the operator has drained the node.
     #[serde(default)]
     #[serde(rename = "is_resting")]
-    pub(crate) is_drained: bool,
+    pub is_drained: bool,
     /// Health conditions that need an operator's attention.
     #[serde(default)]
-    pub(crate) conditions: Vec<String>,
+    pub conditions: Vec<String>,
     /// The reason why `/readyz` fails on this node, if it does.
     #[serde(default)]
-    pub(crate) not_ready: Option<String>,
+    pub not_ready: Option<String>,
     /// Seconds since the node stopped being ready. `None` if it is ready or has never been.
     #[serde(default)]
-    pub(crate) not_ready_secs: Option<u64>,
+    pub not_ready_secs: Option<u64>,
     /// Peers to which this node has no working connection.
     #[serde(default)]
-    pub(crate) unreachable: Vec<NodeId>,
+    pub unreachable: Vec<NodeId>,
     /// Seconds since each unreachable peer was disconnected, if it was ever connected.
     #[serde(default)]
-    pub(crate) unreachable_secs: Vec<(NodeId, u64)>,
+    pub unreachable_secs: Vec<(NodeId, u64)>,
     /// The IP address from which each peer last connected to this node. Not sent before version 0.5.0.
     #[serde(default)]
-    pub(crate) source_addresses: Vec<(Fingerprint, IpAddr)>,
+    pub source_addresses: Vec<(Fingerprint, IpAddr)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     #[serde(default)]
-    pub(crate) tier: Option<String>,
+    pub tier: Option<String>,
     /// The groups that the node leads and serves.
     #[serde(default)]
     #[serde(rename = "led")]
-    pub(crate) led_groups: Vec<LedGroup>,
+    pub led_groups: Vec<LedGroup>,
     /// The groups for which the node is installing a snapshot.
     #[serde(default)]
     #[serde(rename = "copied")]
-    pub(crate) installing_snapshots: Vec<u32>,
+    pub installing_snapshots: Vec<u32>,
     /// The feature level that the node's data may need.
     #[serde(default)]
-    pub(crate) feature_level: u32,
+    pub feature_level: u32,
     /// The highest feature level that the node supports.
     #[serde(default)]
-    pub(crate) feature_level_max: u32,
+    pub feature_level_max: u32,
     /// The start time of the process, in Unix milliseconds.
     #[serde(default)]
-    pub(crate) started_at_ms: Option<u64>,
+    pub started_at_ms: Option<u64>,
+    /// The number of streams on the node.
     #[serde(default)]
-    pub(crate) streams_count: Option<u64>,
+    pub streams_count: Option<u64>,
+    /// The space that the node's logs use.
     #[serde(default)]
-    pub(crate) disk: Option<DiskUsage>,
+    pub disk: Option<DiskUsage>,
+    /// The data that the node has yet to upload.
     #[serde(default)]
-    pub(crate) tier_backlog: Option<TierBacklog>,
+    pub tier_backlog: Option<TierBacklog>,
     /// The node's latest events, newest first.
     #[serde(default)]
-    pub(crate) events: Vec<ClusterEvent>,
+    pub events: Vec<ClusterEvent>,
     /// Proof that the node knows the join secret.
-    pub(crate) proof: Option<String>,
+    pub proof: Option<String>,
 }
 
 /// The wire form of [`LedGroupStatus`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct LedGroup {
-    pub(crate) group: u32,
-    pub(crate) term: u64,
-    pub(crate) lag_entries: u64,
-    pub(crate) lag_ms: u64,
+pub struct LedGroup {
+    /// The ID of the Raft group.
+    pub group: u32,
+    /// The leader's term.
+    pub term: u64,
+    /// The largest number of entries that a reachable replica is not known to have persisted.
+    pub lag_entries: u64,
+    /// A lower bound on the age of the oldest such entry, in milliseconds.
+    pub lag_ms: u64,
+    /// The number of reachable replicas that keep up, including the leader.
     #[serde(rename = "disks")]
-    pub(crate) in_sync_replicas: u64,
+    pub in_sync_replicas: u64,
+    /// The target of a leadership transfer in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "goes_to")]
-    pub(crate) transferring_to: Option<NodeId>,
+    pub transferring_to: Option<NodeId>,
 }
 
 impl From<&LedGroupStatus> for LedGroup {
@@ -291,13 +332,13 @@ impl From<&LedGroupStatus> for LedGroup {
 impl NodeStatus {
     /// Returns the latest membership that the node has recorded, whether it is active or not.
     #[must_use]
-    pub(crate) fn recorded(&self) -> Option<&Membership> {
+    pub fn recorded(&self) -> Option<&Membership> {
         self.next_cluster.as_ref().or(self.cluster.as_ref())
     }
 
     /// Returns the status of a node of this version that has no cluster and leads no groups.
     #[must_use]
-    pub(crate) fn new(id: NodeId, key: Fingerprint, groups_count: u32) -> Self {
+    pub fn new(id: NodeId, key: Fingerprint, groups_count: u32) -> Self {
         Self {
             id,
             key,
@@ -338,7 +379,7 @@ impl NodeStatus {
 /// # Errors
 ///
 /// If the connection is closed.
-pub(crate) async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+pub async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let encoded = EncodedFrame { head: serde_json::to_vec(message)?, payload: Vec::new() };
     frame::write(to, &encoded).await?;
     to.flush().await
@@ -349,7 +390,7 @@ pub(crate) async fn send_handshake(to: &mut (impl AsyncWrite + Unpin), message: 
 /// # Errors
 ///
 /// If no message arrives in time, or the message is invalid.
-pub(crate) async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
     let received = tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::read(from, HANDSHAKE_BYTES_MAX)).await;
     let text = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)

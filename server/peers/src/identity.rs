@@ -22,7 +22,7 @@ use super::atomic_file;
 
 /// A node's self-signed certificate and its private key.
 #[derive(Debug)]
-pub(crate) struct Identity {
+pub struct Identity {
     pub(crate) certificate: CertificateDer<'static>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
@@ -30,19 +30,19 @@ pub(crate) struct Identity {
 /// The SHA-256 hash of a node's certificate, by which other nodes identify it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct Fingerprint([u8; 32]);
+pub struct Fingerprint([u8; 32]);
 
 /// The code that a waiting node prints for its operator only: half of its fingerprint, which authenticates the node,
 /// and a secret, which authorizes the join request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct JoinCode {
+pub struct JoinCode {
     half_fingerprint: [u8; 16],
     secret: [u8; 16],
 }
 
 /// The shared secret of nodes that form a cluster automatically (`millrace serve --join`).
 #[derive(Clone)]
-pub(crate) struct JoinSecret(hmac::Key);
+pub struct JoinSecret(hmac::Key);
 
 impl JoinSecret {
     /// Reads the secret from `file`. Returns `None` if the path is empty.
@@ -50,7 +50,7 @@ impl JoinSecret {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or the secret is too short.
-    pub(crate) fn read(file: &Path) -> anyhow::Result<Option<Self>> {
+    pub fn read(file: &Path) -> anyhow::Result<Option<Self>> {
         if file.as_os_str().is_empty() {
             return Ok(None);
         }
@@ -68,14 +68,14 @@ impl JoinSecret {
 
     /// Derives the join code of the node with this fingerprint.
     #[must_use]
-    pub(crate) fn code(&self, fingerprint: Fingerprint) -> JoinCode {
+    pub fn code(&self, fingerprint: Fingerprint) -> JoinCode {
         JoinCode { half_fingerprint: fingerprint_prefix(fingerprint), secret: self.sign(b"code", fingerprint) }
     }
 
     /// Derives a public proof that the node with this fingerprint knows the secret. It is useless without the node's
     /// key.
     #[must_use]
-    pub(crate) fn proof(&self, fingerprint: Fingerprint) -> String {
+    pub fn proof(&self, fingerprint: Fingerprint) -> String {
         URL_SAFE_NO_PAD.encode(self.sign(b"proof", fingerprint))
     }
 
@@ -90,7 +90,7 @@ impl Identity {
     /// # Errors
     ///
     /// A message for the operator, if the key file cannot be created or read.
-    pub(crate) fn load_or_create(data: &Path) -> anyhow::Result<Arc<Self>> {
+    pub fn load_or_create(data: &Path) -> anyhow::Result<Arc<Self>> {
         let path = data.join(FILE);
         let failed = || format!("cannot load or create the node key {}", path.display());
         if !path.exists() {
@@ -105,7 +105,7 @@ impl Identity {
 
     /// Returns the fingerprint of the node's certificate.
     #[must_use]
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
+    pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
     }
 }
@@ -113,7 +113,7 @@ impl Identity {
 impl Fingerprint {
     /// Computes the fingerprint of a certificate.
     #[must_use]
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Self {
+    pub fn of(certificate: &CertificateDer<'_>) -> Self {
         let hash = digest(&SHA256, certificate);
         Self(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
@@ -134,7 +134,7 @@ impl From<Fingerprint> for String {
 /// Text that does not encode a [`Fingerprint`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a valid key fingerprint")]
-pub(crate) struct InvalidFingerprint(String);
+pub struct InvalidFingerprint(String);
 
 impl TryFrom<String> for Fingerprint {
     type Error = InvalidFingerprint;
@@ -151,7 +151,7 @@ impl JoinCode {
     /// # Errors
     ///
     /// If the system's random number generator fails.
-    pub(crate) fn new(fingerprint: Fingerprint) -> io::Result<Self> {
+    pub fn new(fingerprint: Fingerprint) -> io::Result<Self> {
         Ok(Self { half_fingerprint: fingerprint_prefix(fingerprint), secret: random()? })
     }
 
@@ -160,20 +160,20 @@ impl JoinCode {
     /// A leading `-` would be parsed as a flag, so it is written as `+`, the same digit in standard base64. The peer
     /// protocol uses the [`fmt::Display`] form.
     #[must_use]
-    pub(crate) fn to_argument(self) -> String {
+    pub fn to_argument(self) -> String {
         let text = self.to_string();
         text.strip_prefix('-').map_or_else(|| text.clone(), |rest| format!("+{rest}"))
     }
 
     /// Returns whether the code belongs to the node with this fingerprint.
     #[must_use]
-    pub(crate) fn belongs_to(&self, node: Fingerprint) -> bool {
+    pub fn belongs_to(&self, node: Fingerprint) -> bool {
         self.half_fingerprint == fingerprint_prefix(node)
     }
 
     /// Returns whether `presented` has this code's secret. The comparison takes constant time.
     #[must_use]
-    pub(crate) fn matches(&self, presented: &str) -> bool {
+    pub fn matches(&self, presented: &str) -> bool {
         presented.parse::<Self>().is_ok_and(|presented| presented.secret.ct_eq(&self.secret).into())
     }
 }
@@ -183,7 +183,7 @@ impl JoinCode {
 /// # Errors
 ///
 /// If the system's random number generator fails.
-pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -204,7 +204,7 @@ impl fmt::Display for JoinCode {
 /// Text that does not encode a [`JoinCode`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a valid join code. Copy the code that the node printed at start-up")]
-pub(crate) struct InvalidJoinCode(String);
+pub struct InvalidJoinCode(String);
 
 impl FromStr for JoinCode {
     type Err = InvalidJoinCode;

@@ -11,7 +11,7 @@ use super::compression::offload_if_large;
 use super::frame::{self, FrameEncoding, MESSAGE_BYTES_MAX};
 
 /// Reads and decodes the messages of one connection, in order.
-pub(crate) struct Inbox<R> {
+pub struct Inbox<R> {
     reader: BufReader<R>,
     decompressor: Decompressor,
     delta: DeltaCodec,
@@ -20,7 +20,7 @@ pub(crate) struct Inbox<R> {
 impl<R: AsyncRead + Unpin> Inbox<R> {
     /// Creates an inbox that reads from a connection.
     #[must_use]
-    pub(crate) fn new(reader: R) -> Self {
+    pub fn new(reader: R) -> Self {
         Self {
             reader: BufReader::with_capacity(BUFFER_BYTES, reader),
             decompressor: Decompressor::default(),
@@ -35,7 +35,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     /// # Errors
     ///
     /// If the connection fails, or a frame is invalid.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+    pub async fn next(&mut self) -> io::Result<Option<Bytes>> {
         while let Some((encoding, bytes)) = frame::read_any(&mut self.reader, MESSAGE_BYTES_MAX).await? {
             let message = match encoding {
                 FrameEncoding::Plain => bytes,

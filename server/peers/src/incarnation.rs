@@ -22,7 +22,7 @@ use super::membership::{MarkerFile, NodeId};
 
 /// One run of a process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Incarnation {
+pub struct Incarnation {
     /// The number of the start.
     number: u64,
     /// A random ID, because a copy of the directory would reuse the same numbers.
@@ -33,7 +33,7 @@ pub(crate) struct Incarnation {
 
 /// This node's incarnation history, and the latest known incarnation of each peer.
 #[derive(Debug)]
-pub(crate) struct Incarnations {
+pub struct Incarnations {
     data: PathBuf,
     state: Mutex<IncarnationState>,
     /// Locked while the file is written. True once the directory is known to be stale, after which only the next
@@ -65,7 +65,7 @@ impl Incarnations {
     /// # Errors
     ///
     /// If the file cannot be read, or the system's random number generator fails.
-    pub(crate) fn start(data: &Path) -> io::Result<Self> {
+    pub fn start(data: &Path) -> io::Result<Self> {
         let state = match std::fs::read(data.join(FILE)) {
             // With a corrupt file the node looks like a stale copy, from which it recovers by itself.
             Ok(text) => serde_json::from_slice(&text).unwrap_or_default(),
@@ -86,7 +86,7 @@ impl Incarnations {
 
     /// Returns this node's durable incarnation history, for the handshake.
     #[must_use]
-    pub(super) fn own_history(&self) -> Vec<Incarnation> {
+    pub(crate) fn own_history(&self) -> Vec<Incarnation> {
         lock(&self.state).own.clone()
     }
 
@@ -97,14 +97,14 @@ impl Incarnations {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub(super) fn advance(&self) -> io::Result<()> {
+    pub(crate) fn advance(&self) -> io::Result<()> {
         self.record(|own| {
             own.last_mut().into_iter().for_each(|incarnation| incarnation.age = incarnation.age.saturating_add(1))
         })
     }
 
     /// Checks a peer's incarnation history against the remembered incarnation, and remembers the latest one.
-    pub(super) fn check_peer(&self, node: NodeId, history: &[Incarnation]) -> IncarnationCheck {
+    pub(crate) fn check_peer(&self, node: NodeId, history: &[Incarnation]) -> IncarnationCheck {
         let others = &mut lock(&self.state).others;
         let remembered = others.get(&node).copied();
         if let Some(forgotten) = remembered.filter(|remembered| !remembered.is_covered_by(history)) {
@@ -120,7 +120,7 @@ impl Incarnations {
 
     /// Returns whether this directory has had the incarnation. A peer's rejection may refer to an outdated handshake.
     #[must_use]
-    pub(super) fn contains(&self, incarnation: Incarnation) -> bool {
+    pub(crate) fn contains(&self, incarnation: Incarnation) -> bool {
         incarnation.is_covered_by(&lock(&self.state).own)
     }
 
@@ -131,7 +131,7 @@ impl Incarnations {
     /// # Errors
     ///
     /// If the marker or the file cannot be written.
-    pub(super) fn mark_stale(&self, forgotten: Incarnation) -> io::Result<bool> {
+    pub(crate) fn mark_stale(&self, forgotten: Incarnation) -> io::Result<bool> {
         let mut is_stale = lock(&self.is_stale);
         if *is_stale {
             return Ok(false);

@@ -20,19 +20,19 @@ use super::outbox::Outbox;
 
 /// The keepalive state of one end of a connection.
 #[derive(Default)]
-pub(crate) struct Keepalive {
+pub struct Keepalive {
     /// The ticks since the pending read began, or `None` if no read is pending.
     silent_ticks: Cell<Option<u32>>,
 }
 
 impl Keepalive {
     /// Wraps the receiving half of the connection.
-    pub(crate) const fn watch<R>(&self, reader: R) -> WatchedReader<'_, R> {
+    pub const fn watch<R>(&self, reader: R) -> WatchedReader<'_, R> {
         WatchedReader { reader, keepalive: self }
     }
 
     /// Sends keepalives through `outbox` until the connection is dead, and returns the reason.
-    pub(crate) async fn run(&self, outbox: &Outbox) -> io::Error {
+    pub async fn run(&self, outbox: &Outbox) -> io::Error {
         while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
             tokio::time::sleep(TICK).await;
             outbox.enqueue(EncodedFrame::default());
@@ -43,7 +43,7 @@ impl Keepalive {
 }
 
 /// A reader that reports its activity to a [`Keepalive`].
-pub(crate) struct WatchedReader<'a, R> {
+pub struct WatchedReader<'a, R> {
     reader: R,
     keepalive: &'a Keepalive,
 }
@@ -68,8 +68,8 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::peers::compression::PeerCompression;
-    use crate::peers::inbox::Inbox;
+    use crate::compression::PeerCompression;
+    use crate::inbox::Inbox;
 
     const MINUTE: Duration = Duration::from_secs(60);
 

@@ -4,26 +4,26 @@
 //! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerServer`) only
 //! responds. See docs/concepts/replication.md.
 
-pub(crate) mod atomic_file;
-pub(crate) mod channel;
-pub(crate) mod clock_sync;
-pub(crate) mod compression;
-pub(crate) mod connection;
-pub(crate) mod connectivity;
-pub(crate) mod feature_level;
-pub(crate) mod forward;
-pub(crate) mod frame;
-pub(crate) mod handshake;
-pub(crate) mod identity;
-pub(crate) mod inbox;
-pub(crate) mod incarnation;
-pub(crate) mod keepalive;
-pub(crate) mod membership;
-pub(crate) mod mtls;
-pub(crate) mod outbox;
-pub(crate) mod reconfig;
-pub(crate) mod source_addresses;
-pub(crate) mod traffic;
+pub mod atomic_file;
+pub mod channel;
+pub mod clock_sync;
+pub mod compression;
+mod connection;
+pub mod connectivity;
+pub mod feature_level;
+pub mod forward;
+pub mod frame;
+pub mod handshake;
+pub mod identity;
+pub mod inbox;
+pub mod incarnation;
+pub mod keepalive;
+pub mod membership;
+pub mod mtls;
+pub mod outbox;
+pub mod reconfig;
+pub mod source_addresses;
+pub mod traffic;
 
 use std::io;
 use std::sync::Arc;
@@ -31,11 +31,12 @@ use std::time::Duration;
 
 use engine::driver::Leaders;
 use replication::ReplicaId;
+use telemetry::process;
 
 use self::channel::Channel;
 use self::clock_sync::PeerClocks;
 use self::compression::PeerCompression;
-pub(crate) use self::connection::PeerConnectionPool;
+pub use self::connection::PeerConnectionPool;
 use self::connectivity::Connectivity;
 use self::identity::Identity;
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
@@ -43,34 +44,40 @@ use self::membership::{Member, Membership, NodeId};
 use self::outbox::Outbox;
 use self::reconfig::Reconfiguration;
 use self::traffic::Traffic;
-use crate::telemetry::process;
 
 /// A worker's view of its cluster.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub struct Peers {
     /// This node's ID.
-    pub(crate) me: ReplicaId,
-    pub(crate) identity: Arc<Identity>,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) leaders: Arc<Leaders>,
-    pub(crate) reconfiguration: Arc<Reconfiguration>,
-    pub(crate) incarnations: Arc<Incarnations>,
-    pub(crate) clocks: Arc<PeerClocks>,
+    pub me: ReplicaId,
+    /// The key with which this node authenticates itself.
+    pub identity: Arc<Identity>,
+    /// The members with which this process started.
+    pub membership: Arc<Membership>,
+    /// The leader of each group, as far as this node knows.
+    pub leaders: Arc<Leaders>,
+    /// Records changes of the membership.
+    pub reconfiguration: Arc<Reconfiguration>,
+    /// The known runs of each node.
+    pub incarnations: Arc<Incarnations>,
+    /// The offsets of the other nodes' clocks.
+    pub clocks: Arc<PeerClocks>,
     /// State of the outgoing connections of all workers.
-    pub(crate) connectivity: Arc<Connectivity>,
+    pub connectivity: Arc<Connectivity>,
     /// See [`identity::JoinSecret::proof`].
-    pub(crate) join_proof: Option<String>,
+    pub join_proof: Option<String>,
     /// This node's availability zone, or empty if none is configured.
-    pub(crate) zone: Arc<str>,
-    pub(crate) compression: PeerCompression,
+    pub zone: Arc<str>,
+    /// The compression of messages to other nodes.
+    pub compression: PeerCompression,
     /// This worker's counters of sent traffic.
-    pub(crate) traffic: Arc<Traffic>,
+    pub traffic: Arc<Traffic>,
 }
 
 impl Peers {
     /// Creates the outbox for a connection to or from a peer.
     #[must_use]
-    pub(crate) fn outbox(&self, to: ReplicaId) -> Outbox {
+    pub fn outbox(&self, to: ReplicaId) -> Outbox {
         Outbox::new(self.compression, self.traffic.counters(to))
     }
 
@@ -79,12 +86,12 @@ impl Peers {
     /// # Errors
     ///
     /// If the member is unreachable, or a different node responds at its address.
-    pub(crate) async fn connect_to(&self, node: &Member) -> io::Result<Channel> {
+    pub async fn connect_to(&self, node: &Member) -> io::Result<Channel> {
         channel::open_to(&node.address, node.key, Some(&self.identity)).await
     }
 
     /// Checks the incarnations in a peer's handshake. Returns an incarnation that the peer has forgotten, if any.
-    pub(crate) async fn check_incarnations(&self, node: NodeId, incarnations: &[Incarnation]) -> Option<Incarnation> {
+    pub async fn check_incarnations(&self, node: NodeId, incarnations: &[Incarnation]) -> Option<Incarnation> {
         match self.incarnations.check_peer(node, incarnations) {
             IncarnationCheck::Unchanged => {}
             // The timeout prevents a stalled disk from blocking the peer's connection.

@@ -14,50 +14,52 @@ use super::identity::Fingerprint;
 /// The nodes of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Membership {
+pub struct Membership {
     /// The cluster's ID, generated when the cluster is created.
-    pub(crate) cluster: ClusterId,
+    pub cluster: ClusterId,
     /// True if peer connections use TLS. May be false only if all nodes are on one machine.
-    pub(crate) is_encrypted: bool,
+    pub is_encrypted: bool,
     /// Number of membership changes since the cluster was created.
     #[serde(default)]
-    pub(crate) changes: u32,
+    pub changes: u32,
     /// Set if the cluster was created from a standalone node with data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) origin: Option<OriginNode>,
+    pub origin: Option<OriginNode>,
     /// The members. Each has a replica of every group.
-    pub(crate) nodes: Vec<Member>,
+    pub nodes: Vec<Member>,
 }
 
 /// The standalone node whose data a cluster started with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct OriginNode {
-    pub(crate) node: NodeId,
+pub struct OriginNode {
+    /// The origin's ID.
+    pub node: NodeId,
     /// The origin's number of data groups, which all other nodes adopt.
-    pub(crate) groups_count: u32,
+    pub groups_count: u32,
     /// True while the origin is the only voter and the other nodes are learners.
-    pub(crate) is_alone: bool,
+    pub is_alone: bool,
 }
 
 /// A member of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Member {
-    pub(crate) id: NodeId,
+pub struct Member {
+    /// The node's ID.
+    pub id: NodeId,
     /// The peer address: an IP address or host name, and a port.
-    pub(crate) address: String,
+    pub address: String,
     /// The fingerprint that authenticates the node.
-    pub(crate) key: Fingerprint,
+    pub key: Fingerprint,
     /// True if the node replicates data but does not vote yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_learner: bool,
+    pub is_learner: bool,
 }
 
 /// Text that is not a cluster ID or a node ID.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a valid hexadecimal ID")]
-pub(crate) struct InvalidId(String);
+pub struct InvalidId(String);
 
 /// Declares ID types that are written in hexadecimal.
 macro_rules! ids {
@@ -65,7 +67,7 @@ macro_rules! ids {
         $(#[doc = $doc])+
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
-        pub(crate) struct $name(pub(crate) $number);
+        pub struct $name(pub $number);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -116,7 +118,7 @@ impl Membership {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is corrupt.
-    pub(crate) fn load(data: &Path) -> anyhow::Result<Option<Self>> {
+    pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
         let path = data.join(FILE);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -141,7 +143,7 @@ impl Membership {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub(crate) fn record(&self, data: &Path) -> io::Result<()> {
+    pub fn record(&self, data: &Path) -> io::Result<()> {
         let covered = format!(
             "# Written when the cluster was founded, and when its nodes changed; the same on all of them.\n{}",
             toml::to_string(self).map_err(io::Error::other)?
@@ -155,7 +157,7 @@ impl Membership {
     /// The successor inherits the position, which determines the groups that it leads by default, and the voting
     /// status.
     #[must_use]
-    pub(crate) fn with_replacement(&self, lost: NodeId, successor: Member) -> Self {
+    pub fn with_replacement(&self, lost: NodeId, successor: Member) -> Self {
         let node = |node: &Member| {
             if node.id == lost { Member { is_learner: node.is_learner, ..successor.clone() } } else { node.clone() }
         };
@@ -164,30 +166,30 @@ impl Membership {
 
     /// Returns whether a member is a voter.
     #[must_use]
-    pub(crate) fn has_vote(&self, node: &Member) -> bool {
+    pub fn has_vote(&self, node: &Member) -> bool {
         !node.is_learner && self.origin.is_none_or(|origin| !origin.is_alone || origin.node == node.id)
     }
 
     /// Returns the voters.
-    pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.nodes.iter().filter(|node| self.has_vote(node))
     }
 
     /// Returns the IDs of the members that do not vote yet.
-    pub(crate) fn learners(&self) -> impl Iterator<Item = ReplicaId> + '_ {
+    pub fn learners(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.nodes.iter().filter(|node| !self.has_vote(node)).map(|node| node.id.into())
     }
 
     /// Returns the membership with additional learners.
     #[must_use]
-    pub(crate) fn with_learners(&self, new: &[Member]) -> Self {
+    pub fn with_learners(&self, new: &[Member]) -> Self {
         let new = new.iter().map(|node| Member { is_learner: true, ..node.clone() });
         Self { changes: self.changes + 1, nodes: self.nodes.iter().cloned().chain(new).collect(), ..self.clone() }
     }
 
     /// Returns the membership in which the first added learner is promoted, or `None` if there is no such learner.
     #[must_use]
-    pub(crate) fn with_next_promotion(&self) -> Option<Self> {
+    pub fn with_next_promotion(&self) -> Option<Self> {
         let mut next = Self { changes: self.changes + 1, ..self.clone() };
         next.nodes.iter_mut().find(|node| node.is_learner)?.is_learner = false;
         Some(next)
@@ -195,7 +197,7 @@ impl Membership {
 
     /// Returns the membership without `node`.
     #[must_use]
-    pub(crate) fn without(&self, node: NodeId) -> Self {
+    pub fn without(&self, node: NodeId) -> Self {
         let nodes = self.nodes.iter().filter(|member| member.id != node).cloned().collect();
         Self { changes: self.changes + 1, nodes, ..self.clone() }
     }
@@ -220,7 +222,7 @@ impl Membership {
 
     /// Returns the membership in which the origin has promoted all other nodes, or `None` if it is not the only voter.
     #[must_use]
-    pub(crate) fn with_origin_promotion(&self) -> Option<Self> {
+    pub fn with_origin_promotion(&self) -> Option<Self> {
         let origin = self.origin.filter(|origin| origin.is_alone)?;
         let origin = Some(OriginNode { is_alone: false, ..origin });
         Some(Self { changes: self.changes + 1, origin, ..self.clone() })
@@ -236,24 +238,24 @@ impl Membership {
 
     /// Returns whether `next` is a valid next step: a resize or a replacement.
     #[must_use]
-    pub(crate) fn precedes(&self, next: &Self) -> bool {
+    pub fn precedes(&self, next: &Self) -> bool {
         self.is_resize_step_to(next) || self.replaced_node(next).is_some()
     }
 
     /// Returns the part of the membership that determines quorums.
     #[must_use]
-    pub(crate) fn configuration(&self) -> Configuration {
+    pub fn configuration(&self) -> Configuration {
         Configuration { number: self.changes, members: self.ids().collect(), learners: self.learners().collect() }
     }
 
     /// Returns the IDs of all members, in order.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> + '_ {
+    pub fn ids(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.nodes.iter().map(|node| node.id.into())
     }
 
     /// Returns the member with this ID, if there is one.
     #[must_use]
-    pub(crate) fn member(&self, id: ReplicaId) -> Option<&Member> {
+    pub fn member(&self, id: ReplicaId) -> Option<&Member> {
         self.nodes.iter().find(|node| node.id.0 == id.0)
     }
 }
@@ -262,7 +264,7 @@ impl Membership {
 ///
 /// The file is created before the condition takes effect, and removed once the condition is over.
 #[derive(Debug, Clone)]
-pub(crate) struct MarkerFile {
+pub struct MarkerFile {
     path: PathBuf,
 }
 
@@ -270,7 +272,7 @@ impl MarkerFile {
     /// Returns the marker of a node that replaces another. The node does not vote until all its groups have every entry
     /// that the lost node may have acknowledged.
     #[must_use]
-    pub(crate) fn replacement(data: &Path) -> Self {
+    pub fn replacement(data: &Path) -> Self {
         Self { path: data.join("newcomer") }
     }
 
@@ -283,19 +285,19 @@ impl MarkerFile {
 
     /// Returns the marker of an origin whose peers are not voters yet. The origin must remain electable at all times.
     #[must_use]
-    pub(crate) fn origin(data: &Path) -> Self {
+    pub fn origin(data: &Path) -> Self {
         Self { path: data.join("first") }
     }
 
     /// Returns the marker of a node that has records in a tier. An unowned bucket therefore cannot be its tier.
     #[must_use]
-    pub(crate) fn tier_used(data: &Path) -> Self {
+    pub fn tier_used(data: &Path) -> Self {
         Self { path: data.join("tier-used") }
     }
 
     /// Returns whether the marker exists.
     #[must_use]
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.path.exists()
     }
 
@@ -304,7 +306,7 @@ impl MarkerFile {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub(crate) fn create(&self) -> io::Result<()> {
+    pub fn create(&self) -> io::Result<()> {
         let (folder, name) = (self.path.parent(), self.path.file_name().and_then(|name| name.to_str()));
         atomic_file::write_atomically(
             folder.expect("a marker is in a data directory"),
@@ -318,7 +320,7 @@ impl MarkerFile {
     /// # Errors
     ///
     /// If the file cannot be removed.
-    pub(crate) fn remove(&self) -> io::Result<()> {
+    pub fn remove(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
 }

@@ -12,6 +12,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, anyhow, bail};
+use telemetry::certificates::{
+    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates as _, optional_path,
+};
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -24,28 +27,25 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{RootCertStore, SignatureScheme};
 
 use super::identity::{Fingerprint, Identity, SERVER_NAME};
-use crate::certificates::{
-    CertificateContents, CertificateFiles, Certificates, ReloadableCertificates as _, optional_path,
-};
 
 /// This process's peer certificate, and the verifiers for the other end's certificate.
-pub(crate) struct PeerCertificates {
+pub struct PeerCertificates {
     leaf: CertificateDer<'static>,
-    pub(super) resolver: Arc<SingleCertAndKey>,
+    pub(crate) resolver: Arc<SingleCertAndKey>,
     /// `None` without `--peer-ca`, as while certificates are being rolled out to the nodes.
-    pub(super) authority: Option<CaVerifiers>,
+    pub(crate) authority: Option<CaVerifiers>,
 }
 
 /// Verifies the other end's certificate against the CA.
-pub(super) struct CaVerifiers {
-    pub(super) server_verifier: Arc<dyn ServerCertVerifier>,
-    pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
+pub(crate) struct CaVerifiers {
+    pub(crate) server_verifier: Arc<dyn ServerCertVerifier>,
+    pub(crate) client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// A channel binding: keying material that only the two ends of one connection know (RFC 8446, section 7.5).
 ///
 /// Each end has its own value.
-pub(super) type ChannelBinding = [u8; 32];
+pub(crate) type ChannelBinding = [u8; 32];
 
 impl PeerCertificates {
     /// Loads and activates the files in `peer-cert`, `peer-key` and `peer-ca`, if they are set.
@@ -55,7 +55,7 @@ impl PeerCertificates {
     /// # Errors
     ///
     /// A message for the operator, if a file is missing or other nodes would reject its contents.
-    pub(crate) fn load([cert, key, ca]: [&Path; 3]) -> anyhow::Result<Option<Arc<Certificates<Self>>>> {
+    pub fn load([cert, key, ca]: [&Path; 3]) -> anyhow::Result<Option<Arc<Certificates<Self>>>> {
         let files = match (optional_path(cert), optional_path(key), optional_path(ca)) {
             (None, None, None) => return Ok(None),
             (Some(cert), Some(key), ca) => CertificateFiles { setting: "peer-cert", cert, key, ca },
@@ -71,13 +71,13 @@ impl PeerCertificates {
     /// # Errors
     ///
     /// A message for the operator, if the current certificate is not valid for `address`.
-    pub(crate) fn require_valid_for(address: &str) -> anyhow::Result<()> {
+    pub fn require_valid_for(address: &str) -> anyhow::Result<()> {
         OWN_ADDRESS.get_or_init(|| address.to_owned());
         PROCESS_CERTIFICATES.get().map_or(Ok(()), |certificates| certificates.try_reload())
     }
 
     /// Returns the active certificates, for use in a new connection.
-    pub(crate) fn active() -> Option<Arc<Self>> {
+    pub fn active() -> Option<Arc<Self>> {
         PROCESS_CERTIFICATES.get().map(|certificates| certificates.active())
     }
 
@@ -86,7 +86,7 @@ impl PeerCertificates {
     /// # Errors
     ///
     /// If it is not. The error lists the names in the certificate.
-    pub(crate) fn verify_address(&self, address: &str) -> Result<(), Box<dyn Error>> {
+    pub fn verify_address(&self, address: &str) -> Result<(), Box<dyn Error>> {
         Ok(verify_server_name(&ParsedCertificate::try_from(&self.leaf)?, &server_name(address))?)
     }
 
@@ -138,7 +138,7 @@ impl CaVerifiers {
 }
 
 /// Returns the name for which the certificate of the node at `address` must be valid.
-pub(super) fn server_name(address: &str) -> ServerName<'static> {
+pub(crate) fn server_name(address: &str) -> ServerName<'static> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned()).or_else(|_| SERVER_NAME.try_into()).expect("a name")
 }
@@ -146,7 +146,7 @@ pub(super) fn server_name(address: &str) -> ServerName<'static> {
 /// Signs a channel binding with the node's key, to show that this end of the connection belongs to the node.
 ///
 /// The format is `signature_bytes: u8 | signature | node certificate`.
-pub(super) fn attest(me: &Identity, binding: &ChannelBinding) -> io::Result<Vec<u8>> {
+pub(crate) fn attest(me: &Identity, binding: &ChannelBinding) -> io::Result<Vec<u8>> {
     let key = ring::sign::any_ecdsa_type(&me.key).map_err(io::Error::other)?;
     let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
     let signer =
@@ -162,7 +162,7 @@ pub(super) fn attest(me: &Identity, binding: &ChannelBinding) -> io::Result<Vec<
 
 /// Returns the fingerprint of the node that signed `binding`, or `None` if the attestation is invalid or is for another
 /// binding.
-pub(super) fn verify_attestation(attestation: &[u8], binding: &ChannelBinding) -> Option<Fingerprint> {
+pub(crate) fn verify_attestation(attestation: &[u8], binding: &ChannelBinding) -> Option<Fingerprint> {
     let (signature_bytes, rest) = attestation.split_first()?;
     let (signature, certificate) = rest.split_at_checked(usize::from(*signature_bytes))?;
     let certificate = CertificateDer::from(certificate);

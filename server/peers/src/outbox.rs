@@ -13,7 +13,7 @@ use super::compression::{FrameWriter, PeerCompression};
 use super::traffic::SentCounters;
 
 /// Queued messages for one peer, in sending order.
-pub(crate) struct Outbox {
+pub struct Outbox {
     compression: PeerCompression,
     sent: Arc<SentCounters>,
     queue: RefCell<VecDeque<EncodedFrame>>,
@@ -21,7 +21,7 @@ pub(crate) struct Outbox {
     /// True while the connection is open.
     is_connected: Cell<bool>,
     /// The peer's number of shards per storage class, once its handshake has reported it.
-    pub(crate) class_shards: Cell<Option<u8>>,
+    pub class_shards: Cell<Option<u8>>,
     /// Protocol version of the latest connection; 0 before the first.
     pub(crate) protocol: Cell<u16>,
     message_queued: Notify,
@@ -31,7 +31,7 @@ pub(crate) struct Outbox {
 impl Outbox {
     /// Creates a disconnected outbox.
     #[must_use]
-    pub(super) fn new(compression: PeerCompression, sent: Arc<SentCounters>) -> Self {
+    pub(crate) fn new(compression: PeerCompression, sent: Arc<SentCounters>) -> Self {
         let (queue, message_queued, message_sent) = (RefCell::default(), Notify::new(), Notify::new());
         Self {
             compression,
@@ -49,12 +49,12 @@ impl Outbox {
     /// Returns whether `group` belongs to a storage-class shard that the peer does not have.
     ///
     /// The peer would close the connection on receiving a message for such a group.
-    pub(crate) fn is_unknown_group(&self, group: GroupId) -> bool {
+    pub fn is_unknown_group(&self, group: GroupId) -> bool {
         group.class_shard().zip(self.class_shards.get()).is_some_and(|(number, count)| number >= count)
     }
 
     /// Records that the connection has opened or closed, and drops all queued messages.
-    pub(crate) fn set_connected(&self, is_connected: bool) {
+    pub fn set_connected(&self, is_connected: bool) {
         self.is_connected.set(is_connected);
         self.queue.borrow_mut().clear();
         self.queued_bytes.set(0);
@@ -73,7 +73,7 @@ impl Outbox {
     }
 
     /// Queues a message. Drops it if the connection is closed.
-    pub(crate) fn enqueue(&self, message: EncodedFrame) {
+    pub fn enqueue(&self, message: EncodedFrame) {
         if self.is_connected.get() {
             self.queued_bytes.set(self.queued_bytes.get() + message.bytes());
             self.queue.borrow_mut().push_back(message);
@@ -82,14 +82,14 @@ impl Outbox {
     }
 
     /// Waits until the queue is below its limit or the connection is closed.
-    pub(crate) async fn wait_for_capacity(&self) {
+    pub async fn wait_for_capacity(&self) {
         while self.is_connected.get() && !self.has_capacity() {
             self.message_sent.notified().await;
         }
     }
 
     /// Writes queued messages until the connection fails. Pass a `delta` encoder if the peer supports delta encoding.
-    pub(crate) async fn write_to(
+    pub async fn write_to(
         &self,
         connection: impl AsyncWrite + Unpin,
         delta: Option<DeltaCodec>,

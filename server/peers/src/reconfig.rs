@@ -13,7 +13,7 @@ use super::membership::{MarkerFile, Membership};
 
 /// The membership change that this node has recorded since it started, if any.
 #[derive(Debug)]
-pub(crate) struct Reconfiguration {
+pub struct Reconfiguration {
     data: PathBuf,
     /// The filter that applies until a change is recorded.
     initial_filter: PeerFilter,
@@ -27,7 +27,7 @@ pub(crate) struct Reconfiguration {
 impl Reconfiguration {
     /// Returns the state of a node that has started with the membership `active`. `data` is the data directory.
     #[must_use]
-    pub(crate) fn new(data: &Path, active: &Membership) -> Self {
+    pub fn new(data: &Path, active: &Membership) -> Self {
         let mut initial_filter = PeerFilter::new(&active.configuration());
         // The origin counts the learners' votes before they record that step (ADR 0018). This is safe because the
         // origin is the only voter, and therefore the first node to record any other step.
@@ -45,13 +45,13 @@ impl Reconfiguration {
 
     /// Returns the filter that decides which peers this node receives messages from.
     #[must_use]
-    pub(crate) fn filter(&self) -> &PeerFilter {
+    pub fn filter(&self) -> &PeerFilter {
         self.recorded.get().map_or(&self.initial_filter, |(_, filter)| filter)
     }
 
     /// Returns the membership that this node has recorded for its next start, if it differs from the active one.
     #[must_use]
-    pub(crate) fn next(&self) -> Option<&Membership> {
+    pub fn next(&self) -> Option<&Membership> {
         self.recorded.get().map(|(next, _)| next)
     }
 
@@ -60,7 +60,7 @@ impl Reconfiguration {
     /// # Errors
     ///
     /// A message for the operator, if `next` is not a valid step from `current` or cannot be written.
-    pub(crate) fn record_next(&self, current: &Membership, next: &Membership) -> anyhow::Result<()> {
+    pub fn record_next(&self, current: &Membership, next: &Membership) -> anyhow::Result<()> {
         let _recording = self.recording.lock().unwrap_or_else(PoisonError::into_inner);
         let recorded = Membership::load(&self.data)?;
         let is_recorded = recorded.as_ref() == Some(next);
@@ -86,31 +86,31 @@ impl Reconfiguration {
 
     /// Returns the marker that keeps this node non-voting because it replaces another node.
     #[must_use]
-    pub(crate) fn replacement_marker(&self) -> MarkerFile {
+    pub fn replacement_marker(&self) -> MarkerFile {
         MarkerFile::replacement(&self.data)
     }
 
     /// Returns the marker that keeps this node non-voting because its log was corrupt or its data directory stale.
     #[must_use]
-    pub(crate) fn corruption_marker(&self) -> MarkerFile {
+    pub fn corruption_marker(&self) -> MarkerFile {
         MarkerFile::corruption(&self.data)
     }
 
     /// Returns the replacement and corruption markers that currently exist.
     #[must_use]
-    pub(crate) fn recovery_markers(&self) -> Vec<MarkerFile> {
+    pub fn recovery_markers(&self) -> Vec<MarkerFile> {
         [self.replacement_marker(), self.corruption_marker()].into_iter().filter(MarkerFile::exists).collect()
     }
 
     /// Returns the marker that exists on the origin until all other nodes are voters.
     #[must_use]
-    pub(crate) fn origin_marker(&self) -> MarkerFile {
+    pub fn origin_marker(&self) -> MarkerFile {
         MarkerFile::origin(&self.data)
     }
 
     /// Returns true if the origin marker existed when this process started, so that at least one restart is still due.
     #[must_use]
-    pub(crate) const fn has_started_as_origin(&self) -> bool {
+    pub const fn has_started_as_origin(&self) -> bool {
         self.has_started_as_origin
     }
 }

@@ -11,19 +11,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::identity::Fingerprint;
 
 /// Records that the member with this key has connected from `source`. Only members may be recorded, to bound the table.
-pub(crate) fn record(key: Fingerprint, source: IpAddr) {
+pub fn record(key: Fingerprint, source: IpAddr) {
     lock().insert(key, source.to_canonical());
 }
 
 /// Returns the source address of every member that has connected.
-pub(crate) fn all() -> Vec<(Fingerprint, IpAddr)> {
+pub fn all() -> Vec<(Fingerprint, IpAddr)> {
     lock().iter().map(|(key, source)| (*key, *source)).collect()
 }
 
 /// Returns `address` with its host name replaced by the member's source address.
 ///
 /// Returns `None` if the member has not connected, or if `address` has no host name and so cannot be stale.
-pub(super) fn substitute(address: &str, key: Fingerprint) -> Option<SocketAddr> {
+pub(crate) fn substitute(address: &str, key: Fingerprint) -> Option<SocketAddr> {
     if address.parse::<SocketAddr>().is_ok() {
         return None;
     }

@@ -5,42 +5,42 @@ use std::fmt;
 use std::sync::Arc;
 
 use replication::ReplicaId;
+use telemetry::metrics::page::MetricsPage;
+use telemetry::metrics::{Counter, catalog};
 
 use super::membership::NodeId;
-use crate::telemetry::metrics::page::MetricsPage;
-use crate::telemetry::metrics::{Counter, catalog};
 
 /// One worker's traffic counters, by peer.
 #[derive(Debug, Default)]
-pub(crate) struct Traffic(BTreeMap<ReplicaId, Arc<SentCounters>>);
+pub struct Traffic(BTreeMap<ReplicaId, Arc<SentCounters>>);
 
 /// Counters of the messages sent to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct SentCounters {
     /// Number of messages.
-    pub(super) count: Counter,
+    pub(crate) count: Counter,
     /// Bytes after compression and delta encoding.
-    pub(super) bytes: Counter,
+    pub(crate) bytes: Counter,
     /// Bytes before compression and delta encoding.
-    pub(super) uncompressed_bytes: Counter,
+    pub(crate) uncompressed_bytes: Counter,
 }
 
 impl Traffic {
     /// Creates zeroed counters for these peers.
     #[must_use]
-    pub(crate) fn new(nodes: impl Iterator<Item = ReplicaId>) -> Self {
+    pub fn new(nodes: impl Iterator<Item = ReplicaId>) -> Self {
         Self(nodes.map(|node| (node, Arc::default())).collect())
     }
 
     /// Returns the counters for a peer.
     #[must_use]
-    pub(super) fn counters(&self, node: ReplicaId) -> Arc<SentCounters> {
+    pub(crate) fn counters(&self, node: ReplicaId) -> Arc<SentCounters> {
         self.0.get(&node).cloned().unwrap_or_default()
     }
 }
 
 /// Writes the totals of all workers. Writes nothing on a standalone node.
-pub(crate) fn collect(page: &mut MetricsPage<'_>, workers: &[Arc<Traffic>]) -> fmt::Result {
+pub fn collect(page: &mut MetricsPage<'_>, workers: &[Arc<Traffic>]) -> fmt::Result {
     let Some(first) = workers.first() else { return Ok(()) };
     let totals = |get: fn(&SentCounters) -> &Counter| {
         first.0.keys().map(move |node| {
@@ -55,8 +55,9 @@ pub(crate) fn collect(page: &mut MetricsPage<'_>, workers: &[Arc<Traffic>]) -> f
 
 #[cfg(test)]
 mod tests {
+    use telemetry::metrics::page::Exporter;
+
     use super::*;
-    use crate::telemetry::metrics::page::Exporter;
 
     #[test]
     fn page_sums_the_traffic_of_all_workers() {

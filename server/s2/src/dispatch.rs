@@ -15,45 +15,45 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use model::token::AccessTarget;
 use model::{BasinName, Failure, StreamName, Unavailable};
+use node::auth::Access;
+use node::connection::timeouts::{ClientConnection, OpenRequest};
+use node::health::caught_up::{CaughtUpCheck, CaughtUpScope};
+use node::memory::{Charge, MemoryCategory, memory_busy_error};
+use node::service::Caller;
+use node::shard_client::router::Router;
+use node::shutdown_phase::ShutdownPhase;
+use node::usage::Meter;
+use node::worker::Worker;
+use telemetry::metrics::page::{self, Exporter};
+use telemetry::metrics::routes::UNKNOWN_ROW;
 
-use crate::auth::{Access, operation};
-use crate::connection::timeouts::{ClientConnection, OpenRequest};
-use crate::grpc;
 use crate::grpc::tonic_services::TonicServices;
-use crate::health::caught_up::{CaughtUpCheck, CaughtUpScope};
 use crate::http::control::{ControlRequest, basin_name, stream_name};
 use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
 use crate::http::request_body::RequestBody;
 use crate::http::response::{self, HttpResponse, header};
 use crate::http::{append, backup, lease, openapi, read, root};
-use crate::memory::{Charge, MemoryCategory, memory_busy_error};
 use crate::route::{AdminRoute, Route};
-use crate::service::Caller;
-use crate::shard_client::router::Router;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::metrics::page::{self, Exporter};
-use crate::telemetry::metrics::routes::UNKNOWN_ROW;
-use crate::usage::Meter;
-use crate::worker_state::Worker;
+use crate::{grpc, operation};
 
 /// The state that a worker needs to route HTTP and gRPC requests.
-pub(crate) struct Dispatcher {
+pub struct Dispatcher {
     /// The state that all protocols share.
-    pub(crate) worker: Rc<Worker>,
+    pub worker: Rc<Worker>,
     /// The gRPC health and reflection services.
-    pub(crate) tonic_services: Rc<TonicServices>,
+    pub tonic_services: Rc<TonicServices>,
     /// Serves `/v1/admin`.
-    pub(crate) admin: Arc<dyn AdminApi>,
+    pub admin: Arc<dyn AdminApi>,
     /// Renders the `/metrics` page for all workers.
-    pub(crate) exporter: Arc<Exporter>,
+    pub exporter: Arc<Exporter>,
     /// If true, `/metrics` requires no token.
-    pub(crate) metrics_no_auth: bool,
+    pub metrics_no_auth: bool,
     /// Runs the check behind `/caughtupz`.
-    pub(crate) caught_up: CaughtUpCheck,
+    pub caught_up: CaughtUpCheck,
 }
 
 /// The admin API. It reports on Kafka and on the cluster, which this crate does not depend on.
-pub(crate) trait AdminApi {
+pub trait AdminApi {
     /// Authorizes and serves a request.
     fn serve<'a>(
         &'a self,
@@ -68,7 +68,7 @@ pub(crate) trait AdminApi {
 ///
 /// # Errors
 /// Never fails; errors become responses.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     dispatcher: Rc<Dispatcher>,
     connection: Rc<ClientConnection>,
     request: http::Request<Incoming>,
@@ -575,7 +575,7 @@ fn discard_body(body: RequestBody) {
 }
 
 /// Maximum size of a request head. As in HTTP/2, each header counts 32 extra bytes.
-pub(super) const HEAD_BYTES_MAX: u32 = 64 << 10;
+pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Request heads above this size are unusually large.
 const LARGE_HEAD_BYTES: usize = 4096;
 /// Request heads up to this size are covered by the fixed charge for an open request.

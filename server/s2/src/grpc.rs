@@ -17,7 +17,7 @@ pub(crate) mod rpc;
 pub(crate) mod status;
 pub(crate) mod stream;
 mod tonic_body;
-pub(crate) mod tonic_services;
+pub mod tonic_services;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,7 +27,6 @@ use api::compression::Compressor;
 use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, decode_single_message};
 use api::grpc::{metadata, stream_name};
 use api::{ApiError, Code, Compression};
-use body::GrpcBody;
 use bytes::Bytes;
 use engine::event::BasinInfo;
 use http::header::CONTENT_TYPE;
@@ -35,25 +34,26 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName, Unavailable};
-use rpc::Rpc;
-use status::CallError;
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::chunk::CHUNK_OVERHEAD_BYTES;
+use node::memory::{Charge, MemoryCategory, memory_busy_error};
+use node::service::Caller;
+use node::shard_client::router::Router;
+use node::shutdown_phase::ShutdownPhase;
+use node::usage::Meter;
+use node::worker::Worker;
+use telemetry::metrics::routes::GRPC_OTHER_ROW;
 use tokio::time::Instant;
 
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
 use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
 use crate::http::read_session::ReadSession;
 use crate::http::request_body::RequestBody;
 use crate::http::response::{HttpResponse, header};
 use crate::http::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
-use crate::memory::chunk::CHUNK_OVERHEAD_BYTES;
-use crate::memory::{Charge, MemoryCategory, memory_busy_error};
-use crate::service::Caller;
-use crate::shard_client::router::Router;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::metrics::routes::GRPC_OTHER_ROW;
-use crate::usage::Meter;
-use crate::worker_state::Worker;
+use body::GrpcBody;
+use rpc::Rpc;
+use status::CallError;
 
 /// Returns true if the request is a gRPC call.
 #[must_use]

@@ -8,7 +8,7 @@ use crate::route::{AdminRoute, KafkaRoute, Route};
 /// Returns the operations that authorize a request; the token needs at least one of them. For an append, the records
 /// determine which ones are required.
 #[must_use]
-pub(crate) fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Operation] {
+pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Operation] {
     use Operation::*;
     match (route, method) {
         // These routes require a token only if the settings demand it.

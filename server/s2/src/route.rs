@@ -6,12 +6,11 @@ use std::borrow::Cow;
 use api::{ApiError, Code};
 use http::Method;
 use percent_encoding::percent_decode_str;
-
-use crate::telemetry::metrics::routes::{APPEND_ROW, READ_ROW};
+use telemetry::metrics::routes::{APPEND_ROW, READ_ROW};
 
 /// A route of the HTTP API. Its segments are still percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route<'a> {
+pub enum Route<'a> {
     /// `/`, and the web console: `/console` and every path below it
     Root,
     /// `/health`, `/ping`
@@ -66,7 +65,7 @@ pub(crate) enum Route<'a> {
 
 /// A route of the admin API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AdminRoute<'a> {
+pub enum AdminRoute<'a> {
     /// `/v1/admin/identity`
     Identity,
     /// `/v1/admin/cluster`
@@ -81,7 +80,7 @@ pub(crate) enum AdminRoute<'a> {
 
 /// A route of the admin API for the Kafka resources of a basin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KafkaRoute<'a> {
+pub enum KafkaRoute<'a> {
     /// `/v1/admin/kafka/topics`
     Topics,
     /// `/v1/admin/kafka/topics/{topic}`
@@ -99,7 +98,7 @@ pub(crate) enum KafkaRoute<'a> {
 impl<'a> Route<'a> {
     /// Returns the route of a path.
     #[must_use]
-    pub(crate) fn parse(path: &'a str) -> Option<Self> {
+    pub fn parse(path: &'a str) -> Option<Self> {
         match path {
             "/" | "/console" => return Some(Self::Root),
             "/health" | "/ping" => return Some(Self::Health),
@@ -281,7 +280,7 @@ impl<'a> AdminRoute<'a> {
 ///
 /// # Errors
 /// 400 `bad_path` if the result is not UTF-8.
-pub(crate) fn decode_segment(segment: &str) -> Result<Cow<'_, str>, ApiError> {
+pub fn decode_segment(segment: &str) -> Result<Cow<'_, str>, ApiError> {
     if !segment.contains('%') {
         return Ok(Cow::Borrowed(segment));
     }
@@ -292,8 +291,9 @@ pub(crate) fn decode_segment(segment: &str) -> Result<Cow<'_, str>, ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use telemetry::metrics::routes::{APPEND_SESSION_ROW, GRPC_OTHER_ROW, ROUTE_NAMES, UNKNOWN_ROW};
+
     use super::*;
-    use crate::telemetry::metrics::routes::{APPEND_SESSION_ROW, GRPC_OTHER_ROW, ROUTE_NAMES, UNKNOWN_ROW};
 
     #[test]
     fn route_allows_exactly_its_listed_methods() {

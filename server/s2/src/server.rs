@@ -8,15 +8,15 @@ use std::task::Poll;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use node::connection::recv_buffer::HTTP1_BUFFER_BYTES_MAX;
+use node::connection::stream::{ClientStream, ConnectionFuture};
+use node::connection::timeouts::{ClientConnection, ConnectionGuard};
+use node::shutdown_phase::ShutdownPhase;
+use node::worker::Worker;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::conn::socket::MonitoredSocket;
 use super::dispatch::{self, Dispatcher, HEAD_BYTES_MAX};
-use crate::connection::recv_buffer::HTTP1_BUFFER_BYTES_MAX;
-use crate::connection::stream::{ClientStream, ConnectionFuture};
-use crate::connection::timeouts::{ClientConnection, ConnectionGuard};
-use crate::shutdown_phase::ShutdownPhase;
-use crate::worker_state::Worker;
+use crate::http::conn::socket::MonitoredSocket;
 
 /// Ratio of a worker's memory budget to the HTTP/2 stream window. With the default budget, a window holds two
 /// maximum-size inputs. With a smaller window, such a frame arrives in parts and must be reassembled by copying.
@@ -38,20 +38,20 @@ const SEND_BYTES_MAX: usize = 1 << 20;
 const HEADERS_BYTES_READ_MAX: u32 = 2 * HEAD_BYTES_MAX;
 
 /// The HTTP and gRPC server of one worker.
-pub(crate) struct HttpServer {
+pub struct HttpServer {
     builder: auto::Builder<LocalExec>,
     dispatcher: Rc<Dispatcher>,
 }
 
 impl HttpServer {
     /// Creates a server whose flow-control windows suit a memory budget of `worker_bytes_max`.
-    pub(crate) fn new(dispatcher: Dispatcher, worker_bytes_max: usize) -> Self {
+    pub fn new(dispatcher: Dispatcher, worker_bytes_max: usize) -> Self {
         let builder = builder(&dispatcher.worker, FlowControlWindows::for_memory_budget(worker_bytes_max));
         Self { builder, dispatcher: Rc::new(dispatcher) }
     }
 
     /// Serves a connection until it closes.
-    pub(crate) fn serve(self: Rc<Self>, stream: ClientStream, watched: ConnectionGuard) -> ConnectionFuture {
+    pub fn serve(self: Rc<Self>, stream: ClientStream, watched: ConnectionGuard) -> ConnectionFuture {
         match stream {
             ClientStream::Plain(stream) => Box::pin(run(self, stream, watched)),
             ClientStream::Tls(stream) => Box::pin(run(self, stream, watched)),

@@ -10,21 +10,21 @@ use api::query::ListQuery;
 use api::{ApiError, Code};
 use http::request::Parts;
 use http::uri::Authority;
+use kafka::aborted_records::list_aborted;
+use kafka::consumer_groups::inspect::{describe_group, list_groups};
+use kafka::inspect::{Inspector, describe_topic, list_topics};
+use kafka::transactions::inspect::list_transactions;
 use model::Operation;
 use model::token::AccessTarget;
+use node::connection::timeouts::ClientConnection;
+use node::shard_client::router::{Router, check_not_deleting};
+use node::worker::Worker;
+use s2::http::control::stream_name;
+use s2::operation;
+use s2::route::{AdminRoute, KafkaRoute, Route, decode_segment};
 use serde::Serialize;
 
 use super::state::AdminState;
-use crate::auth::operation;
-use crate::connection::timeouts::ClientConnection;
-use crate::http::control::stream_name;
-use crate::kafka::aborted_records::list_aborted;
-use crate::kafka::consumer_groups::inspect::{describe_group, list_groups};
-use crate::kafka::inspect::{Inspector, describe_topic, list_topics};
-use crate::kafka::transactions::inspect::list_transactions;
-use crate::route::{AdminRoute, KafkaRoute, Route, decode_segment};
-use crate::shard_client::router::{Router, check_not_deleting};
-use crate::worker_state::Worker;
 
 /// The response of one of the endpoints.
 #[derive(Serialize)]

@@ -8,9 +8,8 @@ use api::ApiError;
 use api::admin::{History, Setting};
 use bytes::Bytes;
 use model::BasinName;
+use telemetry::metrics::history::MetricHistory;
 use tokio::sync::{Mutex, Semaphore};
-
-use crate::telemetry::metrics::history::MetricHistory;
 
 /// The facts about this node that only the admin API needs, and the limits on its work.
 pub(crate) struct AdminState {

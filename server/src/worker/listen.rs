@@ -9,24 +9,23 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use kafka::context::KafkaWorker;
+use node::auth::network::ProxyRanges;
+use node::connection::proxy_protocol;
+use node::connection::stream::{ClientStream, ConnectionFuture};
+use node::connection::timeouts::{ClientConnection, ConnectionGuard};
+use node::settings::Settings;
+use node::shutdown_phase::ShutdownPhase;
+use node::tls::Tls;
+use node::worker::Worker;
 use rustix::net::sockopt;
+use s2::server::HttpServer;
 use socket2::SockFilter;
+use telemetry::clock;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-
-use crate::auth::network::ProxyRanges;
-use crate::connection::proxy_protocol;
-use crate::connection::stream::{ClientStream, ConnectionFuture};
-use crate::connection::timeouts::{ClientConnection, ConnectionGuard};
-use crate::http::server::HttpServer;
-use crate::kafka::context::KafkaWorker;
-use crate::settings::Settings;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::worker::tls::Tls;
-use crate::worker_state::Worker;
-use crate::{clock, kafka};
 
 /// Read buffer of a TLS connection. Without it, rustls reads only 4 KiB at a time.
 const TLS_BUFFER_BYTES: usize = 32 << 10;
@@ -107,7 +106,7 @@ impl ClientListener {
         self.worker.metrics.accept_failures_total.add(1);
         if should_log(&self.last_failure_logged) {
             tracing::warn!(
-                connections = self.worker.connections.len(),
+                connections = self.worker.connections.open_count(),
                 %error,
                 log_interval_secs = FAILURE_LOG_INTERVAL.as_secs(),
                 "cannot accept connections; retrying while clients wait in the backlog"
@@ -136,7 +135,7 @@ impl ClientListener {
 
     fn start_connection(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = Rc::clone(&self.worker);
-        let rejection = if worker.connections.len() >= self.connections_max {
+        let rejection = if worker.connections.open_count() >= self.connections_max {
             worker.metrics.connections_rejected_total.add(1);
             Some(TOO_MANY_CONNECTIONS)
         } else if self.is_clock_valid.get() || clock::now_ms() > 0 {

@@ -1,8 +1,8 @@
 //! Reload on SIGHUP: the certificates, and the log filter unless a flag or an environment variable sets it.
 
-use crate::certificates::CertificateWatcher;
-use crate::settings::SettingsFile;
-use crate::telemetry::log;
+use node::settings::SettingsFile;
+use telemetry::certificates::CertificateWatcher;
+use telemetry::log;
 
 /// The files that SIGHUP reloads.
 pub(crate) struct Reloader {

@@ -7,10 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
+use telemetry::process::{self, EXIT_WORKER_FAILED};
+use telemetry::{log, systemd};
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::telemetry::process::{self, EXIT_WORKER_FAILED};
-use crate::telemetry::{log, systemd};
 
 /// Signals within this window count as one, because `timeout` and supervisors signal both a process and its group.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);

@@ -2,8 +2,5 @@
 //!
 //! Worker 0 runs them against the shards while the other workers wait.
 
-pub(crate) mod init_file;
 pub(crate) mod listener;
 pub(crate) mod ready;
-pub(crate) mod root_token;
-pub(crate) mod root_token_output;

@@ -2,11 +2,10 @@
 //!
 //! Invalid files never replace the active certificates. Open connections keep the certificate that they started with.
 
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
+use std::{fmt, fs};
 
 use anyhow::{Context as _, anyhow, bail};
 use tokio_rustls::rustls::RootCertStore;
@@ -16,30 +15,34 @@ use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
 
 use crate::clock;
-use crate::telemetry::metrics::catalog;
-use crate::telemetry::metrics::page::MetricsPage;
+use crate::metrics::catalog;
+use crate::metrics::page::MetricsPage;
 
 /// Paths of the PEM files.
 #[derive(Debug, Clone)]
-pub(crate) struct CertificateFiles {
+pub struct CertificateFiles {
     /// Name of the setting that specifies `cert`.
-    pub(crate) setting: &'static str,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+    pub setting: &'static str,
+    /// The PEM file with the certificate chain.
+    pub cert: PathBuf,
+    /// The PEM file with the private key.
+    pub key: PathBuf,
     /// Certificate authorities that are trusted to sign the peer's certificate.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
 }
 
 /// The parsed contents of the PEM files.
-pub(crate) struct CertificateContents {
+pub struct CertificateContents {
     /// Invariant: not empty.
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
-    pub(crate) roots: Option<Arc<RootCertStore>>,
+    pub chain: Vec<CertificateDer<'static>>,
+    /// The private key of the first certificate.
+    pub key: PrivateKeyDer<'static>,
+    /// The trusted certificate authorities, if the files include any.
+    pub roots: Option<Arc<RootCertStore>>,
 }
 
 /// A TLS configuration built from the last valid version of the certificate files.
-pub(crate) struct Certificates<T> {
+pub struct Certificates<T> {
     files: CertificateFiles,
     build: BuildConfig<T>,
     active: RwLock<(Arc<T>, Validity)>,
@@ -50,7 +53,8 @@ pub(crate) struct Certificates<T> {
 type BuildConfig<T> = fn(&CertificateFiles, CertificateContents) -> anyhow::Result<T>;
 
 /// Reloadable certificates, independent of the type of configuration that is built from them.
-pub(crate) trait ReloadableCertificates: Send + Sync {
+pub trait ReloadableCertificates: Send + Sync {
+    /// Returns the files from which the certificates are loaded.
     fn files(&self) -> &CertificateFiles;
 
     /// Returns the validity period of the leaf certificate. The rest of the chain is ignored, because it may contain
@@ -66,26 +70,28 @@ pub(crate) trait ReloadableCertificates: Send + Sync {
 
 /// Validity period of a certificate, in seconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Validity {
-    pub(crate) from_s: i64,
-    pub(crate) until_s: i64,
+pub struct Validity {
+    /// The start of the period.
+    pub from_s: i64,
+    /// The end of the period.
+    pub until_s: i64,
 }
 
 /// All reloadable certificates of the server.
 #[derive(Clone, Default)]
-pub(crate) struct CertificateWatcher(Vec<Arc<dyn ReloadableCertificates>>);
+pub struct CertificateWatcher(Vec<Arc<dyn ReloadableCertificates>>);
 
 impl<T> Certificates<T> {
     /// Loads the certificate files.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn read(files: CertificateFiles, build: BuildConfig<T>) -> anyhow::Result<Arc<Self>> {
+    pub fn read(files: CertificateFiles, build: BuildConfig<T>) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self { active: RwLock::new(files.read(build)?), reload_error: RwLock::default(), files, build }))
     }
 
     /// Returns the configuration for new connections.
-    pub(crate) fn active(&self) -> Arc<T> {
+    pub fn active(&self) -> Arc<T> {
         Arc::clone(&self.active.read().unwrap_or_else(PoisonError::into_inner).0)
     }
 }
@@ -117,7 +123,7 @@ impl CertificateWatcher {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn add(&mut self, certificates: Arc<dyn ReloadableCertificates>) -> anyhow::Result<()> {
+    pub fn add(&mut self, certificates: Arc<dyn ReloadableCertificates>) -> anyhow::Result<()> {
         self.0.push(Arc::clone(&certificates));
         let mut last_modified = certificates.files().modification_times();
         let watch_files = move || {
@@ -137,12 +143,13 @@ impl CertificateWatcher {
         thread.spawn(watch_files).map(drop).context("cannot start the certificate watcher thread")
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if no certificate is watched.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Reloads all certificates and logs each result.
-    pub(crate) fn reload(&self) {
+    pub fn reload(&self) {
         self.0.iter().for_each(|certificates| reload(&**certificates));
     }
 
@@ -150,12 +157,12 @@ impl CertificateWatcher {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub(crate) fn check_restart(&self) -> anyhow::Result<()> {
+    pub fn check_restart(&self) -> anyhow::Result<()> {
         self.0.iter().try_for_each(|certificates| certificates.try_reload().context(RESTART_WOULD_FAIL))
     }
 
     /// Returns one status line for each certificate that is overdue for renewal or failed to reload.
-    pub(crate) fn conditions(&self) -> impl Iterator<Item = String> {
+    pub fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
         let expiry_warnings = self.0.iter().filter_map(move |certificates| {
             let (setting, warning) = (certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
@@ -166,7 +173,7 @@ impl CertificateWatcher {
     }
 
     /// Writes the certificate metrics, if there are certificates.
-    pub(crate) fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+    pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         if self.is_empty() {
             return Ok(());
         }
@@ -195,7 +202,7 @@ fn log_reloaded(certificates: &dyn ReloadableCertificates) {
 
 impl CertificateFiles {
     /// Returns the error context for a certificate and key that cannot be used together.
-    pub(crate) fn mismatch_context(&self) -> String {
+    pub fn mismatch_context(&self) -> String {
         format!(
             "cannot use the certificate in {} with the key in {} (check that the key matches the certificate)",
             self.cert.display(),
@@ -221,7 +228,7 @@ impl CertificateFiles {
 }
 
 /// Returns the path of a file setting, or `None` if the setting is empty.
-pub(crate) fn optional_path(path: &Path) -> Option<PathBuf> {
+pub fn optional_path(path: &Path) -> Option<PathBuf> {
     (!path.as_os_str().is_empty()).then(|| path.to_owned())
 }
 
@@ -229,7 +236,7 @@ pub(crate) fn optional_path(path: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Fails if the file is unreadable, has no certificate, or has an invalid one.
-pub(crate) fn load_roots(path: &Path) -> anyhow::Result<Arc<RootCertStore>> {
+pub fn load_roots(path: &Path) -> anyhow::Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     for certificate in load_chain(path)? {
         roots.add(certificate).with_context(|| format!("{} has no usable certificate", path.display()))?;
@@ -267,7 +274,7 @@ impl Validity {
 
     /// Returns a warning in the last tenth of the validity period. Tools normally renew with a third of the period
     /// left, whether that is hours or months.
-    pub(crate) fn expiry_warning(self, now_s: i64) -> Option<String> {
+    pub fn expiry_warning(self, now_s: i64) -> Option<String> {
         match self.until_s - now_s {
             ..0 => Some("has expired".to_owned()),
             left_s if left_s > EXPIRY_WARNING_S_MAX.min((self.until_s - self.from_s) / 10) => None,

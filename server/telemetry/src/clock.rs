@@ -3,11 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use engine::driver::cluster_clock;
-pub(crate) use engine::driver::cluster_clock::now_ms;
+pub use engine::driver::cluster_clock::now_ms;
 
 /// Returns a health condition if the system clock is skewed from the cluster clock.
 #[must_use]
-pub(crate) fn skew_condition() -> Option<String> {
+pub fn skew_condition() -> Option<String> {
     let (cluster_ms, machine_ms) = (cluster_clock::cluster_ms()?, cluster_clock::system_ms());
     let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > cluster_clock::SKEW_MS_MAX)?;
     let (seconds, direction) = (skew_ms / 1000, if machine_ms > cluster_ms { "ahead of" } else { "behind" });
@@ -19,7 +19,7 @@ pub(crate) fn skew_condition() -> Option<String> {
 
 /// Returns a warning for the operator if `now` is before the Unix epoch.
 #[must_use]
-pub(crate) fn pre_epoch_warning(now: SystemTime) -> Option<String> {
+pub fn pre_epoch_warning(now: SystemTime) -> Option<String> {
     let before = UNIX_EPOCH.duration_since(now).ok().filter(|before| !before.is_zero())?;
     Some(format!(
         "the system clock is {} s before 1970: no requests are served until the clock is set",

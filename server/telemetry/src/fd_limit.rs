@@ -9,32 +9,32 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The process's limit on open file descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DescriptorLimit {
+pub struct DescriptorLimit {
     /// `None` if unlimited.
     limit: Option<u64>,
 }
 
 /// The server components that need descriptors, apart from client connections.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DescriptorUsers {
+pub struct DescriptorUsers {
     /// Number of worker threads.
-    pub(crate) workers: u16,
+    pub workers: u16,
     /// Number of shards.
-    pub(crate) shards: u16,
+    pub shards: u16,
     /// Maximum number of segments in each shard's log.
-    pub(crate) segments_max: u64,
+    pub segments_max: u64,
 }
 
 impl DescriptorLimit {
     /// Returns the limit of another process. `None` means unlimited.
     #[must_use]
-    pub(crate) const fn new(limit: Option<u64>) -> Self {
+    pub const fn new(limit: Option<u64>) -> Self {
         Self { limit }
     }
 
     /// Raises the soft limit to the hard limit. Call this before opening any files.
     #[must_use]
-    pub(crate) fn raise() -> Self {
+    pub fn raise() -> Self {
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
         // If the limit cannot be raised, the current one is used.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -43,7 +43,7 @@ impl DescriptorLimit {
 
     /// Returns how many pairs of a worker and a shard leave half of the hard limit to connections.
     #[must_use]
-    pub(crate) fn threads_max() -> u64 {
+    pub fn threads_max() -> u64 {
         let pair = PER_WORKER + PER_SHARD + SEGMENTS_OPEN_MAX;
         getrlimit(Resource::Nofile).maximum.map_or(u64::MAX, |limit| limit / 2 / pair)
     }
@@ -53,7 +53,7 @@ impl DescriptorLimit {
     /// # Errors
     ///
     /// A message for the operator, if the limit is too low.
-    pub(crate) fn check(self, workers: u16) -> anyhow::Result<()> {
+    pub fn check(self, workers: u16) -> anyhow::Result<()> {
         let minimum = BASE_RESERVE + PER_WORKER * u64::from(workers) + PER_SHARD;
         match self.limit {
             Some(limit) if limit < minimum => Err(anyhow!(
@@ -66,7 +66,7 @@ impl DescriptorLimit {
 
     /// Returns how many connections each worker may have, which is at most `requested`.
     #[must_use]
-    pub(crate) fn connections_max(self, requested: usize, users: DescriptorUsers) -> usize {
+    pub fn connections_max(self, requested: usize, users: DescriptorUsers) -> usize {
         let Some(limit) = self.limit else { return requested };
         let reserved = users.reserved();
         // Even if the limit is below the server's own needs, allow some connections. Failed opens are retried.
@@ -77,7 +77,7 @@ impl DescriptorLimit {
 
     /// Describes the connection capacity for the start-up banner.
     #[must_use]
-    pub(crate) fn describe(self, requested: usize, users: DescriptorUsers) -> String {
+    pub fn describe(self, requested: usize, users: DescriptorUsers) -> String {
         let allowed = self.connections_max(requested, users);
         let total = allowed.saturating_mul(usize::from(users.workers));
         let Some(limit) = self.limit else {
@@ -97,7 +97,7 @@ impl DescriptorLimit {
 
     /// Returns whether the descriptor limit allows fewer than the `requested` connections per worker.
     #[must_use]
-    pub(crate) fn limits_connections(self, requested: usize, users: DescriptorUsers) -> bool {
+    pub fn limits_connections(self, requested: usize, users: DescriptorUsers) -> bool {
         self.connections_max(requested, users) < requested
     }
 }

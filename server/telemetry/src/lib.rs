@@ -1,11 +1,14 @@
-//! Metrics, logging and process-level monitoring.
+//! Metrics, logging and process-level monitoring, with the clock, the version and the certificates that they report.
 
-pub(crate) mod fd_limit;
-pub(crate) mod limit_exceeded;
-pub(crate) mod log;
-pub(crate) mod log_tail;
-pub(crate) mod memory_category;
-pub(crate) mod metrics;
-pub(crate) mod process;
-pub(crate) mod systemd;
-pub(crate) mod tier_health;
+pub mod certificates;
+pub mod clock;
+pub mod fd_limit;
+pub mod limit_exceeded;
+pub mod log;
+pub mod log_tail;
+pub mod memory_category;
+pub mod metrics;
+pub mod process;
+pub mod systemd;
+pub mod tier_health;
+pub mod version;

@@ -4,20 +4,20 @@ use api::{ApiError, Code};
 
 /// A request exceeded a limit and had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LimitExceeded {
+pub struct LimitExceeded {
     /// The entity that the limit applies to.
-    pub(crate) scope: LimitScope,
+    pub scope: LimitScope,
     /// The limited quantity.
-    pub(crate) kind: LimitKind,
+    pub kind: LimitKind,
     /// The configured limit: per second for rates, concurrent for sessions.
-    pub(crate) limit: u64,
+    pub limit: u64,
     /// Time to wait before a retry, in nanoseconds.
-    pub(crate) retry_after_ns: u64,
+    pub retry_after_ns: u64,
 }
 
 /// The entity that a limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LimitScope {
+pub enum LimitScope {
     /// An access token. Does not apply to requests without a token.
     Token,
     /// A basin.
@@ -28,7 +28,7 @@ pub(crate) enum LimitScope {
 
 /// The quantity that a limit restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LimitKind {
+pub enum LimitKind {
     /// Batches.
     Appends,
     /// Metered bytes.
@@ -40,7 +40,7 @@ pub(crate) enum LimitKind {
 impl LimitScope {
     /// Returns the name used in messages and metric labels.
     #[must_use]
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Token => "token",
             Self::Basin => "basin",
@@ -81,6 +81,6 @@ impl From<LimitExceeded> for ApiError {
 }
 
 /// All scopes, in lock order.
-pub(crate) const SCOPES: [LimitScope; 3] = [LimitScope::Token, LimitScope::Basin, LimitScope::Stream];
+pub const SCOPES: [LimitScope; 3] = [LimitScope::Token, LimitScope::Basin, LimitScope::Stream];
 /// All limit kinds.
 pub(crate) const KINDS: [LimitKind; 3] = [LimitKind::Appends, LimitKind::Bytes, LimitKind::Sessions];

@@ -34,7 +34,7 @@ const BANNER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum LogFormat {
+pub enum LogFormat {
     /// Human-readable text.
     Text,
     /// One JSON object per line.
@@ -51,7 +51,7 @@ struct Logger {
 /// # Errors
 ///
 /// A message for the operator, if the filter is invalid.
-pub(crate) fn parse_filter(text: &str) -> anyhow::Result<EnvFilter> {
+pub fn parse_filter(text: &str) -> anyhow::Result<EnvFilter> {
     // The server logs a bucket outage once, whereas `object_store` logs every attempt of every request.
     let directives = if text == "info" { "info,object_store=warn" } else { text };
     EnvFilter::try_new(directives).map_err(|e| {
@@ -67,7 +67,7 @@ pub(crate) fn parse_filter(text: &str) -> anyhow::Result<EnvFilter> {
 /// # Errors
 ///
 /// A message for the operator, if stderr cannot be duplicated or the log thread cannot be started.
-pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> anyhow::Result<()> {
+pub fn start(filter: EnvFilter, format: LogFormat) -> anyhow::Result<()> {
     // Duplicate the descriptor, because the writer would hold the lock of `io::stderr()` while it is blocked.
     let out = io::stderr().as_fd().try_clone_to_owned().context("cannot open stderr for logging")?;
     std::thread::Builder::new()
@@ -99,7 +99,7 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> anyhow::Result<()> 
 /// # Errors
 ///
 /// A message for the operator, if logging has not been started.
-pub(crate) fn set_filter(filter: EnvFilter) -> anyhow::Result<()> {
+pub fn set_filter(filter: EnvFilter) -> anyhow::Result<()> {
     let log = LOG.get().context("logging has not been started")?;
     Ok(log.filter.reload(filter)?)
 }
@@ -111,7 +111,7 @@ pub(crate) fn dropped_total() -> u64 {
 }
 
 /// Reports a fatal error in the log, or directly on stderr if logging has not started.
-pub(crate) fn report_fatal(status: u8, reason: &str) {
+pub fn report_fatal(status: u8, reason: &str) {
     match LOG.get().map(|log| log.format) {
         Some(LogFormat::Json) => tracing::error!(status, error = %reason, "exiting after a fatal error"),
         Some(LogFormat::Text) => QUEUE.push(format!("millrace: {reason}\n").as_bytes()),
@@ -122,25 +122,25 @@ pub(crate) fn report_fatal(status: u8, reason: &str) {
 }
 
 /// Prints a warning to stderr, for commands that do not start logging.
-pub(crate) fn warn_on_stderr(warning: &str) {
+pub fn warn_on_stderr(warning: &str) {
     writeln!(io::stderr(), "millrace: {warning}").unwrap_or_default();
 }
 
 /// Waits briefly for queued log lines to be written.
-pub(crate) fn flush() {
+pub fn flush() {
     if LOG.get().is_some() {
         QUEUE.flush(FLUSH_TIMEOUT);
     }
 }
 
 /// Flushes the log and exits the process immediately.
-pub(crate) fn exit(status: i32) -> ! {
+pub fn exit(status: i32) -> ! {
     flush();
     std::process::exit(status);
 }
 
 /// Writes to stdout, and waits only briefly if the reader is slow.
-pub(crate) fn print(text: String) {
+pub fn print(text: String) {
     let (sender, done) = std::sync::mpsc::channel();
     let printing = move || {
         let mut out = io::stdout().lock();

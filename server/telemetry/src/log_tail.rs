@@ -9,7 +9,7 @@ use std::path::Path;
 /// # Errors
 ///
 /// If the file cannot be read.
-pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
+pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(bytes_max);
     if start > 0 {

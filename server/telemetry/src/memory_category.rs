@@ -2,7 +2,7 @@
 
 /// A category of buffered bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MemoryCategory {
+pub enum MemoryCategory {
     /// Request heads, and received data that no handler has read yet.
     Received,
     /// Unary request bodies, both as received and decompressed.
@@ -25,7 +25,7 @@ pub(crate) enum MemoryCategory {
 
 impl MemoryCategory {
     /// All categories.
-    pub(crate) const ALL: [Self; 9] = [
+    pub const ALL: [Self; 9] = [
         Self::Received,
         Self::Bodies,
         Self::Inputs,

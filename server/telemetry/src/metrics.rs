@@ -4,15 +4,15 @@
 //! instructions. A scrape adds up the metrics of all workers. [`catalog`] declares every metric, and [`page`] encodes
 //! the values with `prometheus-client`.
 
-pub(crate) mod catalog;
-pub(crate) mod collect;
-pub(crate) mod consumer_groups;
-pub(crate) mod history;
-pub(crate) mod kafka;
-pub(crate) mod page;
+pub mod catalog;
+pub mod collect;
+pub mod consumer_groups;
+pub mod history;
+pub mod kafka;
+pub mod page;
 #[cfg(test)]
-pub(crate) mod reference;
-pub(crate) mod routes;
+mod reference;
+pub mod routes;
 mod shard_catalog;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,28 +21,28 @@ use engine::event::Appended;
 use engine::shard::LatencyHistogram;
 
 use self::kafka::KafkaMetrics;
-use crate::telemetry::limit_exceeded::{KINDS, LimitExceeded, SCOPES};
-use crate::telemetry::memory_category::MemoryCategory;
-use crate::telemetry::metrics::routes::ROUTE_NAMES;
+use crate::limit_exceeded::{KINDS, LimitExceeded, SCOPES};
+use crate::memory_category::MemoryCategory;
+use crate::metrics::routes::ROUTE_NAMES;
 
 /// A counter with a single writer thread and any number of readers.
 #[derive(Debug, Default)]
-pub(crate) struct Counter(AtomicU64);
+pub struct Counter(AtomicU64);
 
 impl Counter {
     /// Adds `n`. Only the owning worker may call this.
-    pub(crate) fn add(&self, n: u64) {
+    pub fn add(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
     /// Subtracts `n`. Only the owning worker may call this.
-    pub(crate) fn sub(&self, n: u64) {
+    pub fn sub(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_sub(n), Ordering::Relaxed);
     }
 
     /// Returns the current value.
     #[must_use]
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -79,7 +79,7 @@ type ByLimit = [[Counter; KINDS.len()]; SCOPES.len()];
 
 /// The metrics of one worker.
 #[derive(Debug)]
-pub(crate) struct WorkerMetrics {
+pub struct WorkerMetrics {
     requests: Box<[[Counter; STATUSES.len()]]>,
     /// Request latency by route.
     request_times: Box<[Histogram]>,
@@ -88,29 +88,29 @@ pub(crate) struct WorkerMetrics {
     rate_limited_total: ByLimit,
     rate_limit_waits_total: ByLimit,
     /// Open client connections.
-    pub(crate) connections: Counter,
+    pub connections: Counter,
     /// Client connections accepted since start-up.
-    pub(crate) connections_total: Counter,
+    pub connections_total: Counter,
     /// Connections rejected because the worker had `connections-max` open.
-    pub(crate) connections_rejected_total: Counter,
+    pub connections_rejected_total: Counter,
     /// Failed accepts, caused by a lack of file descriptors or memory.
-    pub(crate) accept_failures_total: Counter,
+    pub accept_failures_total: Counter,
     /// Connections closed because the client neither sent nor read data for too long.
-    pub(crate) connections_stalled_total: Counter,
+    pub connections_stalled_total: Counter,
     /// Connections closed because the client sent a flood of control frames.
-    pub(crate) connections_flooding_total: Counter,
+    pub connections_flooding_total: Counter,
     /// Open append, read and SSE sessions.
-    pub(crate) sessions: Counter,
+    pub sessions: Counter,
     /// Requests whose response is not complete.
-    pub(crate) requests_open: Counter,
+    pub requests_open: Counter,
     /// The open requests without those of Kafka clients. A shutdown waits for them.
-    pub(crate) http_requests_open: Counter,
+    pub http_requests_open: Counter,
     /// Panics caught while serving a connection. Each one closed that connection.
-    pub(crate) panics_total: Counter,
+    pub panics_total: Counter,
     /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
-    pub(crate) connections_evicted_total: Counter,
+    pub connections_evicted_total: Counter,
     /// The metrics of Kafka connections and requests.
-    pub(crate) kafka: KafkaMetrics,
+    pub kafka: KafkaMetrics,
     /// Bytes charged to the worker's memory budget, by category.
     buffered_bytes: [Counter; MemoryCategory::ALL.len()],
 }
@@ -143,12 +143,12 @@ impl Default for WorkerMetrics {
 impl WorkerMetrics {
     /// Returns the gauge of the bytes that are buffered in a category.
     #[must_use]
-    pub(crate) const fn buffered_bytes(&self, category: MemoryCategory) -> &Counter {
+    pub const fn buffered_bytes(&self, category: MemoryCategory) -> &Counter {
         &self.buffered_bytes[category as usize]
     }
 
     /// Records a request by route and response status, with its latency in microseconds.
-    pub(crate) fn record_request(&self, route: usize, status: u16, us: u64) {
+    pub fn record_request(&self, route: usize, status: u16, us: u64) {
         self.request_times[route].record(us);
         let column = STATUSES.iter().position(|s| *s == status).unwrap_or(STATUSES.len() - 1);
         self.requests[route][column].add(1);
@@ -156,18 +156,18 @@ impl WorkerMetrics {
 
     /// Returns the counter of requests that a rate limit has rejected.
     #[must_use]
-    pub(crate) const fn rate_limited_total(&self, limited: LimitExceeded) -> &Counter {
+    pub const fn rate_limited_total(&self, limited: LimitExceeded) -> &Counter {
         &self.rate_limited_total[limited.scope as usize][limited.kind as usize]
     }
 
     /// Returns the counter of batches that a rate limit has delayed.
     #[must_use]
-    pub(crate) const fn rate_limit_waits_total(&self, limited: LimitExceeded) -> &Counter {
+    pub const fn rate_limit_waits_total(&self, limited: LimitExceeded) -> &Counter {
         &self.rate_limit_waits_total[limited.scope as usize][limited.kind as usize]
     }
 
     /// Records the stage latencies of an append that is acknowledged at `now_us`.
-    pub(crate) fn record_append(&self, appended: &Appended, now_us: u64) {
+    pub fn record_append(&self, appended: &Appended, now_us: u64) {
         let t = appended.times;
         let stages = [
             t.admitted_us.saturating_sub(t.arrived_us),

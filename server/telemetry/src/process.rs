@@ -10,32 +10,32 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, Signal, getpid, getrlimit, kill_process};
 
-use crate::telemetry::metrics::catalog;
-use crate::telemetry::metrics::page::MetricsPage;
+use crate::metrics::catalog;
+use crate::metrics::page::MetricsPage;
 
 /// Exit status if a worker loses an essential task. The engine uses 70 and 71.
-pub(crate) const EXIT_WORKER_FAILED: i32 = 72;
+pub const EXIT_WORKER_FAILED: i32 = 72;
 
 /// Records the current time as the process's start time. Called when the server starts.
-pub(crate) fn record_start_time() {
+pub fn record_start_time() {
     STARTED.get_or_init(SystemTime::now);
 }
 
 /// Returns the start time of the server, in Unix milliseconds.
-pub(crate) fn started_at_ms() -> Option<u64> {
+pub fn started_at_ms() -> Option<u64> {
     STARTED.get()?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
 }
 
 /// Disables transparent huge pages.
 ///
 /// The kernel zeroes a huge page on first touch, which stalls a shard for up to 3 ms (ADR 0006).
-pub(crate) fn disable_huge_pages() {
+pub fn disable_huge_pages() {
     // This fails on a kernel without huge pages, where there is nothing to disable.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Sets the process name to `millrace`. After a self-restart, process listings would otherwise show `exe`.
-pub(crate) fn set_process_name() {
+pub fn set_process_name() {
     // A failure is only cosmetic.
     let _ = std::fs::write("/proc/self/comm", "millrace");
 }
@@ -45,7 +45,7 @@ pub(crate) fn set_process_name() {
 /// # Errors
 ///
 /// If the signal cannot be sent.
-pub(crate) fn request_restart() -> std::io::Result<()> {
+pub fn request_restart() -> std::io::Result<()> {
     if IS_RESTART_REQUESTED.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
@@ -55,17 +55,17 @@ pub(crate) fn request_restart() -> std::io::Result<()> {
 
 /// Returns whether a restart has been requested.
 #[must_use]
-pub(crate) fn is_restart_requested() -> bool {
+pub fn is_restart_requested() -> bool {
     IS_RESTART_REQUESTED.load(Ordering::Acquire)
 }
 
 /// Returns whether the stop signal just received was sent by [`request_restart`], and clears that state.
-pub(crate) fn take_own_signal() -> bool {
+pub fn take_own_signal() -> bool {
     IS_OWN_SIGNAL_PENDING.swap(false, Ordering::AcqRel)
 }
 
 /// Cancels a requested restart, so that the process exits. Returns whether a restart was pending.
-pub(crate) fn cancel_restart() -> bool {
+pub fn cancel_restart() -> bool {
     IS_RESTART_REQUESTED.swap(false, Ordering::AcqRel)
 }
 
@@ -74,7 +74,7 @@ static IS_RESTART_REQUESTED: AtomicBool = AtomicBool::new(false);
 static IS_OWN_SIGNAL_PENDING: AtomicBool = AtomicBool::new(false);
 
 /// Re-executes the program in this process, with the same arguments. Returns only on failure.
-pub(crate) fn exec_self() -> std::io::Error {
+pub fn exec_self() -> std::io::Error {
     let mut arguments = std::env::args_os();
     // This path refers to the running binary, even if the file has since been replaced.
     let mut command = Command::new("/proc/self/exe");
@@ -83,7 +83,7 @@ pub(crate) fn exec_self() -> std::io::Error {
 }
 
 /// Writes the process metrics. Omits any that the kernel does not provide.
-pub(crate) fn collect(page: &mut MetricsPage<'_>) -> fmt::Result {
+pub fn collect(page: &mut MetricsPage<'_>) -> fmt::Result {
     if let Some(stat) = std::fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text)) {
         let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
         page.single(&catalog::PROCESS_CPU_SECONDS_TOTAL, stat.ticks as f64 / ticks_per_second as f64)?;
@@ -136,7 +136,7 @@ fn open_descriptors() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::metrics::page::Exporter;
+    use crate::metrics::page::Exporter;
 
     #[test]
     fn process_name_may_contain_spaces_and_parentheses() {

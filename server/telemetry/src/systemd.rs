@@ -6,19 +6,19 @@
 use sd_notify::NotifyState;
 
 /// Sets the line that `systemctl status` shows.
-pub(crate) fn set_status(status: &str) {
+pub fn set_status(status: &str) {
     notify(NotifyState::Status(status));
 }
 
 /// Reports that the service has started, which ends `systemctl start`. Repeated calls have no effect.
-pub(crate) fn report_started() {
+pub fn report_started() {
     notify(NotifyState::Ready);
 }
 
 /// Reports that the process is going to exit.
 ///
 /// Never call this before a self-restart, because systemd would kill the restarted process after `TimeoutStopSec`.
-pub(crate) fn report_stopping() {
+pub fn report_stopping() {
     notify(NotifyState::Stopping);
 }
 

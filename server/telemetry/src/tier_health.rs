@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// The kind of a tier operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum TierOperation {
+pub enum TierOperation {
     /// An upload.
     Upload,
     /// A read.
@@ -20,7 +20,7 @@ pub(crate) enum TierOperation {
 
 /// The tier's current failures and the identity of its bucket.
 #[derive(Debug, Default)]
-pub(crate) struct TierHealth {
+pub struct TierHealth {
     /// Time of the last failure of each kind of operation, unless one has succeeded since.
     failed_at: Mutex<[Option<Instant>; 2]>,
     /// The identity of the bucket, once known. Empty if there is no tier.
@@ -33,41 +33,41 @@ pub(crate) struct TierHealth {
 
 /// A mismatch between the tiers of two nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TierMismatch {
+pub struct TierMismatch {
     /// A description for the operator.
-    pub(crate) text: String,
+    pub text: String,
     /// True if the nodes use different buckets. False if one of them has no tier.
-    pub(crate) are_different_buckets: bool,
+    pub are_different_buckets: bool,
 }
 
 impl TierHealth {
     /// Records the identity of the tier bucket, or an empty string if there is no tier.
-    pub(crate) fn set_bucket_identity(&self, bucket_identity: String) {
+    pub fn set_bucket_identity(&self, bucket_identity: String) {
         self.bucket_identity.get_or_init(|| bucket_identity);
     }
 
     /// Returns the identity of the tier bucket, if it is known.
-    pub(crate) fn bucket_identity(&self) -> Option<String> {
+    pub fn bucket_identity(&self) -> Option<String> {
         self.bucket_identity.get().cloned()
     }
 
     /// Records that no other node uses a different bucket, so that this node may claim an unowned one.
-    pub(crate) fn confirm_bucket(&self) {
+    pub fn confirm_bucket(&self) {
         self.is_bucket_confirmed.send_replace(true);
     }
 
     /// Waits for [`TierHealth::confirm_bucket`].
-    pub(crate) async fn bucket_confirmed(&self) {
+    pub async fn bucket_confirmed(&self) {
         let _ = self.is_bucket_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
     }
 
     /// Records that a bucket failed a check and stays unused until the next restart.
-    pub(crate) fn reject_bucket(&self) {
+    pub fn reject_bucket(&self) {
         self.has_rejected_bucket.store(true, Ordering::Relaxed);
     }
 
     /// Records the result of comparing the nodes' tiers. Returns true if the result has changed.
-    pub(crate) fn set_mismatch(&self, found: Option<TierMismatch>) -> bool {
+    pub fn set_mismatch(&self, found: Option<TierMismatch>) -> bool {
         let mut mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *mismatch != found;
         *mismatch = found;
@@ -75,24 +75,24 @@ impl TierHealth {
     }
 
     /// Returns whether another node uses a different bucket, and so could not read this node's uploads.
-    pub(crate) fn has_bucket_mismatch(&self) -> bool {
+    pub fn has_bucket_mismatch(&self) -> bool {
         let mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner);
         mismatch.as_ref().is_some_and(|mismatch| mismatch.are_different_buckets)
     }
 
     /// Records the result of a tier operation.
-    pub(crate) fn record_result<T, E>(&self, operation: TierOperation, result: &Result<T, E>) {
+    pub fn record_result<T, E>(&self, operation: TierOperation, result: &Result<T, E>) {
         let failed_at = result.is_err().then(Instant::now);
         self.failed_at.lock().unwrap_or_else(PoisonError::into_inner)[operation as usize] = failed_at;
     }
 
     /// Returns false if the latest upload failed.
-    pub(crate) fn accepts_uploads(&self) -> bool {
+    pub fn accepts_uploads(&self) -> bool {
         self.failed_at.lock().unwrap_or_else(PoisonError::into_inner)[TierOperation::Upload as usize].is_none()
     }
 
     /// Returns the tier's health conditions. A failure expires if the operation is not attempted again for a while.
-    pub(crate) fn conditions(&self) -> impl Iterator<Item = String> + use<> {
+    pub fn conditions(&self) -> impl Iterator<Item = String> + use<> {
         let failed_at = *self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         let mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failing = failed_at.into_iter().zip(["uploads", "reads"]);

@@ -5,22 +5,22 @@
 use std::sync::OnceLock;
 
 /// The package version.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
 /// Records the commit from which the binary was built. Only the first call has an effect.
-pub(crate) fn set_commit(commit: &'static str) {
+pub fn set_commit(commit: &'static str) {
     COMMIT.get_or_init(|| commit);
 }
 
 /// Returns the commit from which the binary was built, or `unknown`.
-pub(crate) fn commit() -> &'static str {
+pub fn commit() -> &'static str {
     COMMIT.get().unwrap_or(&"unknown")
 }
 
 /// Returns the version and the commit, as `--version` prints them.
-pub(crate) fn full() -> &'static str {
+pub fn full() -> &'static str {
     static FULL: OnceLock<String> = OnceLock::new();
     FULL.get_or_init(|| format!("{VERSION} ({})", commit()))
 }

@@ -11,27 +11,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use peers::identity::random;
+use telemetry::tier_health::TierHealth;
 use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::gate::BucketGate;
 use tokio::sync::watch;
 
 use super::listing::class_shards_count;
 use super::ownership::TierClaim;
-use crate::peers::identity::random;
-use crate::telemetry::tier_health::TierHealth;
 
 /// The checks of one bucket.
-pub(super) struct BucketCheck {
+pub(crate) struct BucketCheck {
     /// Bypasses the gate.
-    pub(super) bucket: Bucket,
-    pub(super) gate: BucketGate,
+    pub(crate) bucket: Bucket,
+    pub(crate) gate: BucketGate,
     /// The result of the latest probe, or `None` before the first one ends.
     probed: watch::Sender<Option<Result<(), BucketCheckError>>>,
     health: Arc<TierHealth>,
 }
 
 impl BucketCheck {
-    pub(super) fn new(bucket: Bucket, health: &Arc<TierHealth>) -> Arc<Self> {
+    pub(crate) fn new(bucket: Bucket, health: &Arc<TierHealth>) -> Arc<Self> {
         Arc::new(Self {
             bucket,
             gate: BucketGate::default(),
@@ -41,22 +41,22 @@ impl BucketCheck {
     }
 
     /// Returns the bucket for normal use.
-    pub(super) fn gated(&self) -> Bucket {
+    pub(crate) fn gated(&self) -> Bucket {
         self.bucket.with_gate(self.gate.clone())
     }
 
     /// Returns the result of the latest probe, or `None` before the first one ends.
-    pub(super) fn probe_result(&self) -> Option<Result<(), BucketCheckError>> {
+    pub(crate) fn probe_result(&self) -> Option<Result<(), BucketCheckError>> {
         self.probed.borrow().clone()
     }
 
     /// Waits until the first probe ends.
-    pub(super) async fn first_probe(&self) {
+    pub(crate) async fn first_probe(&self) {
         let _ = self.probed.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Probes the bucket until it passes or is rejected. `class_shards` is given for the tier bucket only.
-    pub(super) async fn probe(self: Arc<Self>, class_shards: Option<u8>) {
+    pub(crate) async fn probe(self: Arc<Self>, class_shards: Option<u8>) {
         let check = &*self;
         let attempt = || async move {
             let result = check.probe_once(class_shards).await;
@@ -70,7 +70,7 @@ impl BucketCheck {
     }
 
     /// Completes the checks of the tier bucket and opens its gate.
-    pub(super) async fn admit_tier(self: Arc<Self>) {
+    pub(crate) async fn admit_tier(self: Arc<Self>) {
         self.probe_passed().await;
         let check = &*self;
         let attempt = || async move {
@@ -85,7 +85,7 @@ impl BucketCheck {
     }
 
     /// Completes the checks of an Express bucket and opens its gate. `tier` is the gated tier bucket.
-    pub(super) async fn admit_express(&self, claim: &TierClaim, tier: &Bucket) {
+    pub(crate) async fn admit_express(&self, claim: &TierClaim, tier: &Bucket) {
         self.probe_passed().await;
         let attempt = || async move {
             // A server that was started with the wrong tier must not mark the bucket.

@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use super::TierContext;
 
 /// The start and the result of the node's last probe. The lock is held while a probe runs.
-pub(super) type LastProbe = Mutex<Option<(Instant, BucketAccess)>>;
+pub(crate) type LastProbe = Mutex<Option<(Instant, BucketAccess)>>;
 
 impl TierContext {
     /// Probes the buckets. Shards that request a probe at about the same time share one.
-    pub(super) async fn probe_health(self: Arc<Self>, request: TierRequest) {
+    pub(crate) async fn probe_health(self: Arc<Self>, request: TierRequest) {
         let requested = Instant::now();
         let mut last = self.last_probe.lock().await;
         let access = match *last {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use engine::driver::{self, ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange};
 use model::GroupId;
 use model::config::MeteredClass;
+use peers::identity::random;
 use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::journal::{Journal, JournalLocation, UploadedFile};
@@ -20,10 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::TierContext;
-use crate::peers::identity::random;
 
 /// Returns the journal location for each group, given `shards_count` shards per class.
-pub(super) fn journal_locations(
+pub(crate) fn journal_locations(
     tier: &Bucket,
     express: &[Bucket],
     shards_count: u8,
@@ -41,7 +41,7 @@ pub(super) fn journal_locations(
 
 impl TierContext {
     /// See [`driver::JournalHandle`].
-    pub(super) fn open_journal(
+    pub(crate) fn open_journal(
         self: &Arc<Self>,
         runtime: &Runtime,
         (group, begin): (GroupId, CreateJournal),
@@ -142,7 +142,7 @@ impl JournalCommitter {
 }
 
 /// Applies a file change to a journal. Returns the path instead if the file must be uploaded first.
-pub(super) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf> {
+pub(crate) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf> {
     match change {
         FileChange::Create { path, bytes, head } => journal.create_file(file_name_of(&path), bytes, &head),
         FileChange::Write { path, offset, bytes } => journal.write(file_name_of(&path), offset, bytes),
@@ -152,7 +152,7 @@ pub(super) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf
     None
 }
 
-pub(super) fn file_name_of(path: &Path) -> String {
+pub(crate) fn file_name_of(path: &Path) -> String {
     path.file_name().expect("a journal path has a file name").to_string_lossy().into_owned()
 }
 

@@ -5,10 +5,10 @@ mod check;
 mod concurrency;
 mod health_probe;
 mod journal;
-pub(crate) mod listing;
-pub(crate) mod low_priority;
+pub mod listing;
+pub mod low_priority;
 mod ownership;
-pub(crate) mod rebuild;
+pub mod rebuild;
 mod upload;
 
 use std::collections::BTreeMap;
@@ -24,7 +24,9 @@ use engine::event::{
 use model::config::MeteredClass;
 use model::lineage::{awaits_confirmation, needs_renewal};
 use model::{GroupId, ShardId, StreamId};
+use node::settings::Settings;
 use rustix::fs::{FallocateFlags, fallocate};
+use telemetry::tier_health::{TierHealth, TierOperation};
 use tiering::bucket::{Bucket, BucketCheckError, BufWriter};
 use tiering::disk_cache::DiskCache;
 use tiering::failures::Operation;
@@ -40,15 +42,13 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
-use crate::settings::Settings;
-use crate::telemetry::tier_health::{TierHealth, TierOperation};
-use crate::tier::check::BucketCheck;
-use crate::tier::concurrency::ConcurrencyLimiter;
-use crate::tier::health_probe::LastProbe;
-use crate::tier::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
-use crate::tier::low_priority::{ChunkUploader, run_at_low_priority};
-pub(crate) use crate::tier::ownership::TierClaim;
-use crate::tier::upload::ChunkMemory;
+use crate::check::BucketCheck;
+use crate::concurrency::ConcurrencyLimiter;
+use crate::health_probe::LastProbe;
+use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::low_priority::{ChunkUploader, run_at_low_priority};
+pub use crate::ownership::TierClaim;
+use crate::upload::ChunkMemory;
 
 /// The catalog upload in progress for each shard, with its term.
 ///
@@ -79,7 +79,7 @@ impl Drop for TierRuntime {
 }
 
 /// The configured buckets with their checks, and the threads that access them.
-pub(crate) struct Tier {
+pub struct Tier {
     tier: Arc<BucketCheck>,
     express: Vec<Arc<BucketCheck>>,
     threads: TierRuntime,
@@ -96,7 +96,7 @@ impl Tier {
     /// # Errors
     ///
     /// A setting is invalid, or a bucket is unsafe to use.
-    pub(crate) fn open(settings: &Settings, health: &Arc<TierHealth>) -> anyhow::Result<Option<Self>> {
+    pub fn open(settings: &Settings, health: &Arc<TierHealth>) -> anyhow::Result<Option<Self>> {
         if settings.tier.is_empty() {
             health.set_bucket_identity(String::new());
             return Ok(None);
@@ -174,7 +174,7 @@ impl Tier {
     ///
     /// If the tier has another owner, and either this node is standalone or that owner took the tier over from this
     /// cluster. Otherwise another node of the cluster may still be about to take it over.
-    pub(crate) fn start_service(
+    pub fn start_service(
         self,
         settings: &Settings,
         claim: TierClaim,
@@ -499,7 +499,7 @@ fn disk_cache(settings: &Settings) -> Option<DiskCache> {
 /// # Errors
 ///
 /// A message for the operator, if the number of URLs or one of the URLs is invalid.
-pub(crate) fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
+pub fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
     let urls: Vec<_> = urls.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
     if !matches!(urls.len(), 0 | 1 | 3) {
         bail!("tier-express lists {} buckets, but must list either one, or three in different zones", urls.len());
@@ -511,7 +511,7 @@ pub(crate) fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
 
 /// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads in progress, and each
 /// shard's chunks in progress.
-pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
+pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     if settings.tier.is_empty() {
         return 0;
     }

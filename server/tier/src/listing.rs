@@ -19,7 +19,7 @@ use tiering::{
 use tokio::task::JoinSet;
 
 /// Checks that no server has written to the bucket recently.
-pub(crate) async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
+pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
     for id in bucket.list_groups().await? {
         let (catalogs, notes) = bucket.list_catalogs(id).await?;
         let age = catalogs.iter().chain(&notes).map(|dated| dated.age).min().unwrap_or(RECENT_WRITE_WINDOW);
@@ -35,7 +35,7 @@ pub(crate) async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
 }
 
 /// Reads the inventory of a bucket with concurrent requests.
-pub(crate) struct BucketStore<'a>(pub(crate) &'a Arc<Bucket>);
+pub struct BucketStore<'a>(pub &'a Arc<Bucket>);
 
 impl InventoryStore for BucketStore<'_> {
     async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
@@ -78,17 +78,17 @@ impl InventoryStore for BucketStore<'_> {
 }
 
 /// The newest catalog of a group and the chunk objects that existed while it was the newest.
-pub(crate) struct GroupListing {
+pub struct GroupListing {
     id: GroupId,
     /// The catalog, if there is one.
-    pub(crate) catalog: Option<(CatalogObject, CatalogSummary)>,
+    pub catalog: Option<(CatalogObject, CatalogSummary)>,
     /// The chunk objects with their sizes in bytes.
-    pub(crate) objects: Vec<(ChunkId, u64)>,
+    pub objects: Vec<(ChunkId, u64)>,
 }
 
 impl GroupListing {
     /// Lists a group. A server may be using the tier at the same time.
-    pub(crate) async fn read(bucket: &Bucket, id: GroupId) -> anyhow::Result<Self> {
+    pub async fn read(bucket: &Bucket, id: GroupId) -> anyhow::Result<Self> {
         let newest = async || Ok::<_, TierError>(bucket.list_catalogs(id).await?.0.into_iter().next());
         loop {
             let mut catalog = None;
@@ -107,12 +107,12 @@ impl GroupListing {
     }
 
     /// Returns the chunks that the catalog lists.
-    pub(crate) fn listed(&self) -> &[Chunk] {
+    pub fn listed(&self) -> &[Chunk] {
         self.catalog.as_ref().map_or(&[], |(_, summary)| &summary.chunks)
     }
 
     /// Prints each missing object, which is the catalog or a chunk that it lists, and returns their number.
-    pub(crate) fn report_missing(&self) -> usize {
+    pub fn report_missing(&self) -> usize {
         if self.catalog.is_none() {
             eprintln!("{}", missing_catalog(self.id));
             return 1;
@@ -124,7 +124,7 @@ impl GroupListing {
 }
 
 /// Downloads a whole chunk, and verifies all its checksums.
-pub(crate) async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), TierError> {
+pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), TierError> {
     let mut memory = MemoryChunkStore::default();
     memory.put(group, id, bucket.get_object(&chunk_name(group, id)).await?);
     let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
@@ -135,7 +135,7 @@ pub(crate) async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -
 }
 
 /// Returns the groups of the storage-class shards that have journals in a bucket.
-pub(crate) async fn class_groups(bucket: &Bucket) -> Result<Vec<GroupId>, TierError> {
+pub async fn class_groups(bucket: &Bucket) -> Result<Vec<GroupId>, TierError> {
     let names = journal::admin::list_journals(bucket).await?;
     Ok(names.iter().filter_map(|name| GroupId::from_class_name(name)).collect())
 }
@@ -146,13 +146,13 @@ pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, TierError>
 }
 
 /// Returns the names and sizes in bytes of all journal objects in a bucket.
-pub(crate) async fn journal_objects(bucket: &Bucket) -> Result<Vec<(String, u64)>, TierError> {
+pub async fn journal_objects(bucket: &Bucket) -> Result<Vec<(String, u64)>, TierError> {
     let names = class_groups(bucket).await?.into_iter().filter_map(GroupId::class_name);
     journal::admin::list_objects(bucket, names).await
 }
 
 /// Verifies the checksums of all journal objects. Returns the numbers of valid and of corrupt objects.
-pub(crate) async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), TierError> {
+pub async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), TierError> {
     let read = |(name, _): (String, u64)| {
         let bucket = bucket.clone();
         async move { journal::admin::verify_object(&bucket, &name).await }
@@ -165,11 +165,7 @@ pub(crate) async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), T
 /// Runs `operation` on every item, at most `concurrency` at a time.
 ///
 /// Returns the results, and the number of missing or corrupt objects, each of which is also printed to stderr.
-pub(crate) async fn for_each_concurrently<
-    T,
-    R: Send + 'static,
-    F: Future<Output = Result<R, TierError>> + Send + 'static,
->(
+pub async fn for_each_concurrently<T, R: Send + 'static, F: Future<Output = Result<R, TierError>> + Send + 'static>(
     mut items: Vec<T>,
     concurrency: usize,
     operation: impl Fn(T) -> F,
@@ -223,4 +219,4 @@ const RECENT_WRITE_WINDOW: Duration = Duration::from_secs(300);
 /// Concurrency for small objects and for small ranges of objects.
 pub(crate) const SMALL_READ_CONCURRENCY: usize = 32;
 /// Concurrency for whole chunks. Together they must fit in memory, and must not time out on a slow network.
-pub(crate) const CHUNK_READ_CONCURRENCY: usize = 4;
+pub const CHUNK_READ_CONCURRENCY: usize = 4;

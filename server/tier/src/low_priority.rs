@@ -12,19 +12,19 @@ use tokio::task::JoinSet;
 use super::TierRuntime;
 
 /// Uploads chunks on its own threads and connections, so that reads and journal writes never queue behind them.
-pub(super) struct ChunkUploader {
+pub(crate) struct ChunkUploader {
     bucket: Bucket,
     threads: TierRuntime,
 }
 
 impl ChunkUploader {
     /// Starts an uploader for `bucket`.
-    pub(super) fn open(bucket: &Bucket) -> anyhow::Result<Self> {
+    pub(crate) fn open(bucket: &Bucket) -> anyhow::Result<Self> {
         Ok(Self { bucket: bucket.reconnect()?, threads: TierRuntime::start("tier-send", lower_thread_priority)? })
     }
 
     /// See [`create`].
-    pub(super) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), TierError> {
+    pub(crate) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), TierError> {
         let parts = WritePacer(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
         // Dropping the set cancels the upload if the caller stops waiting.
         let (mut sending, bucket) = (JoinSet::new(), self.bucket.with_write_pacer(parts));
@@ -35,7 +35,7 @@ impl ChunkUploader {
 }
 
 /// Runs long work on a new low-priority thread. Returns `None` if the thread cannot be started or panics.
-pub(super) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub(crate) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("tier-chunk".to_owned()).spawn(move || {
         lower_thread_priority();
@@ -48,7 +48,7 @@ pub(super) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -
 /// Lowers the priority of the calling thread, if that is permitted.
 ///
 /// On Linux the nice value is per thread, and is inherited by the threads that it starts.
-pub(crate) fn lower_thread_priority() {
+pub fn lower_thread_priority() {
     if let Ok(process) = rustix::process::getpriority_process(Some(rustix::process::getpid())) {
         let _ = rustix::process::setpriority_process(None, process + NICE);
     }

@@ -12,16 +12,15 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use peers::atomic_file;
+use peers::membership::MarkerFile;
 use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::failures::Operation;
 
-use crate::peers::atomic_file;
-use crate::peers::membership::MarkerFile;
-
 /// A server's or cluster's claim to the ownership of its tier.
 #[derive(Debug)]
-pub(crate) struct TierClaim {
+pub struct TierClaim {
     id: String,
     /// The IDs of the owners from which this claim may take the tier over.
     predecessors: Vec<String>,
@@ -38,7 +37,7 @@ impl TierClaim {
     /// # Errors
     ///
     /// If the data directory cannot be read.
-    pub(crate) fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> anyhow::Result<Self> {
+    pub fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> anyhow::Result<Self> {
         let path = data.join(PREDECESSOR_FILE);
         match fs::read_to_string(&path) {
             Ok(from) => predecessors.push(from),
@@ -50,7 +49,7 @@ impl TierClaim {
     }
 
     /// Records in a restored data directory that its tier belonged to `owner`.
-    pub(crate) fn record_predecessor(data: &Path, owner: &str) -> std::io::Result<()> {
+    pub fn record_predecessor(data: &Path, owner: &str) -> std::io::Result<()> {
         atomic_file::write_atomically(data, PREDECESSOR_FILE, owner)
     }
 

@@ -9,6 +9,7 @@ use engine::format::catalog;
 use engine::shard::{RestoredStream, load_recent_batches};
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
+use peers::identity::random;
 use tiering::TierError;
 use tiering::bucket::Bucket;
 use tiering::inventory::load_group;
@@ -16,12 +17,11 @@ use tiering::journal::Journal;
 
 use super::journal::{apply, file_name_of, journal_locations};
 use super::listing::BucketStore;
-use crate::peers::identity::random;
 
 /// Rebuilds the journal from the tier. Each stream skips `skipped` sequence numbers.
 ///
 /// Returns the restored streams, and a description of each missing or corrupt object. Such objects do not prevent it.
-pub(crate) async fn rebuild(
+pub async fn rebuild(
     tier: &Arc<Bucket>,
     express: &[Bucket],
     group: GroupId,

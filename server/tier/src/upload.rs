@@ -17,11 +17,11 @@ use super::low_priority::run_at_low_priority;
 
 /// The per-shard memory budget, in MiB, for chunks that are being built or uploaded. A chunk waits until it fits.
 #[derive(Default)]
-pub(super) struct ChunkMemory(Mutex<BTreeMap<ShardId, Arc<Semaphore>>>);
+pub(crate) struct ChunkMemory(Mutex<BTreeMap<ShardId, Arc<Semaphore>>>);
 
 impl ChunkMemory {
     /// Returns the budget of one shard, in bytes.
-    pub(super) fn bytes_max(packing: ChunkOptions) -> u64 {
+    pub(crate) fn bytes_max(packing: ChunkOptions) -> u64 {
         u64::from(CONCURRENT_CHUNKS * build_memory_mib(packing)) << 20
     }
 
@@ -45,7 +45,7 @@ struct PipelineSlot {
 }
 
 impl TierContext {
-    pub(super) async fn upload_segment(self: Arc<Self>, first: UploadJob, request: TierRequest) {
+    pub(crate) async fn upload_segment(self: Arc<Self>, first: UploadJob, request: TierRequest) {
         let (group, request) = (first.group, Arc::new(request));
         let (mut next, mut chunks, mut previous_is_complete) = (Some(first), Vec::new(), None);
         while let Some(job) = next.take() {

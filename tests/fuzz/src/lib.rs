@@ -4,7 +4,7 @@
 mod frames;
 mod grpc;
 /// Included by path, because the server is a binary crate and cannot be a dependency.
-#[path = "../../../server/src/connection/h2_flood_guard.rs"]
+#[path = "../../../server/node/src/connection/h2_flood_guard.rs"]
 mod h2_flood_guard;
 mod h2_frames;
 mod input;

@@ -10,12 +10,12 @@ use anyhow::{Context as _, bail, ensure};
 use api::json::rfc3339;
 use bytes::Bytes;
 use commands::output::warn;
+use peers::identity::random;
 use tiering::bucket::Bucket;
 use tiering::{Sink as _, TierError, create};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use super::manifest::Manifest;
-use crate::peers::identity::random;
 
 /// The destination of `millrace backup`, and the source of `millrace restore`.
 #[derive(Debug, Clone)]

@@ -5,8 +5,7 @@ use engine::shard::backup::{Backup, BackupGroup};
 use model::GroupId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use crate::version;
+use telemetry::version;
 
 /// The contents of `manifest.json` (docs/reference/formats.md).
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,21 +4,21 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use cluster::init::init;
+use cluster::leadership::{drain, move_leader};
+use cluster::node_address::NodeAddress;
+use cluster::outcome::Outcome;
+use cluster::replace::{load_member, replace};
+use cluster::resize::{add, remove};
 use commands::output::{self, EXIT_PIPE, EXIT_USAGE, OutputArgs};
+use peers::mtls::PeerCertificates;
 
-use crate::cluster::admin::init::init;
-use crate::cluster::admin::leadership::{drain, move_leader};
-use crate::cluster::admin::outcome::Outcome;
-use crate::cluster::admin::replace::{load_member, replace};
-use crate::cluster::admin::resize::{add, remove};
-use crate::cluster::admin::status::{StatusArgs, status};
 use crate::cluster::dev::{self, DevArgs};
-use crate::cluster::node_address::NodeAddress;
-use crate::peers::mtls::PeerCertificates;
+use crate::cluster::status::{StatusArgs, status};
 
 /// Arguments of `millrace cluster`.
 #[derive(Debug, Args)]
-pub(crate) struct ClusterArgs {
+pub struct ClusterArgs {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
@@ -138,7 +138,7 @@ enum Command {
 
 /// Runs a `millrace cluster` subcommand and prints its result.
 #[must_use]
-pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
+pub fn run(args: &ClusterArgs) -> ExitCode {
     if let Command::Dev(args) = &args.command {
         return dev::run(args);
     }

@@ -7,16 +7,16 @@ use anyhow::{Context as _, bail};
 use api::admin::{CLUSTER_PATH, ClusterHealth, ClusterStatus};
 use clap::Args;
 use client::Request;
+use cluster::node_address::fetch_status;
+use cluster::report::report_cluster;
+use cluster::survey::survey_nodes;
 use commands::ConnectionArgs;
 use commands::output::{CommandError, OutputArgs};
 use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
+use peers::source_addresses;
 
-use crate::cluster::admin::report::report_cluster;
-use crate::cluster::admin::status_text::{render, render_events};
-use crate::cluster::admin::survey::survey_nodes;
-use crate::cluster::node_address::fetch_status;
-use crate::peers::source_addresses;
+use crate::cluster::status_text::{render, render_events};
 
 /// Arguments of `millrace cluster status`.
 #[derive(Debug, Args)]

@@ -64,7 +64,7 @@ impl Bundle {
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o644);
-            header.set_mtime(crate::clock::now_ms() / 1000);
+            header.set_mtime(telemetry::clock::now_ms() / 1000);
             archive.append_data(&mut header, format!("{root}/{name}"), text.as_bytes())?;
         }
         archive.into_inner()?.finish().map(drop)

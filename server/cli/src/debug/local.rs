@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use node::root_token_output::RootTokenOutput;
+use node::settings::{Settings, SettingsArgs};
+use telemetry::log_tail;
 
 use super::bundle::{Bundle, Contents};
-use crate::cli::doctor::{self, Subject, within};
-use crate::cli::external;
+use crate::doctor::{self, Subject, within};
+use crate::external;
 use crate::redact::Redactor;
-use crate::settings::{Settings, SettingsArgs};
-use crate::telemetry::log_tail;
-use crate::worker::startup::root_token_output::RootTokenOutput;
 
 /// Adds the machine's parts, the logs, and the parts of a local server if the settings describe one.
 pub(super) fn collect(bundle: &mut Bundle, settings: &SettingsArgs, logs: &[PathBuf], timeout: Duration) {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use commands::redact::redact_urls;
+use peers::identity::random;
 use tempfile::TempDir;
 use tiering::bucket::{Bucket, BucketCheckError};
 use tokio::time::timeout;
@@ -11,7 +12,6 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use super::outcome::{Check, Outcome};
 use super::subject::Subject;
-use crate::peers::identity::random;
 
 const WANTED: &str = "permission to create, read, list and delete objects, and atomic conditional writes";
 

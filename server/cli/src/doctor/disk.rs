@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use commands::mount::Mount;
 use commands::output::format_bytes;
 use engine::driver::{DirectoryUser, DurabilityOp, file_system_warning};
+use node::settings::SEGMENTS_MIN;
 use rustix::fs::{Access, access};
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::cli::missing_volume;
-use crate::settings::SEGMENTS_MIN;
+use crate::missing_volume;
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "data directory", wanted: "writable by the server's user", run: data_directory },

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use commands::output::{format_bytes, format_count};
+use node::settings::DriverChoice;
+use telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::cli::{memory_limit, sizing};
-use crate::settings::DriverChoice;
-use crate::telemetry::fd_limit::{DescriptorLimit, DescriptorUsers};
+use crate::{memory_limit, sizing};
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "file descriptors", wanted: "enough for --connections-max on every worker", run: descriptors },

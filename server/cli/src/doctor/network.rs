@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use commands::output::format_timestamp;
+use node::settings::listen_address::bind;
+use node::tls::Tls;
+use peers::mtls::PeerCertificates;
+use telemetry::certificates::{ReloadableCertificates, Validity};
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::certificates::{ReloadableCertificates, Validity};
-use crate::peers::mtls::PeerCertificates;
-use crate::settings::listen_address::bind;
-use crate::worker::tls::Tls;
 
 const FREE: &str = "free, or in use by this server";
 const VALID: &str = "readable, matching its key, and not about to expire";
@@ -84,7 +84,7 @@ fn certificate(setting: &str, loaded: anyhow::Result<Option<Arc<dyn ReloadableCe
         Ok(None) => Outcome::skip(format!("--{setting} is not set")),
         Ok(Some(certificates)) => {
             let name = certificates.files().cert.display().to_string();
-            judge_validity(&name, certificates.validity(), (crate::clock::now_ms() / 1000).cast_signed())
+            judge_validity(&name, certificates.validity(), (telemetry::clock::now_ms() / 1000).cast_signed())
         }
         Err(error) => {
             let message = format!("{error:#}");

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use commands::size::ByteSize;
 use engine::driver::{DeviceProbe, DirectoryUser, directory_user, probe_device};
+use node::settings::{LoadedSettings, Settings, SettingsArgs};
 
-use crate::cli::{memory_limit, sizing};
-use crate::settings::{LoadedSettings, Settings, SettingsArgs};
+use crate::{memory_limit, sizing};
 
 /// The inputs that the checks share.
 pub(crate) struct Subject {

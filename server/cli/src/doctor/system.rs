@@ -3,14 +3,14 @@
 use std::fs;
 
 use engine::driver::choose_driver;
+use node::init_file::InitFile;
+use node::root_token_output::RootTokenOutput;
+use node::settings::Settings;
+use telemetry::log;
 
 use super::outcome::{Check, Outcome, split_advice};
 use super::subject::Subject;
-use crate::cli::{external, sizing};
-use crate::settings::Settings;
-use crate::telemetry::log;
-use crate::worker::startup::init_file::InitFile;
-use crate::worker::startup::root_token_output::RootTokenOutput;
+use crate::{external, sizing};
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "settings", wanted: "valid settings without warnings", run: settings },
@@ -64,7 +64,7 @@ fn clock(subject: &Subject) -> Outcome {
         Some(status) => Some(status.contains("synchronized: yes")),
         None => query("chronyc", &["-c", "tracking"]).map(|status| !status.contains("Not synchronised")),
     };
-    let now = commands::output::format_timestamp(crate::clock::now_ms());
+    let now = commands::output::format_timestamp(telemetry::clock::now_ms());
     match is_synchronized {
         Some(true) => Outcome::pass(format!("{now}, synchronized")),
         Some(false) => Outcome::warn(format!("{now}, not synchronized"), "enable chrony or systemd-timesyncd"),

@@ -12,8 +12,8 @@ use tiering::TierError;
 use tokio::runtime::Runtime;
 
 use super::report::{exit_with_start_error, print_result};
-use crate::cli::backup::location::{BackupLocation, FoundBackup};
-use crate::cli::exit::{EXIT_CORRUPT, EXIT_SYSTEM, exit_with_error};
+use crate::backup::location::{BackupLocation, FoundBackup};
+use crate::exit::{EXIT_CORRUPT, EXIT_SYSTEM, exit_with_error};
 
 /// Creates the data directory of `config`. Each stream skips `skipped` sequence numbers.
 pub(super) fn restore_backup(

@@ -10,7 +10,7 @@ use engine::driver::{StartError, pluralize};
 use engine::shard::RestoredStream;
 use serde_json::{Value, json};
 
-use crate::cli::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use crate::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 
 /// The destination of the text report: standard output, or standard error if `--json` has reserved that.
 #[derive(Debug, Clone, Copy)]

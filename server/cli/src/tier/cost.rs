@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use serde_json::json;
+use tier::listing::journal_objects;
 use tiering::bucket::Bucket;
 
 use super::report::{Report, format_age};
-use crate::tier::listing::journal_objects;
 
 /// The prices of the object store.
 #[derive(Debug, clap::Args)]

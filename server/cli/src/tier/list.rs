@@ -10,11 +10,11 @@ use model::GroupId;
 use model::lineage::awaits_confirmation;
 use serde::Serialize;
 use serde_json::json;
+use tier::listing::{GroupListing, journal_objects};
 use tiering::bucket::Bucket;
 use tiering::chunk_name;
 
 use super::report::{Report, format_age, format_age_since};
-use crate::tier::listing::{GroupListing, journal_objects};
 
 /// Lists the number, size and age of each group's objects.
 pub(super) async fn list(bucket: &Bucket) -> anyhow::Result<Report> {

@@ -9,13 +9,13 @@ use commands::progress::{self, Progress};
 use engine::driver::pluralize;
 use model::GroupId;
 use serde_json::json;
+use tier::listing::{
+    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
+};
 use tiering::bucket::Bucket;
 use tiering::{ChunkId, TierError};
 
 use super::report::Report;
-use crate::tier::listing::{
-    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
-};
 
 /// Verifies the tier. The names of corrupt and missing objects go to stderr as they are found.
 pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {

@@ -18,11 +18,11 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::changes::Deadline;
 use super::producers::producers_of;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::pace;
-use crate::kafka::topics::{TopicKey, resolve_partition, resolve_topic};
-use crate::kafka::transactions::authorize_end;
-use crate::kafka::transactions::coordinator::{call_leader, find_unfinished};
+use crate::context::RequestContext;
+use crate::time_slice::pace;
+use crate::topics::{TopicKey, resolve_partition, resolve_topic};
+use crate::transactions::authorize_end;
+use crate::transactions::coordinator::{call_leader, find_unfinished};
 
 pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
     let (deadline, mut markers) = (Deadline::after(ABORT_TIME_MAX), Vec::new());

@@ -10,8 +10,8 @@ use kafka_protocol::messages::{
 };
 use model::kafka::ErrorCode;
 
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
 
 pub(crate) async fn describe_acls(_: &RequestContext, _: DescribeAclsRequest) -> DescribeAclsResponse {
     DescribeAclsResponse::default().with_error_code(CODE).with_error_message(Some(MESSAGE.into()))

@@ -11,9 +11,9 @@ use model::kafka::ErrorCode;
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{TOPIC_RESOURCE, distinct, error_fields};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::topics::TopicKey;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::topics::TopicKey;
 
 pub(crate) async fn alter_configs(cx: &RequestContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {

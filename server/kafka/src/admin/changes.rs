@@ -7,13 +7,13 @@ use std::time::Duration;
 use coordinators::registry::{Refusal, RegistryRequest, RegistryResponse, Topic, TopicChange, TopicRequest};
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected};
+use node::service::join_all;
+use node::usage::Meter;
 use tokio::time::{Instant, timeout_at};
 
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{extend_paced, pace};
-use crate::kafka::topics::{TopicKey, find_topic, permits_topic, unknown_topic};
-use crate::service::join_all;
-use crate::usage::Meter;
+use crate::context::RequestContext;
+use crate::time_slice::{extend_paced, pace};
+use crate::topics::{TopicKey, find_topic, permits_topic, unknown_topic};
 
 /// The maximum number of topics that one request may change or describe the settings of. Further ones are refused.
 pub(super) const TOPICS_MAX: usize = 10_000;

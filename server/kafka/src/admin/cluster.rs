@@ -14,11 +14,11 @@ use model::kafka::ErrorCode;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, text};
-use crate::kafka::brokers::Brokers;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::topics::{coordinator_group, group_leader};
-use crate::kafka::transactions::authorize_describe;
+use crate::brokers::Brokers;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::topics::{coordinator_group, group_leader};
+use crate::transactions::authorize_describe;
 
 pub(crate) async fn describe_cluster(cx: &RequestContext, request: DescribeClusterRequest) -> DescribeClusterResponse {
     let response = DescribeClusterResponse::default();

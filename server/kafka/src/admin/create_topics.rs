@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
 };
 use model::kafka::{ErrorCode, TopicId, TopicName};
 use model::{Failure, Operation, Rejected, StreamName};
+use peers::identity::random;
 use uuid::Uuid;
 
 use super::changes::{
@@ -26,11 +27,10 @@ use super::changes::{
 };
 use super::describe_configs::topic_entries;
 use super::wire::{distinct, error_fields};
-use crate::kafka::brokers::Brokers;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, pace};
-use crate::kafka::topics::{TopicKey, find_topic};
-use crate::peers::identity::random;
+use crate::brokers::Brokers;
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, pace};
+use crate::topics::{TopicKey, find_topic};
 
 pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);

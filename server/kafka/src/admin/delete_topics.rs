@@ -10,9 +10,9 @@ use uuid::Uuid;
 
 use super::changes::{Deadline, apply_changes, authorized_topic, check_not_repeated, refresh_view, request_for};
 use super::wire::{distinct, error_fields, text};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::topics::TopicKey;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::topics::TopicKey;
 
 pub(crate) async fn delete_topics(cx: &RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);

@@ -16,14 +16,14 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 use model::kafka::ErrorCode;
+use node::shard_client::unexpected_reply;
 
 use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh_view, too_many_topics};
 use super::wire::{BROKER_RESOURCE, TOPIC_RESOURCE, distinct, error_fields, text};
-use crate::kafka::brokers::Brokers;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{extend_paced, pace};
-use crate::kafka::topics::{TopicKey, visible_topics};
-use crate::shard_client::unexpected_reply;
+use crate::brokers::Brokers;
+use crate::context::RequestContext;
+use crate::time_slice::{extend_paced, pace};
+use crate::topics::{TopicKey, visible_topics};
 
 pub(crate) async fn describe_configs(cx: &RequestContext, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     refresh_view(cx).await;

@@ -19,10 +19,10 @@ use super::changes::{Deadline, apply_changes, refresh_view};
 use super::cluster::cluster_id;
 use super::create_topics::new_topic;
 use super::wire::{OPERATIONS_OMITTED, cluster_operations, distinct, text, topic_name, topic_operations};
-use crate::kafka::brokers::Brokers;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, pace};
-use crate::kafka::topics::{TopicKey, find_topic, may_describe, unknown_topic, visible_topics};
+use crate::brokers::Brokers;
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, pace};
+use crate::topics::{TopicKey, find_topic, may_describe, unknown_topic, visible_topics};
 
 pub(crate) async fn metadata(cx: &RequestContext, request: MetadataRequest) -> MetadataResponse {
     // Version 0 has no null, and requests all topics with an empty list.

@@ -16,14 +16,14 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
+use node::service::join_all;
+use node::shard_client::unexpected_reply;
 
 use super::changes::Deadline;
 use super::wire::{text, topic_name};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
-use crate::kafka::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic, visible_topics};
-use crate::service::join_all;
-use crate::shard_client::unexpected_reply;
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, extend_paced, pace};
+use crate::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic, visible_topics};
 
 pub(crate) async fn delete_records(cx: &RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);

@@ -10,13 +10,13 @@ use kafka_protocol::messages::describe_producers_response::{PartitionResponse, P
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
+use node::shard_client::unexpected_reply;
 
 use super::changes::Deadline;
 use super::partitions::run_bounded;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
-use crate::shard_client::unexpected_reply;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 
 pub(crate) async fn describe_producers(
     cx: &RequestContext,

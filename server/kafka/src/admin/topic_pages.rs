@@ -15,10 +15,10 @@ use uuid::Uuid;
 use super::changes::refresh_view;
 use super::metadata::describable_topic;
 use super::wire::{topic_name, topic_operations};
-use crate::kafka::brokers::Brokers;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
-use crate::kafka::topics::{TopicKey, visible_topics};
+use crate::brokers::Brokers;
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, extend_paced, pace};
+use crate::topics::{TopicKey, visible_topics};
 
 pub(crate) async fn describe_topic_partitions(
     cx: &RequestContext,

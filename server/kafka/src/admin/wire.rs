@@ -7,9 +7,9 @@ use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use model::Operation;
 
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::pace;
-use crate::kafka::topics::permits_topic;
+use crate::context::RequestContext;
+use crate::time_slice::pace;
+use crate::topics::permits_topic;
 
 /// The types of resource that have a configuration.
 pub(super) const TOPIC_RESOURCE: i8 = 2;

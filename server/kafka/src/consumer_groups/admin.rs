@@ -14,19 +14,19 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::ErrorCode;
+use node::auth::Access;
 
 use super::coordinator::{Coordinator, Group, ResponseMemory, authorize, code_of, text};
 use super::stored_offsets::may_use;
-use crate::auth::Access;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::pace;
-use crate::kafka::topics::led_groups;
+use crate::context::RequestContext;
+use crate::time_slice::pace;
+use crate::topics::led_groups;
 
 /// The bits of Kafka's ACL operations READ, DELETE and DESCRIBE. A client has all of them or none.
 pub(super) const AUTHORIZED_OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
 
 /// Handles ListGroups. As in Kafka, a node lists only the groups that it coordinates.
-pub(in crate::kafka) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
+pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
     if authorize(cx).is_err() {
         return ListGroupsResponse::default();
     }
@@ -54,10 +54,7 @@ pub(in crate::kafka) async fn list_groups(cx: &RequestContext, request: ListGrou
 }
 
 /// Handles DescribeGroups.
-pub(in crate::kafka) async fn describe_groups(
-    cx: &RequestContext,
-    request: DescribeGroupsRequest,
-) -> DescribeGroupsResponse {
+pub(crate) async fn describe_groups(cx: &RequestContext, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
     let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
     for id in request.groups {
         pace().await;
@@ -75,7 +72,7 @@ pub(in crate::kafka) async fn describe_groups(
 }
 
 /// Handles DeleteGroups. A group that the request names several times has one result.
-pub(in crate::kafka) async fn delete_groups(cx: &RequestContext, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+pub(crate) async fn delete_groups(cx: &RequestContext, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let (mut seen, mut results) = (BTreeSet::new(), Vec::new());
     for id in &request.groups_names {
         pace().await;

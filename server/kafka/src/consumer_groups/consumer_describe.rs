@@ -10,12 +10,12 @@ use uuid::Uuid;
 
 use super::admin::AUTHORIZED_OPERATIONS;
 use super::coordinator::{Group, ResponseMemory, authorize, text};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, pace};
-use crate::kafka::topics::{TopicKey, find_topic, may_describe};
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, pace};
+use crate::topics::{TopicKey, find_topic, may_describe};
 
 /// Handles ConsumerGroupDescribe. A classic group gets `GROUP_ID_NOT_FOUND`, on which clients send DescribeGroups.
-pub(in crate::kafka) async fn consumer_group_describe(
+pub(crate) async fn consumer_group_describe(
     cx: &RequestContext,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {

@@ -12,6 +12,7 @@ use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, To
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId, TopicName};
+use node::auth::Access;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -19,14 +20,13 @@ use super::coordinator::{
     Group, ResponseMemory, authorize, membership, random_bits, revocable_token, text, unexpected,
 };
 use super::stored_offsets::stream_of;
-use crate::auth::Access;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{extend_paced, pace};
-use crate::kafka::topics::{TopicKey, may_describe, permits_topic, resolve_topic, visible_topics};
-use crate::kafka::transactions::require_feature_level;
+use crate::context::RequestContext;
+use crate::time_slice::{extend_paced, pace};
+use crate::topics::{TopicKey, may_describe, permits_topic, resolve_topic, visible_topics};
+use crate::transactions::require_feature_level;
 
 /// Handles ConsumerGroupHeartbeat.
-pub(in crate::kafka) async fn consumer_group_heartbeat(
+pub(crate) async fn consumer_group_heartbeat(
     cx: &RequestContext,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {

@@ -10,13 +10,13 @@ use coordinators::consumer_groups::{
 use engine::event::{Op, Reply};
 use model::kafka::ErrorCode;
 use model::{BasinId, GroupId, Operation, SecretHash, ShardId};
+use node::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::wait_permits::WaitPermits;
-use crate::kafka::context::RequestContext;
-pub(super) use crate::kafka::response_parts::{ResponseMemory, code_of, text};
-use crate::kafka::topics::{coordinator_group, resolve_coordinator};
-use crate::shard_client::{AuthorizedClient, PendingReply, SubmitError, unexpected_reply};
+use crate::context::RequestContext;
+pub(super) use crate::response_parts::{ResponseMemory, code_of, text};
+use crate::topics::{coordinator_group, resolve_coordinator};
 
 /// The time after which a request that waits for no other member fails with `COORDINATOR_NOT_AVAILABLE`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

@@ -24,7 +24,7 @@ use model::{GroupId, Slot};
 
 use super::coordinator::{Coordinator, unexpected};
 use super::lag::{Position, partition_lags};
-use crate::kafka::inspect::{Inspector, is_in_page};
+use crate::inspect::{Inspector, is_in_page};
 
 /// The maximum number of groups in a page. Each costs a scan of its offsets.
 const PAGE_GROUPS_MAX: usize = 100;
@@ -37,7 +37,7 @@ const TOPICS_MAX: usize = 100;
 ///
 /// # Errors
 /// Fails if a Raft group has no leader, or this node's replica is not current.
-pub(crate) async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> Result<ConsumerGroupList, ApiError> {
+pub async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> Result<ConsumerGroupList, ApiError> {
     inspector.services.read_barrier(inspector.services.router.data_groups()).await?;
     let (mut groups, mut after) = (Vec::new(), None);
     loop {
@@ -60,7 +60,7 @@ pub(crate) async fn list_groups(inspector: Inspector<'_>, query: &ListQuery) -> 
 ///
 /// # Errors
 /// 404 `consumer_group_not_found`, also if the client may not see the group, and the errors of [`list_groups`].
-pub(crate) async fn describe_group(
+pub async fn describe_group(
     inspector: Inspector<'_>,
     id: &str,
     query: PartitionQuery,

@@ -13,15 +13,15 @@ use coordinators::consumer_groups::{CommittedOffset, GroupListing, GroupOp, Grou
 use coordinators::registry::Topic;
 use engine::event::{BasinInfo, Watch};
 use model::{BasinId, NamePrefix};
+use node::auth::Access;
+use node::service::Services;
+use node::worker::Worker;
+use telemetry::metrics::consumer_groups::{GroupSample, GroupsSample, TopicLag};
 
 use super::coordinator::{Coordinator, Group};
 use super::stored_offsets::topic_of;
-use crate::auth::Access;
-use crate::kafka::offset_range::offset_ranges;
-use crate::kafka::topics::{led_groups, locate_partition};
-use crate::service::Services;
-use crate::telemetry::metrics::consumer_groups::{GroupSample, GroupsSample, TopicLag};
-use crate::worker_state::Worker;
+use crate::offset_range::offset_ranges;
+use crate::topics::{led_groups, locate_partition};
 
 /// The maximum number of groups with series of their own. Groups with members take precedence.
 const GROUPS_MAX: usize = 1_000;

@@ -12,11 +12,11 @@ use kafka_protocol::messages::{
 use model::kafka::ErrorCode;
 
 use super::coordinator::{Group, code_of, identity, membership, random_bits, revocable_token, text, unexpected};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
 
 /// Handles JoinGroup.
-pub(in crate::kafka) async fn join_group(cx: &RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
+pub(crate) async fn join_group(cx: &RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
     let join = async {
         let group = Group::resolve(cx, &request.group_id)?;
         group.call_and_wait(cx, GroupOp::Join(join_request(cx, &request)?)).await
@@ -34,7 +34,7 @@ pub(in crate::kafka) async fn join_group(cx: &RequestContext, request: JoinGroup
 }
 
 /// Handles SyncGroup.
-pub(in crate::kafka) async fn sync_group(cx: &RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
+pub(crate) async fn sync_group(cx: &RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
     match sync(cx, &request).await {
         Ok(synced) => SyncGroupResponse::default()
             .with_protocol_type(Some(text(synced.protocol_type)))
@@ -45,14 +45,14 @@ pub(in crate::kafka) async fn sync_group(cx: &RequestContext, request: SyncGroup
 }
 
 /// Handles Heartbeat.
-pub(in crate::kafka) async fn heartbeat(cx: &RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
+pub(crate) async fn heartbeat(cx: &RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
     let member = membership(&request.member_id, request.group_instance_id.as_deref(), request.generation_id);
     let result = async { Group::resolve(cx, &request.group_id)?.call(GroupOp::Heartbeat(member)).await }.await;
     HeartbeatResponse::default().with_error_code(code_of(&result))
 }
 
 /// Handles LeaveGroup. Before version 3, a request has one member, whose result is that of the request.
-pub(in crate::kafka) async fn leave_group(cx: &RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {
+pub(crate) async fn leave_group(cx: &RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {
     let is_batch = cx.version >= 3;
     let members = if is_batch {
         // One member beyond the limit is enough for the coordinator to refuse the request.

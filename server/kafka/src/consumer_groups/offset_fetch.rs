@@ -25,15 +25,15 @@ use model::kafka::ErrorCode;
 
 use super::coordinator::{Group, OffsetsPage, ResponseMemory, code_of, membership, text};
 use super::stored_offsets::{may_use, topic_of};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::{collect_paced, pace};
+use crate::context::RequestContext;
+use crate::time_slice::{collect_paced, pace};
 
 /// The requested partitions of one topic.
 type Wanted = (TopicName, Vec<i32>);
 type Topics = Vec<OffsetFetchResponseTopics>;
 
 /// Handles OffsetFetch.
-pub(in crate::kafka) async fn offset_fetch(cx: &RequestContext, request: OffsetFetchRequest) -> OffsetFetchResponse {
+pub(crate) async fn offset_fetch(cx: &RequestContext, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let memory = &mut ResponseMemory::new(cx);
     if cx.version < 8 {
         let wanted = request.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)));

@@ -12,18 +12,18 @@ use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponseParti
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse};
 use model::Operation;
 use model::kafka::{ErrorCode, TopicId};
+use node::rate_limit::append_throttle::AppendThrottle;
 
 use super::coordinator::{Group, authorize, membership};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::topics::{TopicKey, authorize_partition, resolve_topic};
-use crate::rate_limit::append_throttle::AppendThrottle;
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::topics::{TopicKey, authorize_partition, resolve_topic};
 
 /// The bytes that rate limits count for an offset, in addition to its group ID, topic name and metadata.
 const OFFSET_OVERHEAD_BYTES: u64 = 64;
 
 /// Handles OffsetCommit.
-pub(in crate::kafka) async fn offset_commit(cx: &RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
+pub(crate) async fn offset_commit(cx: &RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
         let position = (it.committed_offset, it.committed_leader_epoch);
@@ -43,7 +43,7 @@ pub(in crate::kafka) async fn offset_commit(cx: &RequestContext, request: Offset
 }
 
 /// Handles OffsetDelete.
-pub(in crate::kafka) async fn offset_delete(cx: &RequestContext, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+pub(crate) async fn offset_delete(cx: &RequestContext, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let resolved = partitions.map(|(topic, it)| resolve(cx, &topic.name, it.partition_index).map(|(it, _)| it));
     let (partitions, checks) = separate(resolved).await;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use coordinators::consumer_groups::{GroupOp, GroupRequest, GroupResponse, MemberTokens, Page};
 use model::SecretHash;
 use model::kafka::ErrorCode;
+use node::auth::Access;
+use node::service::Services;
+use node::worker::Worker;
 
 use super::coordinator::{Coordinator, identity, unexpected};
-use crate::auth::Access;
-use crate::kafka::topics::led_groups;
-use crate::service::Services;
-use crate::worker_state::Worker;
+use crate::topics::led_groups;
 
 /// The time between two checks for a change of the tokens.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

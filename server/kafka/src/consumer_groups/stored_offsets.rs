@@ -9,9 +9,9 @@ use coordinators::consumer_groups::{CommittedOffset, TopicPartition};
 use coordinators::registry::Topic;
 use model::kafka::TopicName;
 use model::{BasinId, Operation, StreamName};
+use node::shard_client::router::Router;
 
-use crate::kafka::context::RequestContext;
-use crate::shard_client::router::Router;
+use crate::context::RequestContext;
 
 /// Returns the topic for which an offset was committed, if this node lists that topic and its partition.
 pub(super) fn topic_of(router: &Router, basin: BasinId, offset: &CommittedOffset) -> Option<Arc<Topic>> {

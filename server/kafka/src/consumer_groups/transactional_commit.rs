@@ -15,18 +15,15 @@ use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::coordinator::{Group, membership, unexpected};
 use super::offset_writes::{merge, separate, to_offset, wait_for_rate_limit};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::collect_paced;
-use crate::kafka::transactions::{WriteApi, authorize, confirm_participants};
+use crate::context::RequestContext;
+use crate::time_slice::collect_paced;
+use crate::transactions::{WriteApi, authorize, confirm_participants};
 
 /// The number of times that a commit is sent. A third time is needed only if a marker or a failover has intervened.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Handles TxnOffsetCommit.
-pub(in crate::kafka) async fn txn_offset_commit(
-    cx: &RequestContext,
-    request: TxnOffsetCommitRequest,
-) -> TxnOffsetCommitResponse {
+pub(crate) async fn txn_offset_commit(cx: &RequestContext, request: TxnOffsetCommitRequest) -> TxnOffsetCommitResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
         authorize(cx)?;

@@ -9,10 +9,10 @@ use engine::event::{Reply, StreamStatus, Target};
 use engine::read::committed::{AbortedLookup, BatchRole, LookupError, LookupStep, PageCache};
 use model::kafka::ErrorCode;
 use model::{GroupId, StreamId};
+use node::memory::{Charge, MemoryCategory};
+use node::shard_client::unexpected_reply;
 
-use crate::kafka::context::RequestContext;
-use crate::memory::{Charge, MemoryCategory};
-use crate::shard_client::unexpected_reply;
+use crate::context::RequestContext;
 
 /// A lookup that lasts as long as the read buffer of its partition.
 pub(super) struct CommittedView {

@@ -122,7 +122,7 @@ mod tests {
     use engine::format::frame::FrameHeader;
 
     use super::*;
-    use crate::kafka::test_frames::{kafka_frame, s2_frame};
+    use crate::test_frames::{kafka_frame, s2_frame};
 
     /// Returns the base offset and the end offset of each piece, and whether it is a filler.
     fn pieces(list: Vec<(FrameHeader, Bytes)>, from_seq_num: u64, bytes_max: usize) -> Vec<(u64, u64, bool)> {

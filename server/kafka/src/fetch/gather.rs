@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use engine::event::StreamStatus;
 use model::kafka::ErrorCode;
+use node::memory::{Charge, MemoryCategory, MemoryWaiter};
 use tokio::time::{Instant, Sleep};
 
 use super::reader::{PartitionReader, RESERVED_BYTES_MIN};
-use crate::kafka::context::RequestContext;
-use crate::kafka::isolation::Isolation;
-use crate::kafka::partition_status::{StatusChanges, wait_for_change};
-use crate::memory::{Charge, MemoryCategory, MemoryWaiter};
+use crate::context::RequestContext;
+use crate::isolation::Isolation;
+use crate::partition_status::{StatusChanges, wait_for_change};
 
 /// The reader of a partition, or the error to report for it.
 pub(super) type Slot = Result<PartitionReader, ErrorCode>;

@@ -8,13 +8,13 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use node::memory::{Charge, MemoryCategory};
 use tokio::time::Instant;
 
 use super::gather::{FetchGoal, PendingWatch, Slot};
 use super::reader::PartitionReader;
 use super::session::{PartitionDemand, PartitionKey, SessionPartition};
-use crate::kafka::context::RequestContext;
-use crate::memory::{Charge, MemoryCategory};
+use crate::context::RequestContext;
 
 /// The partitions of one fetch.
 pub(super) struct OpenPartitions {

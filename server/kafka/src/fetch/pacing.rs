@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use node::rate_limit::SessionPermit;
+use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
+use node::usage::Meter;
 use tokio::time::Instant;
 
 use super::reader::{PartitionReader, StreamKey};
-use crate::kafka::context::RequestContext;
-use crate::rate_limit::SessionPermit;
-use crate::rate_limit::catch_up::{CatchUp, CatchUpProgress};
-use crate::usage::Meter;
+use crate::context::RequestContext;
 
 /// The limiter state of one connection.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::gather::{LANE_READS_MAX, try_reserve};
 use super::reader::{PartitionReader, ReadBuffer, StreamKey};
-use crate::kafka::context::RequestContext;
+use crate::context::RequestContext;
 
 /// The kept buffers of one connection.
 #[derive(Default)]
@@ -118,9 +118,9 @@ const LIFETIME: Duration = Duration::from_secs(2);
 #[cfg(test)]
 mod tests {
     use model::{GroupId, StreamId};
+    use node::memory::WorkerMemoryBudget;
 
     use super::*;
-    use crate::memory::WorkerMemoryBudget;
 
     #[tokio::test(start_paused = true)]
     async fn a_partition_is_overdue_once_after_its_buffer_has_expired() {

@@ -10,15 +10,15 @@ use engine::event::{Follow, Op, ReadLimits, ReadReply, Reply, StreamStatus, Targ
 use engine::read::committed::AbortedTransactions;
 use model::kafka::ErrorCode;
 use model::{GroupId, StreamId};
+use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::shard_client::{PendingReply, SubmitError, unexpected_reply};
 
 use super::committed::CommittedView;
 use super::convert::{Batches, convert};
 use super::session::Watermarks;
-use crate::kafka::context::RequestContext;
-use crate::kafka::isolation::Isolation;
-use crate::kafka::partition_status::LedPartition;
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
-use crate::shard_client::{PendingReply, SubmitError, unexpected_reply};
+use crate::context::RequestContext;
+use crate::isolation::Isolation;
+use crate::partition_status::LedPartition;
 
 /// One incarnation of a stream.
 pub(super) type StreamKey = (GroupId, StreamId);

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use model::kafka::{ErrorCode, TopicId};
 
-use crate::kafka::time_slice::{extend_paced, pace};
+use crate::time_slice::{extend_paced, pace};
 
 /// A topic as a request names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

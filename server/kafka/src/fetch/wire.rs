@@ -10,17 +10,17 @@ use kafka_protocol::messages::fetch_response::{
 use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
 use model::kafka::{ErrorCode, TopicId};
+use node::memory::Charge;
 use uuid::Uuid;
 
 use super::reader::{PartitionReader, TakenRecords};
 use super::session::{PartitionDemand, PartitionKey, SessionRequest, TopicRef};
-use crate::kafka::context::RequestContext;
-use crate::kafka::isolation::Isolation;
-use crate::kafka::outcome::FetchOutcome;
-use crate::kafka::partition_status::kafka_offset;
-use crate::kafka::time_slice::{collect_paced, extend_paced};
-use crate::kafka::topics::{TopicKey, current_leader, resolve_topic};
-use crate::memory::Charge;
+use crate::context::RequestContext;
+use crate::isolation::Isolation;
+use crate::outcome::FetchOutcome;
+use crate::partition_status::kafka_offset;
+use crate::time_slice::{collect_paced, extend_paced};
+use crate::topics::{TopicKey, current_leader, resolve_topic};
 
 /// Removes and returns the topics whose names are too long to exist. A session must not compare or retain such names.
 pub(super) fn take_overlong_topics(request: &mut FetchRequest) -> Vec<FetchTopic> {

@@ -149,7 +149,7 @@ mod tests {
     use model::StreamId;
 
     use super::*;
-    use crate::kafka::test_frames::kafka_frame;
+    use crate::test_frames::kafka_frame;
 
     /// Searches a partition that has two batches. Returns the offset, the timestamp and the number of reads.
     fn run(trim_point: u64, start: impl Fn(u64, Position) -> TimeSearch) -> Option<(u64, i64, usize)> {

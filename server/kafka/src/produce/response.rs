@@ -14,8 +14,8 @@ use model::kafka::ErrorCode;
 use model::{Failure, Rejected};
 use records::{InvalidBatch, RECORD_ERRORS_MAX, RecordError};
 
-use crate::kafka::context::RequestContext;
-use crate::kafka::topics::{PartitionLeader, current_leader};
+use crate::context::RequestContext;
+use crate::topics::{PartitionLeader, current_leader};
 
 /// A response under construction.
 pub(super) struct ResponseBuilder {

@@ -13,7 +13,7 @@ use model::kafka::{BatchHeader, Compression, KafkaBatch};
 use records::{InvalidBatch, Rules, Timestamping, validate, validate_within};
 use tokio::sync::Mutex;
 
-use crate::kafka::context::RequestContext;
+use crate::context::RequestContext;
 
 /// The lock that limits a worker to one helper thread, and so bounds the memory for decompression.
 #[derive(Default)]

@@ -12,15 +12,15 @@ use engine::event::{Op, ProducersAction, Reply};
 use kafka_protocol::messages::ProduceRequest;
 use model::Operation;
 use model::kafka::{BatchHeader, ErrorCode, ProducerEpoch, TopicId};
+use node::shard_client::unexpected_reply;
 use records::InvalidBatch;
 
 use super::response::{TRANSACTION_VERSION_2, failed, refused};
 use super::{NOT_SUBMITTED, requested_topic, submit_when_ready};
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::pace;
-use crate::kafka::topics::{PartitionRoute, resolve_partition};
-use crate::kafka::transactions::{WriteApi, confirm_participants};
-use crate::shard_client::unexpected_reply;
+use crate::context::RequestContext;
+use crate::time_slice::pace;
+use crate::topics::{PartitionRoute, resolve_partition};
+use crate::transactions::{WriteApi, confirm_participants};
 
 /// The results of verification for the partitions of one request.
 #[derive(Default)]

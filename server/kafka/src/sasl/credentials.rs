@@ -2,8 +2,7 @@
 
 use model::BasinName;
 use model::kafka::ErrorCode;
-
-use crate::auth::network::NetworkDenial;
+use node::auth::network::NetworkDenial;
 
 /// The reason that authentication failed. The text goes to the client and to the log, so it contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

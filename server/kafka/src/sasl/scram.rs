@@ -8,11 +8,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::BasinName;
 use model::token::ScramVerifier;
+use node::auth::scram::{self, ITERATIONS, ScramHash};
+use node::auth::{Access, Authenticator};
 use ring::rand::{SystemRandom, generate};
 
 use super::credentials::{SaslError, split_gs2_header, split_user, unescape_name};
-use crate::auth::scram::{self, ITERATIONS, ScramHash};
-use crate::auth::{Access, Authenticator};
 
 /// The client's first message.
 pub(super) struct ClientFirst<'a> {

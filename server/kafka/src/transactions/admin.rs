@@ -14,20 +14,20 @@ use kafka_protocol::messages::{
 };
 use model::Operation;
 use model::kafka::ErrorCode;
+use telemetry::clock::now_ms;
 
 use super::coordinator::{Coordinator, authorize, call_here, unexpected};
 use super::permissions::authorize_view;
-use crate::clock::now_ms;
-use crate::kafka::context::RequestContext;
-use crate::kafka::response_parts::{ResponseMemory, code_of, text};
-use crate::kafka::time_slice::{collect_paced, extend_paced, pace};
-use crate::kafka::topics::{TopicKey, led_groups, resolve_topic};
+use crate::context::RequestContext;
+use crate::response_parts::{ResponseMemory, code_of, text};
+use crate::time_slice::{collect_paced, extend_paced, pace};
+use crate::topics::{TopicKey, led_groups, resolve_topic};
 
 /// The states that Kafka accepts in a filter, and that no ID has here.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 /// Handles DescribeTransactions.
-pub(in crate::kafka) async fn describe_transactions(
+pub(crate) async fn describe_transactions(
     cx: &RequestContext,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
@@ -42,7 +42,7 @@ pub(in crate::kafka) async fn describe_transactions(
 }
 
 /// Handles ListTransactions. As in Kafka, a node lists only the IDs that it coordinates.
-pub(in crate::kafka) async fn list_transactions(
+pub(crate) async fn list_transactions(
     cx: &RequestContext,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
@@ -61,7 +61,7 @@ pub(in crate::kafka) async fn list_transactions(
 }
 
 /// Checks that the client may see the transactional IDs of its basin. Producers and consumers may.
-pub(in crate::kafka) fn authorize_describe(cx: &RequestContext) -> Result<(), ErrorCode> {
+pub(crate) fn authorize_describe(cx: &RequestContext) -> Result<(), ErrorCode> {
     if cx.permits(Operation::Read, None) { Ok(()) } else { authorize(cx) }
 }
 

@@ -12,14 +12,14 @@ use coordinators::transactions::{
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerEpoch};
 use model::{BasinId, Failure, GroupId, Operation, Rejected, ShardId};
+use node::auth::Access;
+use node::service::Services;
+use node::shard_client::{AuthorizedClient, unexpected_reply};
+use peers::feature_level::FeatureLevel;
 
 use super::permissions::{authorize_end, may_end_all};
-use crate::auth::Access;
-use crate::kafka::context::RequestContext;
-use crate::kafka::topics::{coordinator_group, resolve_coordinator};
-use crate::peers::feature_level::FeatureLevel;
-use crate::service::Services;
-use crate::shard_client::{AuthorizedClient, unexpected_reply};
+use crate::context::RequestContext;
+use crate::topics::{coordinator_group, resolve_coordinator};
 
 /// The time after which a request fails with `COORDINATOR_NOT_AVAILABLE`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -114,7 +114,7 @@ pub(super) async fn call_to_end(
 }
 
 /// Like [`call_here`], on whichever node coordinates the ID.
-pub(in crate::kafka) async fn call_leader(
+pub(crate) async fn call_leader(
     cx: &RequestContext,
     id: &str,
     op: TransactionOp,
@@ -129,7 +129,7 @@ pub(in crate::kafka) async fn call_leader(
 /// Returns the transaction of `producer` that may still send a marker to `partition`, if there is one.
 ///
 /// It searches all coordinators, because a partition does not know the transactional ID of a producer.
-pub(in crate::kafka) async fn find_unfinished(
+pub(crate) async fn find_unfinished(
     services: &Services,
     access: &Access,
     basin: BasinId,
@@ -152,13 +152,13 @@ pub(in crate::kafka) async fn find_unfinished(
 }
 
 /// Checks that the client may use the transactional IDs of its basin.
-pub(in crate::kafka) fn authorize(cx: &RequestContext) -> Result<(), ErrorCode> {
+pub(crate) fn authorize(cx: &RequestContext) -> Result<(), ErrorCode> {
     cx.permits(Operation::Append, None).then_some(()).ok_or(ErrorCode::TransactionalIdAuthorizationFailed)
 }
 
 /// Ensures that all nodes support transactions and the `consumer` group protocol. Clients retry after the error,
 /// without looking for a coordinator.
-pub(in crate::kafka) async fn require_feature_level(cx: &RequestContext) -> Result<(), ErrorCode> {
+pub(crate) async fn require_feature_level(cx: &RequestContext) -> Result<(), ErrorCode> {
     if cx.services().has_feature_level(FeatureLevel::Transactions) {
         return Ok(());
     }
@@ -173,7 +173,7 @@ pub(in crate::kafka) async fn require_feature_level(cx: &RequestContext) -> Resu
 }
 
 /// Returns an ID that no producer has had. Clients retry after the error, without looking for a coordinator.
-pub(in crate::kafka) async fn allocate_producer_id(cx: &RequestContext) -> Result<u64, ErrorCode> {
+pub(crate) async fn allocate_producer_id(cx: &RequestContext) -> Result<u64, ErrorCode> {
     match cx.services().registry_request(RegistryRequest::AllocateProducerId).await {
         Ok(RegistryResponse::ProducerId(id)) => Ok(id.cast_unsigned()),
         Ok(

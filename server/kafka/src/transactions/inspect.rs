@@ -10,7 +10,7 @@ use api::{ApiError, Code};
 use coordinators::transactions::{Participant, TransactionDescription, TransactionRequest};
 
 use super::coordinator::Coordinator;
-use crate::kafka::inspect::{Inspector, is_in_page};
+use crate::inspect::{Inspector, is_in_page};
 
 /// The maximum number of transactions in a page.
 const PAGE_TRANSACTIONS_MAX: usize = 100;
@@ -21,10 +21,7 @@ const NAMES_MAX: usize = 100;
 ///
 /// # Errors
 /// Fails if a Raft group has no leader, or this node's replica is not current.
-pub(crate) async fn list_transactions(
-    inspector: Inspector<'_>,
-    query: &ListQuery,
-) -> Result<TransactionList, ApiError> {
+pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> Result<TransactionList, ApiError> {
     let Inspector { services, access, basin } = inspector;
     services.read_barrier(services.router.data_groups()).await?;
     let (mut page, limit, mut has_more) = (BTreeMap::new(), query.limit.min(PAGE_TRANSACTIONS_MAX), false);

@@ -18,14 +18,14 @@ use coordinators::transactions::{AbortReason, MarkerDelivery, Participant, Trans
 use engine::event::{BasinInfo, Op, Reply};
 use model::kafka::{Marker, TopicId};
 use model::{Failure, GroupId, Slot, Unavailable};
+use node::auth::Access;
+use node::service::Services;
+use node::worker::Worker;
+use peers::feature_level::FeatureLevel;
 use tokio::sync::Notify;
 
 use super::coordinator::Coordinator;
-use crate::auth::Access;
-use crate::kafka::topics::{led_groups, locate_partition};
-use crate::peers::feature_level::FeatureLevel;
-use crate::service::Services;
-use crate::worker_state::Worker;
+use crate::topics::{led_groups, locate_partition};
 
 /// The interval at which the task looks for groups that the node has started to lead. Nothing signals that event.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,7 +7,7 @@ use coordinators::transactions::{Participant, TransactionOp, TransactionResponse
 use model::kafka::{ErrorCode, ProducerEpoch};
 
 use super::coordinator::{authorize, call_leader, unexpected};
-use crate::kafka::context::RequestContext;
+use crate::context::RequestContext;
 
 /// An API that writes within a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,11 +4,11 @@ use coordinators::transactions::Participant;
 use model::kafka::ErrorCode;
 use model::token::ResourceSet;
 use model::{Operation, StreamName};
+use node::auth::Access;
 
-use crate::auth::Access;
-use crate::kafka::context::RequestContext;
-use crate::kafka::time_slice::pace;
-use crate::kafka::topics::{TopicKey, find_topic, may_describe};
+use crate::context::RequestContext;
+use crate::time_slice::pace;
+use crate::topics::{TopicKey, find_topic, may_describe};
 
 /// Returns true if a client that may append can end every transaction of its basin.
 pub(super) fn may_end_all(cx: &RequestContext) -> bool {
@@ -22,7 +22,7 @@ pub(super) fn may_end_all(cx: &RequestContext) -> bool {
 ///
 /// # Errors
 /// TRANSACTIONAL_ID_AUTHORIZATION_FAILED, or COORDINATOR_LOAD_IN_PROGRESS if this node cannot look up a topic now.
-pub(in crate::kafka) async fn authorize_end(
+pub(crate) async fn authorize_end(
     cx: &RequestContext,
     participants: impl Iterator<Item = &Participant> + Clone,
 ) -> Result<(), ErrorCode> {

@@ -17,10 +17,10 @@ use model::Operation;
 use model::kafka::{ErrorCode, ProducerEpoch, TransactionOutcome};
 
 use super::coordinator::{allocate_producer_id, authorize, call_here, call_to_end, require_feature_level, unexpected};
-use crate::kafka::context::RequestContext;
-use crate::kafka::response_parts::code_of;
-use crate::kafka::time_slice::{collect_paced, extend_paced};
-use crate::kafka::topics::{TopicKey, authorize_partition, resolve_topic};
+use crate::context::RequestContext;
+use crate::response_parts::code_of;
+use crate::time_slice::{collect_paced, extend_paced};
+use crate::topics::{TopicKey, authorize_partition, resolve_topic};
 
 /// The first version of InitProducerId whose clients know `PRODUCER_FENCED`.
 const INIT_FENCED_VERSION: i16 = 4;
@@ -30,7 +30,7 @@ const FENCED_VERSION: i16 = 2;
 const EPOCH_BUMP_VERSION: i16 = 5;
 
 /// Handles InitProducerId with a transactional ID, for an authorized client.
-pub(in crate::kafka) async fn init_transactional_producer(
+pub(crate) async fn init_transactional_producer(
     cx: &RequestContext,
     id: &str,
     request: &InitProducerIdRequest,
@@ -44,7 +44,7 @@ pub(in crate::kafka) async fn init_transactional_producer(
 }
 
 /// Handles AddPartitionsToTxn. It adds either all partitions or none.
-pub(in crate::kafka) async fn add_partitions_to_txn(
+pub(crate) async fn add_partitions_to_txn(
     cx: &RequestContext,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
@@ -76,7 +76,7 @@ pub(in crate::kafka) async fn add_partitions_to_txn(
 }
 
 /// Handles AddOffsetsToTxn.
-pub(in crate::kafka) async fn add_offsets_to_txn(
+pub(crate) async fn add_offsets_to_txn(
     cx: &RequestContext,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
@@ -92,7 +92,7 @@ pub(in crate::kafka) async fn add_offsets_to_txn(
 }
 
 /// Handles EndTxn. The response leaves once the decision is committed, and the markers follow.
-pub(in crate::kafka) async fn end_txn(cx: &RequestContext, request: EndTxnRequest) -> EndTxnResponse {
+pub(crate) async fn end_txn(cx: &RequestContext, request: EndTxnRequest) -> EndTxnResponse {
     let producer = producer_of(request.producer_id, request.producer_epoch);
     let outcome = if request.committed { TransactionOutcome::Commit } else { TransactionOutcome::Abort };
     let version = if cx.version >= EPOCH_BUMP_VERSION { TransactionVersion::V2 } else { TransactionVersion::V1 };

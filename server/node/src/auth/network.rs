@@ -16,18 +16,18 @@ use serde::Deserialize;
 
 /// Checks the addresses of clients against the committed network policies.
 #[derive(Default)]
-pub(crate) struct NetworkGuard {
+pub struct NetworkGuard {
     /// The source of the policies.
-    pub(crate) directory: Arc<ClusterDirectory>,
+    pub directory: Arc<ClusterDirectory>,
     /// The peers whose `X-Forwarded-For` header is believed.
-    pub(crate) trusted_proxies: ProxyRanges,
+    pub trusted_proxies: ProxyRanges,
 }
 
 /// The address from which a connection comes, and the policy that it was last checked against.
 #[derive(Default)]
-pub(crate) struct ConnectionSource {
+pub struct ConnectionSource {
     /// `None` if a proxy did not disclose the address.
-    pub(crate) address: Cell<Option<IpAddr>>,
+    pub address: Cell<Option<IpAddr>>,
     /// A policy never changes, so it can be kept for as long as tokens refer to its ID.
     policy: RefCell<Option<Arc<NetworkPolicy>>>,
 }
@@ -35,11 +35,12 @@ pub(crate) struct ConnectionSource {
 /// The value of a setting that lists the addresses of proxies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct ProxyRanges(Cidrs);
+pub struct ProxyRanges(Cidrs);
 
 /// The reason why a bound token is refused. The text goes to a client that has shown the token's secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NetworkDenial {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum NetworkDenial {
     #[error("network policy `{0}` of the access token does not allow requests from {1}")]
     NotAllowed(PolicyId, IpAddr),
     #[error(
@@ -99,7 +100,7 @@ fn parse_forwarded(entry: &str) -> Option<IpAddr> {
 
 impl ProxyRanges {
     /// Returns true if `address` belongs to one of the proxies.
-    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(address)
     }
 }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 /// not start a server without authentication.
 #[derive(Clone, Default, Deserialize)]
 #[serde(from = "String")]
-pub(crate) struct RootToken(Option<String>);
+pub struct RootToken(Option<String>);
 
 impl RootToken {
     /// Returns the unset value.
@@ -22,7 +22,7 @@ impl RootToken {
 
     /// Returns the token text.
     #[must_use]
-    pub(crate) fn get(&self) -> Option<&str> {
+    pub fn get(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
@@ -86,7 +86,7 @@ impl From<String> for RootToken {
 /// The optional path of the root token file. An empty path counts as set.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "String")]
-pub(crate) struct RootTokenFile(Option<PathBuf>);
+pub struct RootTokenFile(Option<PathBuf>);
 
 impl RootTokenFile {
     /// Returns the unset value.

@@ -10,28 +10,30 @@ use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
 /// The PBKDF2 iteration count, which is the lowest that clients accept. Stored verifiers depend on it.
-pub(crate) const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
+pub const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 
 /// The hash function of a SCRAM mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScramHash {
+pub enum ScramHash {
+    /// For SCRAM-SHA-256.
     Sha256,
+    /// For SCRAM-SHA-512.
     Sha512,
 }
 
 /// Returns the salt for a token ID. Stored verifiers depend on it, so this function must never change.
-pub(crate) fn salt(id: &str) -> Vec<u8> {
+pub fn salt(id: &str) -> Vec<u8> {
     digest::digest(&digest::SHA256, format!("millrace scram {id}").as_bytes()).as_ref()[..16].to_vec()
 }
 
 /// Derives the verifier of a token. This takes milliseconds, so it must not run on a worker's thread.
-pub(crate) fn derive(id: &str, secret: &[u8]) -> ScramVerifier {
+pub fn derive(id: &str, secret: &[u8]) -> ScramVerifier {
     derive_with_salt(&salt(id), secret)
 }
 
 impl ScramHash {
     /// Checks a client's proof over `message` in constant time. Returns the server's signature if the proof is valid.
-    pub(crate) fn verify(self, verifier: &ScramVerifier, message: &[u8], proof: &[u8]) -> Option<hmac::Tag> {
+    pub fn verify(self, verifier: &ScramVerifier, message: &[u8], proof: &[u8]) -> Option<hmac::Tag> {
         let keys: &[u8] = match self {
             Self::Sha256 => &verifier.sha256,
             Self::Sha512 => &verifier.sha512,

@@ -14,7 +14,7 @@ const RANDOM_BYTES: usize = 32;
 const SECRET_CHARS: usize = PREFIX.len() + (RANDOM_BYTES * 8).div_ceil(6);
 
 /// A newly generated secret. Deliberately implements neither `Debug` nor `Display`.
-pub(crate) struct Secret(String);
+pub struct Secret(String);
 
 impl Secret {
     /// Generates a secret from 256 bits of system randomness.
@@ -29,7 +29,7 @@ impl Secret {
 
     /// Returns the text that the client sends as its bearer token.
     #[must_use]
-    pub(crate) fn reveal(&self) -> &str {
+    pub fn reveal(&self) -> &str {
         &self.0
     }
 
@@ -50,7 +50,7 @@ pub(crate) fn hash(secret: &[u8]) -> SecretHash {
 
 /// Returns true if `secret` has the prefix and length of a Millrace secret.
 #[must_use]
-pub(crate) fn has_millrace_format(secret: &[u8]) -> bool {
+pub fn has_millrace_format(secret: &[u8]) -> bool {
     secret.len() == SECRET_CHARS && secret.starts_with(PREFIX.as_bytes())
 }
 

@@ -13,7 +13,7 @@ fn authenticator(is_required: bool) -> Authenticator {
     Authenticator::new(
         Arc::default(),
         is_required,
-        Some(crate::worker::startup::root_token::from_settings(ROOT)),
+        Some(crate::root_token::from_settings(ROOT)),
         NetworkGuard::default(),
     )
 }
@@ -25,12 +25,8 @@ fn headers(value: &str) -> HeaderMap {
 }
 
 fn token(scope: Scope, expires_at_ms: Option<u64>) -> Access {
-    let token = AccessToken {
-        scope,
-        expires_at_ms,
-        auto_prefix_streams: true,
-        ..crate::worker::startup::root_token::from_settings(ROOT)
-    };
+    let token =
+        AccessToken { scope, expires_at_ms, auto_prefix_streams: true, ..crate::root_token::from_settings(ROOT) };
     Access::Token(Arc::new(Grant::new(Arc::new(token))))
 }
 

@@ -8,7 +8,7 @@
 
 /// Tracks the frames of one connection in both directions.
 #[derive(Debug)]
-pub(crate) struct FrameMeter {
+pub struct FrameMeter {
     inbound: FrameParser,
     outbound: FrameParser,
     /// Remaining credit for control frames.
@@ -21,7 +21,7 @@ pub(crate) struct FrameMeter {
 
 /// Counts of the frames in one received chunk.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReceivedFrames {
+pub struct ReceivedFrames {
     /// Frames whose header is complete.
     pub(crate) frames: u32,
     /// Non-empty DATA frames.
@@ -34,13 +34,13 @@ pub(crate) struct ReceivedFrames {
 
 /// The client sent more control frames than its requests and responses justify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FrameFlood;
+pub struct FrameFlood;
 
 impl FrameMeter {
     /// Creates a meter for a connection whose preface has been received and on which nothing has been sent. `now` is in
     /// seconds.
     #[must_use]
-    pub(crate) const fn new(now: u32) -> Self {
+    pub const fn new(now: u32) -> Self {
         Self {
             inbound: FrameParser::new(),
             outbound: FrameParser::new(),
@@ -54,7 +54,7 @@ impl FrameMeter {
     ///
     /// # Errors
     /// Fails if the client has run out of credit. The caller must not process these bytes.
-    pub(crate) fn on_received(&mut self, bytes: &[u8], now: u32, open: u32) -> Result<ReceivedFrames, FrameFlood> {
+    pub fn on_received(&mut self, bytes: &[u8], now: u32, open: u32) -> Result<ReceivedFrames, FrameFlood> {
         let mut received = ReceivedFrames::default();
         let mut cost = 0_u32;
         let in_header_block = &mut self.in_header_block;
@@ -79,7 +79,7 @@ impl FrameMeter {
     }
 
     /// Processes `bytes` that the server has sent.
-    pub(crate) fn on_sent(&mut self, bytes: &[u8]) {
+    pub fn on_sent(&mut self, bytes: &[u8]) {
         let (mut earned, mut cost) = (0_u32, 0_u32);
         self.outbound.parse(bytes, |event| match event {
             FrameEvent::Header(H2FrameHeader { kind: DATA, len, .. }) => {
@@ -95,7 +95,7 @@ impl FrameMeter {
 
     /// Returns true while the header block of a request is incomplete.
     #[must_use]
-    pub(crate) const fn in_header_block(&self) -> bool {
+    pub const fn in_header_block(&self) -> bool {
         self.in_header_block
     }
 

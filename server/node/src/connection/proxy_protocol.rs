@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] if the header is missing, malformed or too large. Also fails after [`TIME_MAX`].
-pub(crate) async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+pub async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let read = async {
         let mut start = [0; V2_SIGNATURE.len()];
         stream.read_exact(&mut start).await?;

@@ -11,16 +11,16 @@ use crate::connection::h2_flood_guard::ReceivedFrames;
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
 
 /// An estimate of a connection's received but unread data.
-pub(crate) struct RecvBuffer {
+pub struct RecvBuffer {
     bytes: Cell<usize>,
     /// Number of HTTP/2 frames that hold `bytes`.
     frames: Cell<usize>,
     /// Bytes of an incomplete request head.
     head_bytes: Cell<usize>,
     /// Number of request bodies that are still open.
-    pub(crate) bodies: Cell<u32>,
+    pub bodies: Cell<u32>,
     /// True while socket reads are paused until some buffered data is consumed.
-    pub(crate) is_paused: Cell<bool>,
+    pub is_paused: Cell<bool>,
     charge: RefCell<Charge>,
 }
 
@@ -70,7 +70,7 @@ impl RecvBuffer {
     }
 
     /// Resets the totals when the buffers are known to be empty.
-    pub(crate) fn mark_empty(&self) {
+    pub fn mark_empty(&self) {
         if self.bytes.replace(0) + self.frames.replace(0) > 0 {
             self.update_charge();
         }
@@ -79,7 +79,7 @@ impl RecvBuffer {
     /// Returns true, and pauses the connection, if it holds more than its share. Further data then stays in the
     /// network.
     #[must_use]
-    pub(crate) fn pause_if_over_share(&self) -> bool {
+    pub fn pause_if_over_share(&self) -> bool {
         let charge = self.charge.borrow();
         let is_over_share = charge.bytes() > UNPAUSED_BYTES_MAX
             && !charge.budget_client().can_charge(MemoryCategory::Received, UNPAUSED_BYTES_MAX);
@@ -88,7 +88,7 @@ impl RecvBuffer {
     }
 
     /// Records that a handler read one chunk of `bytes`.
-    pub(crate) fn on_consumed(&self, bytes: usize) {
+    pub fn on_consumed(&self, bytes: usize) {
         if bytes == 0 {
             return;
         }
@@ -119,7 +119,7 @@ const UNPAUSED_BYTES_MAX: usize = 64 << 10;
 const FRAME_OVERHEAD_BYTES: usize = 640;
 
 /// Size of the HTTP/1.1 read buffer. Session inputs up to this size are contiguous and need no copy.
-pub(crate) const HTTP1_BUFFER_BYTES_MAX: usize = 256 << 10;
+pub const HTTP1_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 #[cfg(test)]
 mod tests {

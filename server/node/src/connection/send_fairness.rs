@@ -19,7 +19,7 @@ const SMALL_BYTES_MAX: usize = 8 << 10;
 const TURN_BYTES_MAX: usize = 256 << 10;
 
 /// Grants turns for large writes on one worker.
-pub(crate) struct SendScheduler {
+pub struct SendScheduler {
     /// A single permit, which is returned after the worker has polled its sockets.
     permit_pool: Arc<Semaphore>,
     /// Number of the current turn.
@@ -29,7 +29,7 @@ pub(crate) struct SendScheduler {
 
 /// A connection's allowance for large writes.
 #[derive(Default)]
-pub(crate) struct SendQuota {
+pub struct SendQuota {
     /// The pending acquisition of the next turn.
     waiting: Option<Pin<Box<AcquireFuture>>>,
     /// The number of the connection's last turn, and the bytes that remain of it.
@@ -46,7 +46,7 @@ impl SendScheduler {
     }
 
     /// Grants the next turn each time the worker has polled its sockets. Never returns.
-    pub(crate) async fn run(&self) {
+    pub async fn run(&self) {
         loop {
             self.turn_taken.notified().await;
             // Tokio wakes a yielding task after its next I/O poll.
@@ -59,7 +59,7 @@ impl SendScheduler {
 
 impl SendQuota {
     /// Polls for permission to write `bytes`. Returns the number of bytes that may be written.
-    pub(crate) fn poll(&mut self, scheduler: &SendScheduler, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
+    pub fn poll(&mut self, scheduler: &SendScheduler, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
         if bytes <= SMALL_BYTES_MAX {
             self.cancel_wait();
             return Poll::Ready(bytes);
@@ -76,18 +76,18 @@ impl SendQuota {
     }
 
     /// Stops waiting for a turn. A turn granted to a connection that never uses it would block all others.
-    pub(crate) fn cancel_wait(&mut self) {
+    pub fn cancel_wait(&mut self) {
         self.waiting = None;
     }
 
     /// Records that `bytes` were written.
-    pub(crate) const fn consume(&mut self, bytes: usize) {
+    pub const fn consume(&mut self, bytes: usize) {
         self.last.1 = self.last.1.saturating_sub(bytes);
     }
 }
 
 /// Limits a vectored write to `bytes`: returns the leading buffers that fit, or a prefix of the first one.
-pub(crate) fn limit_write<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> LimitedWrite<'a> {
+pub fn limit_write<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> LimitedWrite<'a> {
     let mut remaining = bytes;
     let fits = |buf: &&IoSlice<'_>| {
         let fits = buf.len() <= remaining;
@@ -102,8 +102,10 @@ pub(crate) fn limit_write<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> LimitedW
 
 /// The data for one write call.
 #[derive(Debug)]
-pub(crate) enum LimitedWrite<'a> {
+pub enum LimitedWrite<'a> {
+    /// Whole buffers.
     Buffers(&'a [IoSlice<'a>]),
+    /// The start of one buffer.
     Prefix(&'a [u8]),
 }
 

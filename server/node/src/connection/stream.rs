@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 /// The socket of a client, after the PROXY protocol header and the TLS handshake.
-pub(crate) enum ClientStream {
+pub enum ClientStream {
     /// A connection without TLS.
     Plain(TcpStream),
     /// A connection with TLS.
@@ -18,4 +18,4 @@ pub(crate) enum ClientStream {
 ///
 /// Rust compiles an `async fn` in the crate that polls it. The box keeps the code of a protocol in its own crate, so
 /// that the binary does not compile the handlers of all protocols after every edit.
-pub(crate) type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
+pub type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;

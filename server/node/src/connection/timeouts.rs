@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use api::ApiError;
 use model::BasinId;
+use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
 
 use crate::auth::{Access, TokenCache};
@@ -25,7 +26,6 @@ use crate::memory::{
     BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
 };
 use crate::shutdown_phase::ShutdownPhase;
-use crate::telemetry::metrics::WorkerMetrics;
 use crate::usage::worker::MeteredMinutes;
 
 /// Timeout for a request head from its first byte, and for the first request from the accept, in seconds. Other traffic
@@ -54,7 +54,7 @@ const EXPECT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 const EXPECT_SILENCE: Duration = Duration::from_secs(2);
 
 /// Tracks the connections of a worker and enforces their timeouts.
-pub(crate) struct ConnectionMonitor {
+pub struct ConnectionMonitor {
     seconds: Cell<u32>,
     next_id: Cell<u64>,
     connections: RefCell<BTreeMap<u64, Rc<ClientConnection>>>,
@@ -63,13 +63,13 @@ pub(crate) struct ConnectionMonitor {
     phase: Cell<ShutdownPhase>,
     all_closed: Notify,
     /// Schedules the large writes of these connections.
-    pub(crate) send_scheduler: SendScheduler,
+    pub send_scheduler: SendScheduler,
     /// Time of the last log line about a flood.
     flood_logged_at: Cell<Option<u32>>,
 }
 
 /// The state of one client connection.
-pub(crate) struct ClientConnection {
+pub struct ClientConnection {
     id: u64,
     peer: Option<SocketAddr>,
     seconds_at_start: u32,
@@ -79,7 +79,7 @@ pub(crate) struct ClientConnection {
     /// True once a request has arrived.
     has_seen_request: Cell<bool>,
     /// True if the last response reported that the server is draining.
-    pub(crate) sent_draining: Cell<bool>,
+    pub sent_draining: Cell<bool>,
     /// Number of requests whose response is not complete.
     open_requests: Cell<u32>,
     /// Number of unary bodies that are being read.
@@ -89,7 +89,7 @@ pub(crate) struct ClientConnection {
     reads: Cell<u32>,
     head_since: Cell<Option<u32>>,
     /// Time since which writes have been blocked.
-    pub(crate) blocked_since: Cell<Option<u32>>,
+    pub blocked_since: Cell<Option<u32>>,
     /// The last second that a Kafka connection may stay open. It replaces the read timeouts of HTTP.
     deadline: Cell<Option<u32>>,
     /// The permissions with which the whole connection has authenticated. It is closed when they end.
@@ -98,22 +98,22 @@ pub(crate) struct ClientConnection {
     is_draining: Cell<bool>,
     is_aborted: Cell<bool>,
     /// The minutes of appends that have been metered for this connection.
-    pub(crate) metered_minutes: MeteredMinutes,
+    pub metered_minutes: MeteredMinutes,
     waker: RefCell<Option<Waker>>,
     /// The budget client for memory that belongs to no particular request.
-    pub(crate) budget_client: Rc<BudgetClient>,
+    pub budget_client: Rc<BudgetClient>,
     /// Received data that no handler has read yet.
-    pub(crate) recv_buffer: RecvBuffer,
+    pub recv_buffer: RecvBuffer,
     /// Cached budget client of the last request.
     last_budget_client: RefCell<Rc<BudgetClient>>,
     /// Cached access token of the last request.
-    pub(crate) token_cache: TokenCache,
+    pub token_cache: TokenCache,
 }
 
 impl ConnectionMonitor {
     /// Creates a monitor without connections.
     #[must_use]
-    pub(crate) fn new(budget: Rc<WorkerMemoryBudget>, metrics: Arc<WorkerMetrics>) -> Self {
+    pub fn new(budget: Rc<WorkerMemoryBudget>, metrics: Arc<WorkerMetrics>) -> Self {
         Self {
             budget,
             seconds: Cell::new(0),
@@ -129,18 +129,18 @@ impl ConnectionMonitor {
 
     /// Returns the seconds since the worker started.
     #[must_use]
-    pub(crate) const fn seconds(&self) -> u32 {
+    pub const fn seconds(&self) -> u32 {
         self.seconds.get()
     }
 
     /// Returns the number of open connections.
     #[must_use]
-    pub(crate) fn len(&self) -> usize {
+    pub fn open_count(&self) -> usize {
         self.connections.borrow().len()
     }
 
     /// Registers a new connection until the returned guard is dropped.
-    pub(crate) fn register(self: &Rc<Self>, peer: SocketAddr) -> ConnectionGuard {
+    pub fn register(self: &Rc<Self>, peer: SocketAddr) -> ConnectionGuard {
         let (id, now) = (self.next_id.get(), self.seconds.get());
         self.next_id.set(id + 1);
         let connection = ClientConnection::new(id, now, self.budget.connect());
@@ -152,15 +152,15 @@ impl ConnectionMonitor {
     }
 
     /// Waits until all connections are closed.
-    pub(crate) async fn wait_all_closed(&self) {
-        while self.len() > 0 {
+    pub async fn wait_all_closed(&self) {
+        while self.open_count() > 0 {
             self.all_closed.notified().await;
         }
     }
 
     /// Returns the current shutdown phase.
     #[must_use]
-    pub(crate) const fn phase(&self) -> ShutdownPhase {
+    pub const fn phase(&self) -> ShutdownPhase {
         self.phase.get()
     }
 
@@ -173,7 +173,7 @@ impl ConnectionMonitor {
 
     /// Advances the coarse clock and closes timed-out connections, once per second. Calls `on_tick` each time. Never
     /// returns.
-    pub(crate) async fn run_timeouts(&self, mut on_tick: impl FnMut(u32)) {
+    pub async fn run_timeouts(&self, mut on_tick: impl FnMut(u32)) {
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -189,7 +189,7 @@ impl ConnectionMonitor {
     }
 
     /// Closes the connections that are bound to a revoked or expired token.
-    pub(crate) fn abort_unauthorized(&self) {
+    pub fn abort_unauthorized(&self) {
         for connection in self.connections.borrow().values() {
             if connection.bound_access.borrow().is_revoked_or_expired() && !connection.is_aborted.replace(true) {
                 connection.wake();
@@ -222,7 +222,7 @@ impl ConnectionMonitor {
     }
 
     /// Closes a connection that sends more control frames than its requests justify.
-    pub(crate) fn abort_flooding(&self, connection: &ClientConnection) {
+    pub fn abort_flooding(&self, connection: &ClientConnection) {
         if connection.is_aborted.replace(true) {
             return;
         }
@@ -241,7 +241,7 @@ impl ConnectionMonitor {
     }
 
     /// Frees memory in full pools by closing the largest connections that wait for their clients. Never returns.
-    pub(crate) async fn run_eviction(&self) {
+    pub async fn run_eviction(&self) {
         let mut logged_at = None;
         loop {
             for pool in self.budget.wait_for_pressure().await {
@@ -314,7 +314,7 @@ impl ClientConnection {
     }
 
     /// Returns the budget client for a request on this connection with `access`, in `basin`.
-    pub(crate) fn budget_client_for(&self, access: &Access, basin: Option<BasinId>) -> Rc<BudgetClient> {
+    pub fn budget_client_for(&self, access: &Access, basin: Option<BasinId>) -> Rc<BudgetClient> {
         let mut last = self.last_budget_client.borrow_mut();
         let budget_client = last.for_request(access, basin);
         if !Rc::ptr_eq(&last, &budget_client) {
@@ -324,12 +324,12 @@ impl ClientConnection {
     }
 
     /// Ties the whole connection to the token of `access`.
-    pub(crate) fn bind_to(&self, access: Access) {
+    pub fn bind_to(&self, access: Access) {
         self.bound_access.replace(access);
     }
 
     /// Replaces the read timeouts of HTTP with a deadline on the clock of [`ConnectionMonitor::seconds`].
-    pub(crate) fn set_deadline(&self, second: u32) {
+    pub fn set_deadline(&self, second: u32) {
         self.deadline.set(Some(second));
     }
 
@@ -339,23 +339,23 @@ impl ClientConnection {
     }
 
     /// Returns the connection's ID, which is unique within the worker.
-    pub(crate) const fn id(&self) -> u64 {
+    pub const fn id(&self) -> u64 {
         self.id
     }
 
     /// Returns true if the connection uses HTTP/2.
-    pub(crate) const fn is_h2(&self) -> bool {
+    pub const fn is_h2(&self) -> bool {
         self.is_h2.get()
     }
 
     /// Returns true if this is an HTTP/2 connection between requests.
-    pub(crate) fn is_idle_h2(&self) -> bool {
+    pub fn is_idle_h2(&self) -> bool {
         self.is_h2.get() && self.has_seen_request.get() && self.open_requests.get() == 0
     }
 
     /// Returns true if this is an HTTP/1.1 connection between requests: all responses are sent, and the next head has
     /// not started.
-    pub(crate) fn is_idle_h1(&self) -> bool {
+    pub fn is_idle_h1(&self) -> bool {
         !self.is_h2.get()
             && self.has_seen_request.get()
             && self.open_requests.get() == 0
@@ -389,13 +389,13 @@ impl ClientConnection {
     }
 
     /// Returns true if the connection should close once its open requests are complete.
-    pub(crate) const fn should_drain(&self) -> bool {
+    pub const fn should_drain(&self) -> bool {
         self.is_draining.get()
     }
 
     /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the
     /// task to be woken for that.
-    pub(crate) fn poll_aborted(&self, cx: &Context<'_>) -> bool {
+    pub fn poll_aborted(&self, cx: &Context<'_>) -> bool {
         self.frames_this_poll.set(0);
         match &mut *self.waker.borrow_mut() {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -404,14 +404,15 @@ impl ClientConnection {
         self.is_aborted.get()
     }
 
-    pub(crate) fn wake(&self) {
+    /// Wakes the task that serves the connection.
+    pub fn wake(&self) {
         if let Some(waker) = self.waker.borrow().as_ref() {
             waker.wake_by_ref();
         }
     }
 
     /// Records a read of HTTP/1.1 bytes, or of initial bytes whose protocol is not yet known.
-    pub(crate) fn on_http1_read(&self, now: u32, bytes: usize) {
+    pub fn on_http1_read(&self, now: u32, bytes: usize) {
         self.last_read.set(now);
         if self.open_requests.get() > 0 {
             self.recv_buffer.on_http1_body(bytes);
@@ -424,12 +425,12 @@ impl ClientConnection {
     }
 
     /// Records the HTTP/2 preface. The timeout for the first request head keeps running.
-    pub(crate) fn on_h2_preface(&self) {
+    pub fn on_h2_preface(&self) {
         self.is_h2.set(true);
     }
 
     /// Records a read of HTTP/2 frames. `in_head` is true if they end inside a header block.
-    pub(crate) fn on_h2_read(&self, now: u32, received: ReceivedFrames, in_head: bool) {
+    pub fn on_h2_read(&self, now: u32, received: ReceivedFrames, in_head: bool) {
         self.last_read.set(now);
         self.reads.set(self.reads.get().wrapping_add(1));
         self.frames_this_poll.set(self.frames_this_poll.get().saturating_add(received.frames));
@@ -444,18 +445,18 @@ impl ClientConnection {
     }
 
     /// Returns true if the task should yield before it reads more.
-    pub(crate) const fn should_yield(&self) -> bool {
+    pub const fn should_yield(&self) -> bool {
         self.frames_this_poll.get() >= FRAMES_PER_POLL_MAX
     }
 
     /// Returns the number of requests whose response is not complete.
-    pub(crate) const fn open_count(&self) -> u32 {
+    pub const fn open_count(&self) -> u32 {
         self.open_requests.get()
     }
 
     /// Completes if the whole HTTP/2 connection stays silent, which indicates a client that waits for `100 Continue`.
     /// Never completes once data has arrived or the body has been read.
-    pub(crate) async fn wait_for_silence(&self, body_arrived: &Cell<bool>) {
+    pub async fn wait_for_silence(&self, body_arrived: &Cell<bool>) {
         tokio::time::sleep(EXPECT_GRACE_PERIOD).await;
         let before = self.reads.get();
         tokio::time::sleep(EXPECT_SILENCE).await;
@@ -465,7 +466,7 @@ impl ClientConnection {
     }
 
     /// Counts a unary body as being read, until the returned guard is dropped.
-    pub(crate) fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
+    pub fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
         self.bodies.set(self.bodies.get() + 1);
         BodyReadGuard(Rc::clone(self))
     }
@@ -480,25 +481,25 @@ impl Drop for BodyReadGuard {
 }
 
 /// Registration of a connection with its monitor. Deregisters on drop.
-pub(crate) struct ConnectionGuard {
+pub struct ConnectionGuard {
     /// The monitor that tracks the connection.
-    pub(crate) monitor: Rc<ConnectionMonitor>,
+    pub monitor: Rc<ConnectionMonitor>,
     /// The connection.
-    pub(crate) connection: Rc<ClientConnection>,
+    pub connection: Rc<ClientConnection>,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.monitor.connections.borrow_mut().remove(&self.connection.id);
         self.monitor.metrics.connections.sub(1);
-        if self.monitor.len() == 0 {
+        if self.monitor.open_count() == 0 {
             self.monitor.all_closed.notify_waiters();
         }
     }
 }
 
 /// Guard for a request whose response is not complete. The response body owns it.
-pub(crate) struct OpenRequest {
+pub struct OpenRequest {
     monitor: Rc<ConnectionMonitor>,
     connection: Rc<ClientConnection>,
     charge: Charge,
@@ -507,7 +508,7 @@ pub(crate) struct OpenRequest {
 impl OpenRequest {
     /// Registers a request whose head has arrived.
     #[must_use]
-    pub(crate) fn new(monitor: &Rc<ConnectionMonitor>, connection: &Rc<ClientConnection>) -> Self {
+    pub fn new(monitor: &Rc<ConnectionMonitor>, connection: &Rc<ClientConnection>) -> Self {
         connection.open_requests.set(connection.open_requests.get() + 1);
         connection.has_seen_request.set(true);
         monitor.metrics.requests_open.add(1);
@@ -523,7 +524,7 @@ impl OpenRequest {
     ///
     /// # Errors
     /// 429 if the memory is not available. The overhead is still charged until the request ends.
-    pub(crate) async fn admit(&mut self) -> Result<(), ApiError> {
+    pub async fn admit(&mut self) -> Result<(), ApiError> {
         if self.charge.try_grow(REQUEST_BYTES) {
             return Ok(());
         }

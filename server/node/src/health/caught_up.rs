@@ -22,7 +22,7 @@ use crate::shard_client::router::Router;
 
 /// Runs the checks of one worker. The endpoint needs no token, so concurrent requests share a check.
 #[derive(Debug, Default)]
-pub(crate) struct CaughtUpCheck {
+pub struct CaughtUpCheck {
     cluster: LatestCheck,
     node: LatestCheck,
 }
@@ -32,7 +32,7 @@ type LatestCheck = Mutex<Option<(Instant, Result<(), NotCaughtUp>)>>;
 
 /// The replicas that must be caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CaughtUpScope {
+pub enum CaughtUpScope {
     /// The replicas of all nodes.
     Cluster,
     /// The replicas of this node.
@@ -44,7 +44,7 @@ impl CaughtUpScope {
     ///
     /// # Errors
     /// 400 `bad_query` if the scope is unknown.
-    pub(crate) fn from_query(query: Option<&str>) -> Result<Self, ApiError> {
+    pub fn from_query(query: Option<&str>) -> Result<Self, ApiError> {
         match query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("scope=")) {
             None | Some("cluster") => Ok(Self::Cluster),
             Some("node") => Ok(Self::Node),
@@ -55,7 +55,7 @@ impl CaughtUpScope {
 
 /// The reason why another node must not be stopped yet.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum NotCaughtUp {
+pub enum NotCaughtUp {
     /// Requests fail through this node.
     NotReady(NotReady),
     /// This node cannot vote in this many groups.
@@ -79,7 +79,7 @@ impl CaughtUpCheck {
     ///
     /// # Errors
     /// [`NotCaughtUp`] with the first condition that is not met.
-    pub(crate) async fn check(
+    pub async fn check(
         &self,
         scope: CaughtUpScope,
         client: &ShardClient,

@@ -6,13 +6,12 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
 use api::admin::ClusterEvent;
-
-use crate::clock::now_ms;
-use crate::peers::membership::NodeId;
+use peers::membership::NodeId;
+use telemetry::clock::now_ms;
 
 /// A bounded list of events in memory. At [`EVENTS_MAX`], each new event replaces the oldest.
 #[derive(Debug)]
-pub(crate) struct EventLog {
+pub struct EventLog {
     pub(crate) node: NodeId,
     events: Mutex<VecDeque<ClusterEvent>>,
 }
@@ -33,7 +32,7 @@ impl EventLog {
     }
 
     /// Returns the events, newest first.
-    pub(crate) fn latest(&self) -> Vec<ClusterEvent> {
+    pub fn latest(&self) -> Vec<ClusterEvent> {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 

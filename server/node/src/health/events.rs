@@ -10,14 +10,14 @@ use std::time::Duration;
 use commands::output::format_count;
 use engine::driver::SnapshotEvent;
 use model::GroupId;
+use peers::Peers;
+use peers::membership::NodeId;
 
 use super::Health;
 use super::event_log::EventLog;
-use crate::peers::Peers;
-use crate::peers::membership::NodeId;
 
 /// Logs events until the worker stops. One worker of each node runs this.
-pub(crate) async fn log_events(peers: &Peers, health: &Health) {
+pub async fn log_events(peers: &Peers, health: &Health) {
     let (leaders, events) = (&*peers.leaders, &*health.events);
     let (mut history, mut disconnected) = (LeaderHistory::default(), BTreeSet::new());
     let mut was_ready = false;

@@ -11,25 +11,25 @@ use std::time::Duration;
 
 use engine::event::{Op, Reply};
 use model::GroupId;
+use peers::Peers;
+use peers::membership::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::auth::Access;
-use crate::peers::Peers;
-use crate::peers::membership::NodeId;
 use crate::service::join_all;
 use crate::shard_client::router::Router;
 use crate::shard_client::{ELECTION_TIME_MAX, ShardClient};
 
 /// Probe results, shared by all workers.
 #[derive(Debug)]
-pub(crate) struct Readiness {
+pub struct Readiness {
     /// Time of the last successful probe, by group. Empty on a node without peers, which is always ready.
     passed_at: Mutex<BTreeMap<GroupId, Option<Instant>>>,
 }
 
 /// The reason why a node is not ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NotReady {
+pub struct NotReady {
     unavailable_count: usize,
     groups_count: usize,
 }
@@ -51,7 +51,7 @@ impl Readiness {
     ///
     /// # Errors
     /// [`NotReady`] with the number of groups that have not.
-    pub(crate) fn check(&self) -> Result<(), NotReady> {
+    pub fn check(&self) -> Result<(), NotReady> {
         let passed_at = self.lock();
         let is_recent = |at: Instant| at.elapsed() <= ELECTION_TIME_MAX;
         let unavailable_count = passed_at.values().filter(|at| !at.is_some_and(is_recent)).count();
@@ -59,14 +59,14 @@ impl Readiness {
     }
 
     /// Returns the seconds since this node stopped being ready, or `None` if it is ready or has never been.
-    pub(crate) fn not_ready_secs(&self) -> Option<u64> {
+    pub fn not_ready_secs(&self) -> Option<u64> {
         // `None` sorts first, so a group that has never passed a probe yields `None`.
         let oldest_pass = self.lock().values().copied().min().flatten()?;
         Some(oldest_pass.elapsed().checked_sub(ELECTION_TIME_MAX)?.as_secs())
     }
 
     /// Probes all groups until the worker stops. One worker of each node runs this.
-    pub(crate) async fn probe_groups(&self, client: &ShardClient, router: &Router, peers: &Peers) {
+    pub async fn probe_groups(&self, client: &ShardClient, router: &Router, peers: &Peers) {
         let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(client, router, peers, group)));
         join_all(probes.collect()).await;
     }

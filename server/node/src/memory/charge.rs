@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use super::stall_age::ProgressStamp;
-use super::{BudgetClient, Fit, MemoryCategory};
+use super::{BudgetClient, Fit, MemoryCategory, MemoryPool};
 
 /// Bytes charged to the memory budget. Released on drop.
-pub(crate) struct Charge {
+pub struct Charge {
     budget_client: Rc<BudgetClient>,
     category: MemoryCategory,
     /// Invariant: the account's stall histogram counts `bytes` under this stamp.
@@ -17,31 +17,31 @@ pub(crate) struct Charge {
 impl Charge {
     /// Creates an empty charge.
     #[must_use]
-    pub(crate) fn new(budget_client: &Rc<BudgetClient>, category: MemoryCategory) -> Self {
+    pub fn new(budget_client: &Rc<BudgetClient>, category: MemoryCategory) -> Self {
         Self { budget_client: Rc::clone(budget_client), category, stamp: ProgressStamp::NONE, bytes: 0 }
     }
 
     /// Returns the number of charged bytes.
     #[must_use]
-    pub(crate) const fn bytes(&self) -> usize {
+    pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the memory category.
     #[must_use]
-    pub(crate) const fn category(&self) -> MemoryCategory {
+    pub const fn category(&self) -> MemoryCategory {
         self.category
     }
 
     /// Returns the budget client that is charged.
     #[must_use]
-    pub(crate) const fn budget_client(&self) -> &Rc<BudgetClient> {
+    pub const fn budget_client(&self) -> &Rc<BudgetClient> {
         &self.budget_client
     }
 
     /// Tries to add `bytes`. Returns false if they do not fit, and requests eviction if that could help.
-    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let (pool, fit) = (self.category.pool(), self.budget_client.fit(self.category.pool(), bytes));
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        let (pool, fit) = (MemoryPool::of(self.category), self.budget_client.fit(MemoryPool::of(self.category), bytes));
         if fit.needs_eviction() {
             self.budget_client.budget.request_eviction(pool);
         }
@@ -49,12 +49,12 @@ impl Charge {
     }
 
     /// Tries to add `bytes` for optional work. A failure does not trigger eviction.
-    pub(crate) fn try_grow_optional(&mut self, bytes: usize) -> bool {
-        self.grow_if(self.budget_client.fit(self.category.pool(), bytes), bytes)
+    pub fn try_grow_optional(&mut self, bytes: usize) -> bool {
+        self.grow_if(self.budget_client.fit(MemoryPool::of(self.category), bytes), bytes)
     }
 
     fn grow_if(&mut self, fit: Fit, bytes: usize) -> bool {
-        let pool = self.category.pool();
+        let pool = MemoryPool::of(self.category);
         let may_skip_queue =
             bytes <= super::SMALL_BYTES || !self.budget_client.budget.pool_state(pool).wait_queue.borrow().is_blocked();
         let is_granted = fit == Fit::Yes && may_skip_queue;
@@ -65,13 +65,13 @@ impl Charge {
     }
 
     /// Sets the charge to `bytes`. This may exceed the limit, because the memory is already allocated.
-    pub(crate) fn resize(&mut self, bytes: usize) {
+    pub fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes == before {
             return;
         }
         if self.stamp != ProgressStamp::NONE {
-            let ages = self.budget_client.account.stall_ages(self.category.pool());
+            let ages = self.budget_client.account.stall_ages(MemoryPool::of(self.category));
             ages.sub(self.stamp, before);
             ages.add(self.stamp, bytes);
         }
@@ -84,7 +84,7 @@ impl Charge {
 
     /// Splits off a charge of `bytes`, or the whole charge if it is smaller.
     #[must_use]
-    pub(crate) fn split(&mut self, bytes: usize) -> Self {
+    pub fn split(&mut self, bytes: usize) -> Self {
         let (split_bytes, stamp) = (bytes.min(self.bytes), self.stamp);
         // The stall histogram rounds each charge separately, so remove the charge and add both parts again.
         self.set_stamp(ProgressStamp::NONE);
@@ -101,7 +101,7 @@ impl Charge {
     }
 
     /// Merges `other`, which must have the same budget client and category.
-    pub(crate) fn merge(&mut self, mut other: Self) {
+    pub fn merge(&mut self, mut other: Self) {
         assert!(
             Rc::ptr_eq(&self.budget_client, &other.budget_client) && self.category == other.category,
             "merged charges have the same client and category"
@@ -115,12 +115,12 @@ impl Charge {
 
     /// Moves all bytes into a new charge and leaves this one empty.
     #[must_use]
-    pub(crate) fn move_out(&mut self) -> Self {
+    pub fn move_out(&mut self) -> Self {
         self.split(self.bytes)
     }
 
     /// Records progress now, and marks the bytes as waiting for the client.
-    pub(crate) fn record_progress(&mut self) {
+    pub fn record_progress(&mut self) {
         let now = ProgressStamp::at(self.budget_client.budget.seconds());
         if self.stamp != now {
             self.set_stamp(now);
@@ -128,19 +128,19 @@ impl Charge {
     }
 
     /// Marks the bytes as waiting for the client, and keeps an existing progress stamp.
-    pub(crate) fn mark_waiting_for_client(&mut self) {
+    pub fn mark_waiting_for_client(&mut self) {
         if self.stamp == ProgressStamp::NONE {
             self.record_progress();
         }
     }
 
     /// Marks the bytes as waiting for the server, so that they do not count as a client stall.
-    pub(crate) fn mark_waiting_for_server(&mut self) {
+    pub fn mark_waiting_for_server(&mut self) {
         self.set_stamp(ProgressStamp::NONE);
     }
 
     fn set_stamp(&mut self, stamp: ProgressStamp) {
-        let ages = self.budget_client.account.stall_ages(self.category.pool());
+        let ages = self.budget_client.account.stall_ages(MemoryPool::of(self.category));
         ages.sub(self.stamp, self.bytes);
         ages.add(stamp, self.bytes);
         self.stamp = stamp;

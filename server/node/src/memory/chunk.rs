@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use super::Charge;
 
 /// A chunk of a response body, with its memory charge.
-pub(crate) struct ResponseChunk {
+pub struct ResponseChunk {
     bytes: Bytes,
     charge: Option<Charge>,
     /// Bytes written since progress was last recorded.
@@ -16,7 +16,7 @@ pub(crate) struct ResponseChunk {
 impl ResponseChunk {
     /// Creates a chunk that stays charged until it is sent. The bytes count as waiting for the client from now on.
     #[must_use]
-    pub(crate) fn new(bytes: Bytes, mut charge: Charge) -> Self {
+    pub fn new(bytes: Bytes, mut charge: Charge) -> Self {
         charge.record_progress();
         Self { bytes, charge: Some(charge), written_bytes: 0 }
     }
@@ -48,6 +48,6 @@ impl Buf for ResponseChunk {
 }
 
 /// Approximate memory that h2 uses per unsent chunk, in addition to the data.
-pub(crate) const CHUNK_OVERHEAD_BYTES: usize = 512;
+pub const CHUNK_OVERHEAD_BYTES: usize = 512;
 /// Minimum write that counts as progress. Otherwise a client could hold memory forever by reading one byte at a time.
 const PROGRESS_BYTES: usize = 16 << 10;

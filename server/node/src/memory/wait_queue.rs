@@ -44,7 +44,7 @@ enum WaiterState {
 
 /// Handle for waiting on a pool. Leaves the queue on drop.
 #[derive(Default)]
-pub(crate) struct MemoryWaiter {
+pub struct MemoryWaiter {
     slot: Option<WaitSlot>,
     /// Seconds to wait before triggering eviction.
     eviction_delay_secs: u32,
@@ -142,19 +142,19 @@ fn first_from(waiting: &mut BTreeMap<u64, QueueEntry>, scan_from: u64) -> Option
 
 impl MemoryWaiter {
     /// Creates a waiter for non-urgent work. It triggers eviction only after waiting as long as a client may stall.
-    pub(crate) fn with_delayed_eviction() -> Self {
+    pub fn with_delayed_eviction() -> Self {
         Self { slot: None, eviction_delay_secs: STALL_SECS }
     }
 
     /// Polls for a charge of `bytes`.
-    pub(crate) fn poll(
+    pub fn poll(
         &mut self,
         budget_client: &Rc<BudgetClient>,
         category: MemoryCategory,
         bytes: usize,
         cx: &Context<'_>,
     ) -> Poll<Charge> {
-        let pool = category.pool();
+        let pool = MemoryPool::of(category);
         let pool_state = budget_client.budget.pool_state(pool);
         let now = budget_client.budget.seconds();
         let (is_eligible, evict_from) = match &self.slot {
@@ -191,7 +191,7 @@ impl MemoryWaiter {
     }
 
     /// Leaves the queue.
-    pub(crate) fn leave(&mut self) {
+    pub fn leave(&mut self) {
         if let Some(WaitSlot { budget_client, pool, number }) = self.slot.take() {
             budget_client.budget.pool_state(pool).wait_queue.borrow_mut().remove(number);
             budget_client.budget.wake_waiters(pool);

@@ -14,7 +14,7 @@ use crate::rate_limit::{LimitExceeded, LimitKeys, RateLimiter};
 
 /// The wait of one batch for admission. The default value has made no attempt yet.
 #[derive(Default)]
-pub(crate) struct AppendThrottle {
+pub struct AppendThrottle {
     rejections_count: u32,
     first_rejected_at: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
@@ -22,7 +22,7 @@ pub(crate) struct AppendThrottle {
 
 impl AppendThrottle {
     /// Returns ready when the batch is admitted, or with an error after [`WAIT_MAX`].
-    pub(crate) fn poll_admitted(
+    pub fn poll_admitted(
         &mut self,
         rate_limiter: &RateLimiter,
         limit_keys: &LimitKeys,
@@ -60,12 +60,12 @@ mod tests {
     use std::future::poll_fn;
     use std::sync::Arc;
 
+    use telemetry::metrics::page::Exporter;
+    use telemetry::metrics::{WorkerMetrics, collect};
+
     use super::*;
     use crate::rate_limit::SharedLimits;
     use crate::rate_limit::setting::ScopeLimits;
-    use crate::telemetry::metrics::WorkerMetrics;
-    use crate::telemetry::metrics::collect;
-    use crate::telemetry::metrics::page::Exporter;
 
     fn rate_limiter(stream: &str) -> (RateLimiter, LimitKeys, Arc<WorkerMetrics>) {
         let stream = stream.parse().expect("limits");

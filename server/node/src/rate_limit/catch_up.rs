@@ -10,43 +10,46 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The rate limiter that the sessions of one worker share.
-pub(crate) struct CatchUpRate {
+pub struct CatchUpRate {
     bytes_per_second: NonZeroU64,
     /// The time at which the bytes delivered so far are within the rate.
     next_free_at: Cell<Instant>,
 }
 
 /// The limiter state of a session that has not reached the tail yet.
-pub(crate) struct CatchUp {
+pub struct CatchUp {
     rate: Rc<CatchUpRate>,
     start: CatchUpProgress,
 }
 
 /// The position of a session and the tail of its stream.
 #[derive(Clone, Copy)]
-pub(crate) struct CatchUpProgress {
-    pub(crate) next_seq_num: u64,
-    pub(crate) tail_seq_num: u64,
+pub struct CatchUpProgress {
+    /// The next record that the session will read.
+    pub next_seq_num: u64,
+    /// The next record that the stream will store.
+    pub tail_seq_num: u64,
 }
 
 impl CatchUpRate {
     /// Creates a limiter. Returns `None` for 0, which means unlimited.
     #[must_use]
-    pub(crate) fn new(bytes_per_second: u64) -> Option<Rc<Self>> {
+    pub fn new(bytes_per_second: u64) -> Option<Rc<Self>> {
         let bytes_per_second = NonZeroU64::new(bytes_per_second)?;
         Some(Rc::new(Self { bytes_per_second, next_free_at: Cell::new(Instant::now()) }))
     }
 }
 
 impl CatchUp {
-    pub(crate) const fn new(rate: Rc<CatchUpRate>, start: CatchUpProgress) -> Self {
+    /// Starts limiting a session that is at `start`.
+    pub const fn new(rate: Rc<CatchUpRate>, start: CatchUpProgress) -> Self {
         Self { rate, start }
     }
 
     /// Records a read of `bytes` and returns the time at which the session may read again.
     ///
     /// A session is not delayed while it has read fewer than twice as many records as were appended since it started.
-    pub(crate) fn record_read(&self, now: Instant, bytes: usize, progress: CatchUpProgress) -> Instant {
+    pub fn record_read(&self, now: Instant, bytes: usize, progress: CatchUpProgress) -> Instant {
         let read = progress.next_seq_num.saturating_sub(self.start.next_seq_num);
         if read / 2 < progress.tail_seq_num.saturating_sub(self.start.tail_seq_num) {
             // Do not charge the shared limiter either, or this session could starve the others.

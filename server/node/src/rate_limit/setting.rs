@@ -11,7 +11,7 @@ use super::bucket::Rate;
 /// The limits that apply to each token, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct ScopeLimits {
+pub struct ScopeLimits {
     /// Batches per second; 0: no limit.
     appends_per_second: u64,
     /// Metered bytes of batches per second; 0: no limit.
@@ -24,7 +24,7 @@ pub(crate) struct ScopeLimits {
 
 /// The reason why a list of limits cannot be parsed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum InvalidLimits {
+pub enum InvalidLimits {
     #[error("invalid limit `{0}`; expected a name and a value, like `appends-per-second=200`")]
     Syntax(String),
     #[error("unknown limit `{0}`; the valid limits are {KEYS}")]
@@ -70,7 +70,7 @@ impl ScopeLimits {
 
     /// Returns true if nothing is limited.
     #[must_use]
-    pub(crate) const fn is_off(&self) -> bool {
+    pub const fn is_off(&self) -> bool {
         self.appends_per_second == 0 && self.bytes_per_second == 0 && self.sessions == 0
     }
 

@@ -18,7 +18,7 @@ use crate::shard_client::{AuthorizedClient, unexpected_reply};
 
 impl Caller<'_> {
     /// Returns a page of the basins in scope, and true if there are more.
-    pub(crate) fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
+    pub fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
         let to_prefix = |name: &str| NamePrefix::of_basin(name).expect("a scope contains valid basin names");
         let page = match self.access {
             Access::Open => VisibleListing::Page(page),
@@ -39,7 +39,7 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// This and the following methods return the errors that the S2 API defines.
-    pub(crate) async fn create_basin(
+    pub async fn create_basin(
         &self,
         spec: CreateBasin,
         token: Option<&[u8]>,
@@ -53,11 +53,7 @@ impl Caller<'_> {
     }
 
     /// Creates a basin, or replaces its configuration.
-    pub(crate) async fn ensure_basin(
-        &self,
-        basin: BasinName,
-        spec: EnsureBasin,
-    ) -> Result<(BasinInfo, Provision), ApiError> {
+    pub async fn ensure_basin(&self, basin: BasinName, spec: EnsureBasin) -> Result<(BasinInfo, Provision), ApiError> {
         self.check_location(spec.location.as_deref())?;
         self.services.require_feature_level_if(spec.config.needs_feature_level()).await?;
         let ensured = ensure_basin(self.shard_client(), &self.services.router, basin, spec.config).await?;
@@ -68,14 +64,14 @@ impl Caller<'_> {
     }
 
     /// Returns a basin's configuration.
-    pub(crate) fn basin_config(&self, basin: &BasinName) -> Result<BasinConfig, ApiError> {
+    pub fn basin_config(&self, basin: &BasinName) -> Result<BasinConfig, ApiError> {
         let basin = self.services.router.basin_named(basin)?;
         check_not_deleting(&basin)?;
         Ok(basin.config.clone())
     }
 
     /// Changes a basin's configuration.
-    pub(crate) async fn reconfigure_basin(
+    pub async fn reconfigure_basin(
         &self,
         basin: BasinName,
         change: BasinReconfiguration,
@@ -88,13 +84,13 @@ impl Caller<'_> {
     }
 
     /// Starts deleting a basin.
-    pub(crate) async fn delete_basin(&self, basin: BasinName) -> Result<(), ApiError> {
+    pub async fn delete_basin(&self, basin: BasinName) -> Result<(), ApiError> {
         self.shard_client().request(self.services.router.metadata_shard(), Op::DeleteBasin { basin }).await?;
         Ok(self.services.propagate_metadata().await?)
     }
 
     /// Rejects any location other than the server's.
-    pub(crate) fn check_location(&self, requested: Option<&str>) -> Result<(), ApiError> {
+    pub fn check_location(&self, requested: Option<&str>) -> Result<(), ApiError> {
         match requested {
             Some(requested) if *requested != *self.services.location => {
                 let message = format!(
@@ -129,11 +125,7 @@ pub(crate) async fn ensure_basin(
 ///
 /// # Errors
 /// Returns the shard's failure.
-pub(crate) async fn auto_create_basin(
-    client: AuthorizedClient<'_>,
-    router: &Router,
-    basin: BasinName,
-) -> Result<(), Failure> {
+pub async fn auto_create_basin(client: AuthorizedClient<'_>, router: &Router, basin: BasinName) -> Result<(), Failure> {
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
     match client.request(router.metadata_shard(), Op::CreateBasin { basin, config, request_key: None }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),

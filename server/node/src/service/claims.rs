@@ -73,7 +73,7 @@ impl Services {
     ///
     /// Without this scan, a claim would remain forever if its stream is deleted on empty and the name is never
     /// requested again.
-    pub(crate) async fn release_orphaned_claims(&self, owns_class: impl Fn() -> bool) {
+    pub async fn release_orphaned_claims(&self, owns_class: impl Fn() -> bool) {
         let mut scan_duration = Duration::ZERO;
         loop {
             tokio::time::sleep(SCAN_PAUSE + 10 * scan_duration).await;

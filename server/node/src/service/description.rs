@@ -5,9 +5,9 @@ use api::{ApiError, json};
 use engine::event::{BasinInfo, Op, ReplicaState, Reply, StoredRange, StreamLayout};
 use model::StreamName;
 use model::config::MeteredClass;
+use peers::Peers;
 
 use super::Caller;
-use crate::peers::Peers;
 use crate::shard_client::unexpected_reply;
 
 impl Caller<'_> {
@@ -15,11 +15,7 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// The same errors as for the stream's configuration.
-    pub(crate) async fn describe_stream(
-        &self,
-        basin: &BasinInfo,
-        name: StreamName,
-    ) -> Result<StreamDescription, ApiError> {
+    pub async fn describe_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<StreamDescription, ApiError> {
         let (shard, target) = self.services.router.target(basin, name);
         let reply = self.shard_client().request(shard, Op::DescribeStream { target }).await?;
         let Reply::Layout(layout) = reply else { unexpected_reply("a stream description", &reply) };

@@ -29,7 +29,7 @@ use zeroize::Zeroizing;
 ///
 /// # Errors
 /// 400 `bad_header`.
-pub(crate) fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
+pub fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
     match headers.get(&HEADER) {
         None => Ok(()),
         Some(key) if (1..=HEADER_BYTES_MAX).contains(&key.as_bytes().trim_ascii().len()) => Ok(()),
@@ -38,7 +38,7 @@ pub(crate) fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Returns true if the request has a key header, valid or not.
-pub(crate) fn has_key(headers: &HeaderMap) -> bool {
+pub fn has_key(headers: &HeaderMap) -> bool {
     headers.contains_key(&HEADER)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn has_key(headers: &HeaderMap) -> bool {
 ///
 /// # Errors
 /// 400 `bad_header` if the key is missing or invalid.
-pub(crate) fn record_cipher(
+pub fn record_cipher(
     headers: &HeaderMap,
     cipher: Option<Cipher>,
     target: &Target,
@@ -61,7 +61,7 @@ pub(crate) fn record_cipher(
 }
 
 /// Encrypts and decrypts the records of one stream with one key.
-pub(crate) struct RecordCipher {
+pub struct RecordCipher {
     key: CipherKey,
     /// The associated data, except for the metered size of the record.
     stream: Vec<u8>,
@@ -110,7 +110,7 @@ impl RecordCipher {
     ///
     /// # Errors
     /// 500 `other` if the system random number generator fails. Nothing was appended.
-    pub(crate) fn encrypt_batch(&self, batch: &Batch) -> Result<Batch, ApiError> {
+    pub fn encrypt_batch(&self, batch: &Batch) -> Result<Batch, ApiError> {
         // Generate all nonces with one system call.
         let mut nonces = vec![0; batch.records().len() * self.nonce_bytes()];
         SystemRandom::new()
@@ -133,7 +133,7 @@ impl RecordCipher {
     ///
     /// # Errors
     /// 400 `decryption_failed` if the key is wrong; 503 if the stored data is corrupt.
-    pub(crate) fn decrypt_batch(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
+    pub fn decrypt_batch(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
         let runs: Result<Vec<Bytes>, ApiError> = batch.runs.iter().map(|run| self.decrypt_run(run)).collect();
         let ReadBatch { records_count, metered_bytes, last, arrived_s, .. } = *batch;
         Ok(ReadBatch { runs: runs?, records_count, metered_bytes, last, arrived_s })
@@ -216,9 +216,9 @@ fn bad_header(reason: &str) -> ApiError {
 }
 
 /// The request header that carries the encryption key.
-pub(crate) static HEADER: HeaderName = HeaderName::from_static("s2-encryption-key");
+pub static HEADER: HeaderName = HeaderName::from_static("s2-encryption-key");
 /// Length of the Base64 encoding of 32 bytes.
-pub(crate) const HEADER_BYTES_MAX: usize = 44;
+pub const HEADER_BYTES_MAX: usize = 44;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 const AEGIS_NONCE_BYTES: usize = 32;

@@ -12,10 +12,10 @@ use coordinators::CoordinatorResponse;
 use coordinators::registry::{RegistryRequest, RegistryResponse};
 use engine::event::{Op, Reply};
 use model::{Failure, Rejected};
+use peers::feature_level::{FeatureLevel, UnsupportedPeer};
 
 use super::Services;
 use crate::auth::Access;
-use crate::peers::feature_level::{FeatureLevel, UnsupportedPeer};
 use crate::shard_client::unexpected_reply;
 
 impl Services {
@@ -24,7 +24,7 @@ impl Services {
     /// # Errors
     /// [`Rejected::Invalid`] names a node that must be upgraded or started first. Also fails if the metadata group has
     /// no leader.
-    pub(crate) async fn require_feature_level(&self, level: FeatureLevel) -> Result<(), Failure> {
+    pub async fn require_feature_level(&self, level: FeatureLevel) -> Result<(), Failure> {
         if self.has_feature_level(level) {
             return Ok(());
         }
@@ -44,7 +44,7 @@ impl Services {
     /// Stores the level of a new data directory or cluster, as soon as the metadata group has a leader.
     ///
     /// This needs no handshakes, because `millrace cluster init` has checked the version of every node.
-    pub(crate) async fn start_at_feature_level(&self, level: u32) {
+    pub async fn start_at_feature_level(&self, level: u32) {
         while self.router.registry_view().feature_level() < level {
             if self.registry_request(RegistryRequest::RaiseFeatureLevel { level }).await.is_ok() {
                 return;
@@ -57,7 +57,7 @@ impl Services {
     ///
     /// # Errors
     /// See [`Self::require_feature_level`].
-    pub(crate) async fn require_feature_level_if(&self, is_needed: bool) -> Result<(), Failure> {
+    pub async fn require_feature_level_if(&self, is_needed: bool) -> Result<(), Failure> {
         // Boxed, so that the futures of ordinary requests stay small.
         if is_needed { Box::pin(self.require_feature_level(FeatureLevel::Kafka)).await } else { Ok(()) }
     }
@@ -66,7 +66,7 @@ impl Services {
     ///
     /// # Errors
     /// Fails if the group has no leader, or has no space for the change.
-    pub(crate) async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
+    pub async fn registry_request(&self, request: RegistryRequest) -> Result<RegistryResponse, Failure> {
         let client = self.shard_client.authorized(&Access::INTERNAL);
         let reply = client.request(self.router.metadata_shard(), Op::cluster(request)).await?;
         let Reply::Coordinator(response) = reply else { unexpected_reply("a cluster request", &reply) };
@@ -79,7 +79,7 @@ impl Services {
     }
 
     /// Returns true if this node knows that the cluster has reached `level`.
-    pub(crate) fn has_feature_level(&self, level: FeatureLevel) -> bool {
+    pub fn has_feature_level(&self, level: FeatureLevel) -> bool {
         self.router.registry_view().feature_level() >= level as u32
     }
 

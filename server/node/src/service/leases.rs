@@ -30,7 +30,7 @@ const TOKEN_BYTES: usize = 16;
 
 /// Counts the requests of a worker that wait for a lease.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseWaiters(Rc<Cell<usize>>);
+pub struct LeaseWaiters(Rc<Cell<usize>>);
 
 /// Counts one waiting request until dropped.
 struct LeaseWaitGuard(Rc<Cell<usize>>);
@@ -53,7 +53,7 @@ impl Drop for LeaseWaitGuard {
 
 /// The result of a lease request.
 #[derive(Debug)]
-pub(crate) enum LeaseOutcome {
+pub enum LeaseOutcome {
     /// The lease was granted. Only the new holder receives the token.
     Acquired(LeaseInfo, FencingToken),
     /// The lease was renewed.
@@ -70,7 +70,7 @@ pub(crate) enum LeaseOutcome {
 
 /// A validated, protocol-independent lease request.
 #[derive(Debug)]
-pub(crate) enum LeaseCommand {
+pub enum LeaseCommand {
     /// Acquire the lease, waiting at most this long.
     Acquire(LeaseHolder, LeaseDuration, Duration),
     /// Renew the lease, optionally with a new duration.
@@ -86,7 +86,7 @@ impl LeaseCommand {
     ///
     /// # Errors
     /// This and the following constructors return 422 `invalid`.
-    pub(crate) fn acquire(holder: &str, duration_ms: u64, wait_ms: u64) -> Result<Self, ApiError> {
+    pub fn acquire(holder: &str, duration_ms: u64, wait_ms: u64) -> Result<Self, ApiError> {
         let holder = LeaseHolder::try_from(holder).map_err(invalid)?;
         let duration = LeaseDuration::try_from(duration_ms).map_err(invalid)?;
         if wait_ms > WAIT_MS_MAX {
@@ -96,25 +96,25 @@ impl LeaseCommand {
     }
 
     /// Validates a renew request.
-    pub(crate) fn renew(token: &str, duration_ms: Option<u64>) -> Result<Self, ApiError> {
+    pub fn renew(token: &str, duration_ms: Option<u64>) -> Result<Self, ApiError> {
         let duration = duration_ms.map(LeaseDuration::try_from).transpose().map_err(invalid)?;
         Ok(Self::Renew(parse_token(token)?, duration))
     }
 
     /// Validates a release request.
-    pub(crate) fn release(token: &str) -> Result<Self, ApiError> {
+    pub fn release(token: &str) -> Result<Self, ApiError> {
         parse_token(token).map(Self::Release)
     }
 }
 
 /// Returns the error message for a lease that another client holds.
-pub(crate) fn held_message(stream: &StreamName, lease: &LeaseInfo) -> String {
+pub fn held_message(stream: &StreamName, lease: &LeaseInfo) -> String {
     let LeaseInfo { holder, expires_in_ms, .. } = lease;
     format!("the lease of stream `{stream}` is held by `{}` for another {expires_in_ms} ms", holder.as_str())
 }
 
 /// Returns the error message for a token that belongs to no active lease.
-pub(crate) fn lost_message(stream: &StreamName) -> String {
+pub fn lost_message(stream: &StreamName) -> String {
     format!("the token does not belong to an active lease of stream `{stream}`; acquire the lease again")
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn lost_message(stream: &StreamName) -> String {
 ///
 /// # Errors
 /// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append.
-pub(crate) async fn execute_lease_command(
+pub async fn execute_lease_command(
     caller: Caller<'_>,
     basin: &BasinInfo,
     stream: StreamName,

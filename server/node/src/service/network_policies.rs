@@ -10,15 +10,15 @@ use api::{ApiError, Code};
 use coordinators::registry::{PolicyOutcome, RegistryRequest, RegistryResponse};
 use model::Rejected;
 use model::network_policy::{Cidrs, NetworkPolicy, POLICIES_MAX, PolicyId, PolicyRef, PolicySlug};
+use peers::feature_level::FeatureLevel;
 use ring::rand::{self, SystemRandom};
 
 use super::Caller;
 use crate::auth::Access;
-use crate::peers::feature_level::FeatureLevel;
 
 impl Caller<'_> {
     /// Returns a page of the network policies.
-    pub(crate) fn list_policies(&self, page: &ListQuery) -> ListNetworkPoliciesResponse {
+    pub fn list_policies(&self, page: &ListQuery) -> ListNetworkPoliciesResponse {
         let is_listed = |slug: &str| slug.starts_with(page.prefix.as_str()) && slug > page.start_after.as_str();
         let view = self.services.router.registry_view();
         let policies: Vec<_> = view.policies().filter(|policy| is_listed(policy.id.slug.as_str())).cloned().collect();
@@ -37,13 +37,13 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// This and the following methods return the errors in docs/reference/errors.md.
-    pub(crate) fn policy(&self, policy: PolicyRef) -> Result<Arc<NetworkPolicy>, ApiError> {
+    pub fn policy(&self, policy: PolicyRef) -> Result<Arc<NetworkPolicy>, ApiError> {
         let found = self.services.router.registry_view().policy(&policy.slug, policy.nonce).cloned();
         found.ok_or_else(|| Rejected::PolicyNotFound(policy).into())
     }
 
     /// Creates a network policy.
-    pub(crate) async fn create_policy(&self, slug: PolicySlug, cidrs: Cidrs) -> Result<NetworkPolicy, ApiError> {
+    pub async fn create_policy(&self, slug: PolicySlug, cidrs: Cidrs) -> Result<NetworkPolicy, ApiError> {
         self.services.require_feature_level(FeatureLevel::Kafka).await?;
         let random = rand::generate::<[u8; 8]>(&SystemRandom::new())
             .map_err(|_| ApiError::new(Code::Other, "the system random number generator failed"))?;
@@ -62,7 +62,7 @@ impl Caller<'_> {
     }
 
     /// Deletes a network policy, unless a token is bound to it.
-    pub(crate) async fn delete_policy(&self, policy: PolicyRef) -> Result<(), ApiError> {
+    pub async fn delete_policy(&self, policy: PolicyRef) -> Result<(), ApiError> {
         let id = self.policy(policy.clone())?.id.clone();
         let outcome = self.change_policy(RegistryRequest::DeletePolicy { id }).await?;
         if outcome == PolicyOutcome::Deleted { Ok(()) } else { Err(Rejected::PolicyNotFound(policy).into()) }

@@ -21,7 +21,7 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// This and the following methods return the errors that the S2 API defines.
-    pub(crate) async fn list_streams(
+    pub async fn list_streams(
         &self,
         basin: &BasinInfo,
         page: ListQuery,
@@ -54,7 +54,7 @@ impl Caller<'_> {
     }
 
     /// Creates the stream named in a request body. Idempotent for the same `request_token` and configuration.
-    pub(crate) async fn create_stream(
+    pub async fn create_stream(
         &self,
         basin: &BasinInfo,
         (name, config): (StreamName, StreamConfig),
@@ -71,7 +71,7 @@ impl Caller<'_> {
     }
 
     /// Creates a stream, or replaces its configuration.
-    pub(crate) async fn ensure_stream(
+    pub async fn ensure_stream(
         &self,
         basin: &BasinInfo,
         (name, config): (StreamName, StreamConfig),
@@ -84,7 +84,7 @@ impl Caller<'_> {
     }
 
     /// Returns a stream's configuration.
-    pub(crate) async fn stream_config(
+    pub async fn stream_config(
         &self,
         basin: &BasinInfo,
         name: StreamName,
@@ -94,7 +94,7 @@ impl Caller<'_> {
     }
 
     /// Changes a stream's configuration. Reset fields get the basin's current defaults.
-    pub(crate) async fn reconfigure_stream(
+    pub async fn reconfigure_stream(
         &self,
         basin: &BasinInfo,
         name: StreamName,
@@ -108,14 +108,14 @@ impl Caller<'_> {
     }
 
     /// Starts deleting a stream.
-    pub(crate) async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
+    pub async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
         let (shard, target) = self.services.router.target(basin, name);
         self.shard_client().request(shard, Op::DeleteStream { target }).await?;
         Ok(())
     }
 
     /// Returns a stream's tail.
-    pub(crate) async fn check_tail(&self, basin: &BasinInfo, name: StreamName) -> Result<Position, ApiError> {
+    pub async fn check_tail(&self, basin: &BasinInfo, name: StreamName) -> Result<Position, ApiError> {
         check_not_deleting(basin)?;
         let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &StreamConfig::default()));
         let (shard, target) = self.services.router.target(basin, name);

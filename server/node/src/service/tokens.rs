@@ -8,17 +8,17 @@ use api::{ApiError, Code};
 use engine::event::Op;
 use model::token::{AccessTarget, Operation, ScopeError, ScramVerifier};
 use model::{AccessToken, Rejected, TokenId};
+use peers::feature_level::FeatureLevel;
+use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
 use super::{Caller, Services};
 use crate::auth::secret::Secret;
 use crate::auth::{Access, ROOT_ID, scram};
-use crate::clock::now_ms;
-use crate::peers::feature_level::FeatureLevel;
 
 impl Caller<'_> {
     /// Returns a page of the tokens in the scope of the client's token, and true if there are more.
-    pub(crate) fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
+    pub fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
         let is_visible = |token: &AccessToken| match self.access {
             Access::Open => true,
             Access::Token(own_token) => own_token.scope.includes_token(token.id.as_str()),
@@ -30,7 +30,7 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// The errors that the S2 API defines.
-    pub(crate) async fn issue_token(&self, spec: IssueAccessToken) -> Result<Secret, ApiError> {
+    pub async fn issue_token(&self, spec: IssueAccessToken) -> Result<Secret, ApiError> {
         let now_ms = now_ms();
         spec.scope.check(spec.auto_prefix_streams).map_err(scope_error)?;
         if spec.expires_at_ms.is_some_and(|at| at <= now_ms) {
@@ -81,7 +81,7 @@ impl Caller<'_> {
     ///
     /// # Errors
     /// The errors that the S2 API defines.
-    pub(crate) async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
+    pub async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
         self.access
             .authorize(Operation::RevokeAccessToken, AccessTarget { token: Some(&id), ..AccessTarget::default() })?;
         let last_administrator = self.services.authenticator.last_administrator_policy();

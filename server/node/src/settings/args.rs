@@ -11,18 +11,18 @@ use super::{ActionFlags, Flags, LoadedSettings, ServeArgs, setting_infos};
 
 /// Every setting and `--config`. The help shows only `--config` and `--data`.
 #[derive(Debug, Clone)]
-pub(crate) struct SettingsArgs(ArgMatches);
+pub struct SettingsArgs(ArgMatches);
 
 impl SettingsArgs {
     /// Returns whether a flag or variable names a settings file or a data directory.
-    pub(crate) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.0.contains_id("config") || self.0.contains_id("data")
     }
 
     /// Returns the flags of the running server, unless this command has flags of its own that change a setting.
     ///
     /// Also returns `None` if the flags are not visible, or if a relative path in them would name another file here.
-    pub(crate) fn of_server(&self, process: u32) -> Option<Self> {
+    pub fn of_server(&self, process: u32) -> Option<Self> {
         let mut ids = setting_infos().into_iter().map(|info| info.id).chain(["config"]);
         let has_flags = ids.any(|id| self.0.value_source(id) == Some(ValueSource::CommandLine));
         if has_flags || std::fs::read_link(format!("/proc/{process}/cwd")).ok()? != std::env::current_dir().ok()? {
@@ -38,7 +38,7 @@ impl SettingsArgs {
     /// # Errors
     ///
     /// See [`ServeArgs::load`].
-    pub(crate) fn load(&self) -> anyhow::Result<LoadedSettings> {
+    pub fn load(&self) -> anyhow::Result<LoadedSettings> {
         let config = self.0.get_one::<PathBuf>("config").cloned();
         let extra =
             ActionFlags { config, print_config: false, json: false, check_config: true, accept_data_loss: false };

@@ -5,9 +5,9 @@
 use anyhow::bail;
 use commands::size::ByteSize;
 use model::claim::CLASS_SHARDS_MAX;
+use peers::identity::JoinSecret;
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
-use crate::peers::identity::JoinSecret;
 
 impl Settings {
     /// Validates the settings, individually and in combination.
@@ -15,7 +15,7 @@ impl Settings {
     /// # Errors
     ///
     /// A message for the operator about the first invalid or unsafe setting.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub fn check(&self) -> anyhow::Result<()> {
         if let Some(address) = self.exposed_address()
             && !self.insecure
             && !self.has_tls()
@@ -161,14 +161,14 @@ impl Settings {
 }
 
 /// Enough for several request bodies and reads of the maximum size at once.
-pub(crate) const WORKER_BYTES_MIN: ByteSize = ByteSize(32 << 20);
+pub const WORKER_BYTES_MIN: ByteSize = ByteSize(32 << 20);
 /// Maximum number of workers, and of shards.
 const THREADS_MAX: u16 = 256;
 /// The engine's minimum segment size.
 const SEGMENT_BYTES_MIN: ByteSize = ByteSize(16 << 20);
 /// The engine's minimum number of segments per log.
-pub(crate) const SEGMENTS_MIN: u64 = 4;
-/// Smaller chunks would be merged again by compaction.
+pub const SEGMENTS_MIN: u64 = 4;
+/// Smaller chunks would be merged again.
 const TIER_CHUNK_BYTES_MIN: ByteSize = ByteSize(8 << 20);
 /// Larger chunks take too long to upload over a slow network.
 const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);

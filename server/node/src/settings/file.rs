@@ -30,7 +30,7 @@ fn describe_parse_error(error: &toml::de::Error, text: &str) -> String {
 
 /// The settings file as it was read at start-up.
 #[derive(Debug, Clone)]
-pub(crate) struct SettingsFile {
+pub struct SettingsFile {
     pub(super) path: PathBuf,
     /// Every key, with its value in TOML syntax if the file sets it.
     pub(super) texts: Vec<(&'static str, Option<String>)>,
@@ -39,11 +39,11 @@ pub(crate) struct SettingsFile {
 }
 
 /// The result of reloading the settings file.
-pub(crate) struct ReloadedSettings {
+pub struct ReloadedSettings {
     /// The new log filter, unless a flag or an environment variable overrides it.
-    pub(crate) log_filter: Option<String>,
+    pub log_filter: Option<String>,
     /// The other keys whose values have changed since start-up.
-    pub(crate) changed: Vec<&'static str>,
+    pub changed: Vec<&'static str>,
 }
 
 impl SettingsFile {
@@ -53,7 +53,7 @@ impl SettingsFile {
     }
 
     /// Returns the path of the file.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
@@ -62,7 +62,7 @@ impl SettingsFile {
     /// # Errors
     ///
     /// A message for the operator, if the file cannot be read or is invalid.
-    pub(crate) fn reload(&self) -> anyhow::Result<ReloadedSettings> {
+    pub fn reload(&self) -> anyhow::Result<ReloadedSettings> {
         let file = read_file(&self.path)?;
         let pairs = self.texts.iter().zip(file.texts());
         let changed =

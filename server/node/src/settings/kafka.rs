@@ -16,21 +16,22 @@ use super::Settings;
 
 /// The address at which Kafka clients reach a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AdvertisedAddress {
+pub struct AdvertisedAddress {
     /// A host name, or an IP address without brackets.
-    pub(crate) host: String,
-    pub(crate) port: u16,
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
 }
 
 /// The value of `kafka-advertise`. `None` stands for the listen address, and port 0 for the listen port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct KafkaAdvertise(pub(crate) Option<AdvertisedAddress>);
+pub struct KafkaAdvertise(pub(crate) Option<AdvertisedAddress>);
 
 /// The value of `kafka-basin`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct KafkaBasin(pub(crate) BasinName);
+pub struct KafkaBasin(pub BasinName);
 
 impl Settings {
     /// Resolves a host name in `kafka-listen`. That name is advertised by default, because certificates contain names.
@@ -43,12 +44,12 @@ impl Settings {
     }
 
     /// Returns the part of `kafka-state-bytes-max` for stored state. The rest is for the members of consumer groups.
-    pub(crate) fn kafka_rows_bytes_max(&self) -> usize {
+    pub fn kafka_rows_bytes_max(&self) -> usize {
         self.kafka_state_bytes_max.as_usize() / 4 * 3
     }
 
     /// Returns the settings of the consumer groups of the whole node.
-    pub(crate) fn consumer_groups(&self) -> GroupConfig {
+    pub fn consumer_groups(&self) -> GroupConfig {
         GroupConfig {
             initial_rebalance_delay_ms: self.kafka_initial_rebalance_delay_ms,
             session_timeout_ms_min: self.kafka_session_timeout_ms_min,
@@ -60,7 +61,7 @@ impl Settings {
     }
 
     /// Returns the settings of the transaction coordinators.
-    pub(crate) const fn transactions(&self) -> TransactionConfig {
+    pub const fn transactions(&self) -> TransactionConfig {
         TransactionConfig {
             timeout_ms_max: self.kafka_transaction_timeout_ms_max,
             id_expiration_ms: self.kafka_transactional_id_retention_secs.saturating_mul(1_000),
@@ -121,7 +122,7 @@ impl Settings {
 
 impl KafkaAdvertise {
     /// Returns the address to advertise for a listener that is bound to `bound`.
-    pub(crate) fn resolve(&self, bound: SocketAddr) -> AdvertisedAddress {
+    pub fn resolve(&self, bound: SocketAddr) -> AdvertisedAddress {
         let AdvertisedAddress { host, port } =
             self.0.clone().unwrap_or_else(|| AdvertisedAddress { host: bound.ip().to_string(), port: 0 });
         AdvertisedAddress { host, port: if port == 0 { bound.port() } else { port } }

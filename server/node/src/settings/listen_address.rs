@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::Deserialize;
-
-use crate::telemetry::log;
+use telemetry::log;
 
 /// An IP address or host name, with a port.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "RawListenAddress")]
-pub(crate) struct ListenAddress {
+pub struct ListenAddress {
     address: SocketAddr,
     /// The host name, until [`ListenAddress::resolve`] has replaced the placeholder IP address in `address`.
     name: Option<String>,
@@ -50,7 +49,7 @@ impl ListenAddress {
 
     /// Returns the host name, if there is one and it is not resolved yet.
     #[must_use]
-    pub(crate) fn name(&self) -> Option<&str> {
+    pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
@@ -137,7 +136,7 @@ impl FromStr for ListenAddress {
 
 /// The address of a listener that is off by default, such as that for peer connections.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(crate) struct OptionalListen(pub(crate) Option<ListenAddress>);
+pub struct OptionalListen(pub(crate) Option<ListenAddress>);
 
 impl OptionalListen {
     #[must_use]
@@ -145,14 +144,15 @@ impl OptionalListen {
         Self(None)
     }
 
+    /// Returns the address, or `None` if the listener is disabled.
     #[must_use]
-    pub(crate) fn get(&self) -> Option<SocketAddr> {
+    pub fn get(&self) -> Option<SocketAddr> {
         self.0.as_deref().copied()
     }
 
     /// Returns false while [`OptionalListen::get`] has a placeholder for a host name.
     #[must_use]
-    pub(crate) fn is_resolved(&self) -> bool {
+    pub fn is_resolved(&self) -> bool {
         self.0.as_ref().is_none_or(|address| address.name.is_none())
     }
 
@@ -161,7 +161,7 @@ impl OptionalListen {
     /// # Errors
     ///
     /// See [`ListenAddress::resolve`].
-    pub(crate) fn resolve(&mut self, setting: &str, wait: bool) -> anyhow::Result<()> {
+    pub fn resolve(&mut self, setting: &str, wait: bool) -> anyhow::Result<()> {
         self.0.iter_mut().try_for_each(|address| address.resolve(setting, wait))
     }
 }
@@ -179,7 +179,7 @@ impl FromStr for OptionalListen {
 /// # Errors
 ///
 /// If the address is not local or is in use, even by a process that also uses `SO_REUSEPORT`.
-pub(crate) fn bind(address: SocketAddr, workers_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
+pub fn bind(address: SocketAddr, workers_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
     // Bind without SO_REUSEPORT first, so that two servers cannot share a port by accident. This also picks a free port
     // if the port is 0.
     let probe = socket(address, false)?;

@@ -8,17 +8,17 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
 use commands::size::ByteSize;
+use peers::compression::PeerCompression;
+use telemetry::log::LogFormat;
 
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::http::origin::AllowedOrigins;
-use crate::peers::compression::PeerCompression;
+use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
-use crate::telemetry::log::LogFormat;
 
 /// Parses the value of the setting `name`.
 ///

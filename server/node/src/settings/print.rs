@@ -6,20 +6,20 @@ use std::path::PathBuf;
 use api::admin::Setting;
 use commands::redact::redact_urls;
 use commands::size::ByteSize;
+use peers::compression::PeerCompression;
+use telemetry::log::LogFormat;
 
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::http::origin::AllowedOrigins;
-use crate::peers::compression::PeerCompression;
+use crate::origin::AllowedOrigins;
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
-use crate::telemetry::log::LogFormat;
 
 /// A setting with its value and source. Displays as one line of `--print-config`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ResolvedSetting {
+pub struct ResolvedSetting {
     pub(super) name: &'static str,
     pub(super) value: String,
     pub(super) source: Source,
@@ -29,7 +29,7 @@ pub(crate) struct ResolvedSetting {
 
 impl ResolvedSetting {
     /// Returns the setting without secrets, for the admin API and for bug reports.
-    pub(crate) fn redacted(&self) -> Setting {
+    pub fn redacted(&self) -> Setting {
         // The root token was redacted when its value was formatted.
         let unquoted = || serde_json::from_str(&self.value).unwrap_or_else(|_| self.value.clone());
         Setting {

@@ -1,12 +1,17 @@
 //! Generator of `docs/reference/settings.md`.
 
 use clap::{Arg, Args as _, Command};
+use reference::markdown::{code_list, help_text, table};
 
 use super::{Flags, SettingInfo, setting_infos};
-use crate::reference::markdown::{code_list, help_text, table};
+
+#[test]
+fn settings_page_is_current() {
+    reference::check_page("settings.md", &render());
+}
 
 /// Returns the page.
-pub(crate) fn render() -> String {
+fn render() -> String {
     let command = Flags::augment_args(Command::new("serve"));
     let settings: Vec<_> = command.get_arguments().zip(setting_infos()).collect();
     let mut page = include_str!("reference_introduction.md").to_owned() + "\n";

@@ -12,7 +12,10 @@ fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Loaded
     let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
     let matches = command.try_get_matches_from(args)?;
-    ServeArgs::from_arg_matches(&matches)?.load_with(&environment)
+    let mut loaded = ServeArgs::from_arg_matches(&matches)?.load_with(&environment)?;
+    // `cli::sizing` chooses this default for the machine. Without it, the settings are invalid.
+    loaded.settings.worker_bytes_max = WORKER_BYTES_MIN;
+    Ok(loaded)
 }
 
 /// Returns the message of an error as the operator sees it.

@@ -16,14 +16,14 @@ use super::{AuthorizedClient, into_result};
 
 /// The shard and group of a stream, if it is not in the group that its name hashes to.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamLocation(Option<(ShardId, GroupId)>);
+pub struct StreamLocation(Option<(ShardId, GroupId)>);
 
 impl StreamLocation {
     /// The stream is in the group that its name hashes to.
     pub(super) const BY_NAME: Self = Self(None);
 
     /// Redirects a shard and target to this location, for later requests to the same incarnation.
-    pub(crate) fn redirect(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
+    pub fn redirect(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
         match self.0 {
             Some((shard, group)) => (shard, Target { group, ..target }),
             None => (shard, target),
@@ -65,7 +65,7 @@ impl AuthorizedClient<'_> {
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub(crate) async fn request_and_locate(self, shard: ShardId, op: Op) -> Result<(Reply, StreamLocation), Failure> {
+    pub async fn request_and_locate(self, shard: ShardId, op: Op) -> Result<(Reply, StreamLocation), Failure> {
         if self.is_direct(&op) {
             return into_result(self.submit_or_busy(shard, op)?.await).map(|reply| (reply, StreamLocation::BY_NAME));
         }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// Retry state of one request or read session.
 #[derive(Debug)]
-pub(crate) struct LeaderWait {
+pub struct LeaderWait {
     limit: Duration,
     /// Times of the first and the latest rejection during the current leader change.
     rejected: Option<(Instant, Instant)>,
@@ -17,12 +17,12 @@ pub(crate) struct LeaderWait {
 
 impl LeaderWait {
     /// Allows retries for `limit` after the first rejection.
-    pub(crate) const fn new(limit: Duration) -> Self {
+    pub const fn new(limit: Duration) -> Self {
         Self { limit, rejected: None }
     }
 
     /// Records that a request was rejected for lack of a leader. Returns true if it should be sent again.
-    pub(crate) fn should_retry(&mut self, now: Instant, is_follow: bool) -> bool {
+    pub fn should_retry(&mut self, now: Instant, is_follow: bool) -> bool {
         let is_same_change = |(_, latest): &(Instant, Instant)| !is_follow || now - *latest < FOLLOW_ACCEPTED_AFTER;
         let first = self.rejected.filter(is_same_change).map_or(now, |(first, _)| first);
         self.rejected = Some((first, now));
@@ -30,7 +30,7 @@ impl LeaderWait {
     }
 
     /// Records that a leader has replied.
-    pub(crate) const fn reset(&mut self) {
+    pub const fn reset(&mut self) {
         self.rejected = None;
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// Looks up basins and places streams.
 #[derive(Debug, Clone)]
-pub(crate) struct Router {
+pub struct Router {
     basins: Arc<BasinDirectory>,
     cluster: Arc<ClusterDirectory>,
     cluster_changes: watch::Receiver<()>,
@@ -24,7 +24,7 @@ pub(crate) struct Router {
 impl Router {
     /// Creates a router over the committed basins.
     #[must_use]
-    pub(crate) fn new(
+    pub fn new(
         basins: Arc<BasinDirectory>,
         cluster: Arc<ClusterDirectory>,
         leaders: Arc<Leaders>,
@@ -37,29 +37,29 @@ impl Router {
 
     /// Returns the committed basins.
     #[must_use]
-    pub(crate) fn basins(&self) -> &BasinDirectory {
+    pub fn basins(&self) -> &BasinDirectory {
         &self.basins
     }
 
     /// Returns the committed topics, brokers and feature level. The guard must never be held across an await.
-    pub(crate) fn registry_view(&self) -> RwLockReadGuard<'_, RegistryView> {
+    pub fn registry_view(&self) -> RwLockReadGuard<'_, RegistryView> {
         self.cluster.view()
     }
 
     /// Returns the directory behind [`Self::registry_view`].
     #[must_use]
-    pub(crate) const fn cluster_directory(&self) -> &Arc<ClusterDirectory> {
+    pub const fn cluster_directory(&self) -> &Arc<ClusterDirectory> {
         &self.cluster
     }
 
     /// Returns a receiver that is notified when the cluster view changes.
     #[must_use]
-    pub(crate) fn cluster_changes(&self) -> watch::Receiver<()> {
+    pub fn cluster_changes(&self) -> watch::Receiver<()> {
         self.cluster_changes.clone()
     }
 
     /// Waits until a condition on the cluster view holds.
-    pub(crate) async fn await_registry_view(&self, condition: impl Fn() -> bool) {
+    pub async fn await_registry_view(&self, condition: impl Fn() -> bool) {
         let mut changes = self.cluster_changes();
         while !condition() {
             changes.changed().await.expect("the directory owns the sender");
@@ -68,18 +68,18 @@ impl Router {
 
     /// Returns the leader and the term of each group. A single node leads all of them.
     #[must_use]
-    pub(crate) fn leaders(&self) -> &Leaders {
+    pub fn leaders(&self) -> &Leaders {
         &self.leaders
     }
 
     /// Returns the data group that owns a slot.
     #[must_use]
-    pub(crate) fn group(&self, slot: Slot) -> GroupId {
+    pub fn group(&self, slot: Slot) -> GroupId {
         self.routes.group(slot)
     }
 
     /// Returns all shards.
-    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.routes.shards().into_iter()
     }
 
@@ -90,24 +90,24 @@ impl Router {
     }
 
     /// Returns the shard that holds this node's replica of a group.
-    pub(crate) fn shard(&self, group: GroupId) -> ShardId {
+    pub fn shard(&self, group: GroupId) -> ShardId {
         self.try_shard(group).expect("every node has a replica of every group")
     }
 
     /// Returns the shard of a group, or `None` for an unknown group. Use it for group IDs from other nodes.
     #[must_use]
-    pub(crate) fn try_shard(&self, group: GroupId) -> Option<ShardId> {
+    pub fn try_shard(&self, group: GroupId) -> Option<ShardId> {
         self.routes.shard(group)
     }
 
     /// Returns the storage-class groups and their shards.
     #[must_use]
-    pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
+    pub fn classes(&self) -> &[(GroupId, ShardId)] {
         self.routes.classes()
     }
 
     /// Returns all data groups, which hold the stream names.
-    pub(crate) fn data_groups(&self) -> impl Iterator<Item = GroupId> + '_ {
+    pub fn data_groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.routes.data_groups().iter().copied()
     }
 
@@ -115,7 +115,7 @@ impl Router {
     ///
     /// # Errors
     /// 400 `bad_header`.
-    pub(crate) fn basin_name(headers: &HeaderMap, authority: Option<&str>) -> Result<BasinName, ApiError> {
+    pub fn basin_name(headers: &HeaderMap, authority: Option<&str>) -> Result<BasinName, ApiError> {
         let name = match headers.get(&S2_BASIN) {
             Some(value) => value.to_str().map_err(|_| bad_basin_header("not ASCII"))?.trim(),
             None => basin_of_host(headers, authority)
@@ -128,13 +128,13 @@ impl Router {
     ///
     /// # Errors
     /// 404 `basin_not_found`.
-    pub(crate) fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
+    pub fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
         self.basins.get(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
     }
 
     /// Returns the shard and the target that address a stream.
     #[must_use]
-    pub(crate) fn target(&self, basin: &BasinInfo, stream: StreamName) -> (ShardId, Target) {
+    pub fn target(&self, basin: &BasinInfo, stream: StreamName) -> (ShardId, Target) {
         let group = self.routes.group(Slot::of(&basin.name, &stream));
         let target = Target {
             group,
@@ -150,7 +150,7 @@ impl Router {
 
 /// Returns the specification of a new stream: `config` resolved against the basin's defaults.
 #[must_use]
-pub(crate) fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpec {
+pub fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpec {
     let config = match &basin.config.default_stream_config {
         Some(defaults) => config.resolve(defaults),
         None => config.resolve(&StreamConfig::default()),
@@ -162,7 +162,7 @@ pub(crate) fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpe
 ///
 /// # Errors
 /// 409 `basin_deletion_pending`.
-pub(crate) fn check_not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
+pub fn check_not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
     match basin.deleted_at_ms {
         None => Ok(()),
         Some(_) => Err(Rejected::BasinDeleting(basin.name.clone()).into()),

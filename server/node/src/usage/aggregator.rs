@@ -16,10 +16,10 @@ use super::query::{MeterQuery, UsageSeries};
 
 /// Counts that have not been written to disk yet.
 #[derive(Debug, Default)]
-pub(crate) struct UsageTotals(Mutex<BTreeMap<UsageKey, u64>>);
+pub struct UsageTotals(Mutex<BTreeMap<UsageKey, u64>>);
 
 /// Handle to the aggregator thread.
-pub(crate) struct UsageAggregator {
+pub struct UsageAggregator {
     totals: Arc<UsageTotals>,
     jobs: SyncSender<AggregatorJob>,
     thread: Option<JoinHandle<()>>,
@@ -27,7 +27,7 @@ pub(crate) struct UsageAggregator {
 
 /// Client for usage queries to this node's aggregator.
 #[derive(Clone)]
-pub(crate) struct LocalUsageClient(SyncSender<AggregatorJob>);
+pub struct LocalUsageClient(SyncSender<AggregatorJob>);
 
 enum AggregatorJob {
     Query(MeterQuery, oneshot::Sender<Result<UsageSeries, ApiError>>),
@@ -72,7 +72,7 @@ impl UsageAggregator {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn start(data: &Path) -> std::io::Result<Self> {
+    pub fn start(data: &Path) -> std::io::Result<Self> {
         let totals = Arc::<UsageTotals>::default();
         let (jobs, inbox) = sync_channel(JOBS_MAX);
         let (files, thread_totals) = (UsageFiles::new(data), Arc::clone(&totals));
@@ -84,18 +84,18 @@ impl UsageAggregator {
 
     /// Returns the totals that workers flush into.
     #[must_use]
-    pub(crate) fn totals(&self) -> Arc<UsageTotals> {
+    pub fn totals(&self) -> Arc<UsageTotals> {
         Arc::clone(&self.totals)
     }
 
     /// Returns a client for usage queries.
     #[must_use]
-    pub(crate) fn client(&self) -> LocalUsageClient {
+    pub fn client(&self) -> LocalUsageClient {
         LocalUsageClient(self.jobs.clone())
     }
 
     /// Writes all remaining counts and stops the thread.
-    pub(crate) fn stop(mut self) {
+    pub fn stop(mut self) {
         if self.jobs.send(AggregatorJob::Stop).is_ok()
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()

@@ -14,6 +14,10 @@ use api::status::ErrorBody;
 use api::{ApiError, Code};
 use bytes::Bytes;
 use engine::peer_codec::EncodedFrame;
+use peers::channel::Channel;
+use peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
+use peers::membership::{Member, NodeId};
+use peers::{Peers, frame};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -22,13 +26,9 @@ use tokio::time::{Instant, timeout_at};
 use super::aggregator::LocalUsageClient;
 use super::file::{parse_line, write_line};
 use super::query::{MeterQuery, POINTS_MAX, UsageSeries, too_many_points_error};
-use crate::peers::channel::Channel;
-use crate::peers::handshake::{HandshakeRequest, HandshakeResponse, receive_handshake, send_handshake};
-use crate::peers::membership::{Member, NodeId};
-use crate::peers::{Peers, frame};
 
 /// A worker's client for usage queries over all nodes. On a single node it only wraps the [`LocalUsageClient`].
-pub(crate) struct ClusterUsageClient {
+pub struct ClusterUsageClient {
     local: LocalUsageClient,
     remote: Option<RemoteNodes>,
 }
@@ -49,7 +49,7 @@ type MissingNodes = BTreeMap<NodeId, Option<io::Error>>;
 impl ClusterUsageClient {
     /// Creates a client that queries `local`, and the other nodes if there are `peers`.
     #[must_use]
-    pub(crate) fn new(local: LocalUsageClient, peers: Option<Peers>) -> Self {
+    pub fn new(local: LocalUsageClient, peers: Option<Peers>) -> Self {
         let remote = |peers| RemoteNodes {
             peers,
             permits: Semaphore::new(CONCURRENT_QUERIES_MAX),
@@ -61,7 +61,7 @@ impl ClusterUsageClient {
 
     /// Returns the client for this node alone.
     #[must_use]
-    pub(crate) const fn local(&self) -> &LocalUsageClient {
+    pub const fn local(&self) -> &LocalUsageClient {
         &self.local
     }
 
@@ -69,7 +69,7 @@ impl ClusterUsageClient {
     ///
     /// # Errors
     /// The errors of [`LocalUsageClient::run_query`] on this node. Other nodes that fail are omitted.
-    pub(crate) async fn run_query(&self, query: MeterQuery) -> Result<UsageSeries, ApiError> {
+    pub async fn run_query(&self, query: MeterQuery) -> Result<UsageSeries, ApiError> {
         let Some(remote) = &self.remote else { return self.local.run_query(query).await };
         let _permit = remote.permits.acquire().await;
         let (mut tasks, mut missing) = remote.scatter(&query);
@@ -149,7 +149,7 @@ async fn query_node(peers: &Peers, node: &Member, query: &MeterQuery) -> io::Res
 ///
 /// # Errors
 /// Fails if the query is invalid or unknown to this version, the usage files cannot be read, or the connection fails.
-pub(crate) async fn serve_peer_query(local: &LocalUsageClient, stream: &mut Channel) -> io::Result<()> {
+pub async fn serve_peer_query(local: &LocalUsageClient, stream: &mut Channel) -> io::Result<()> {
     let query: MeterQuery = receive_handshake(stream).await?;
     let head = match local.run_query(query.clone()).await {
         Ok(series) => encode_lines(&series, &query).await.into_bytes(),

@@ -5,18 +5,17 @@ use std::fmt;
 use model::config::MeteredClass;
 use model::{BasinName, Operation};
 use serde::{Deserialize, Serialize};
-
-use crate::clock::now_ms;
+use telemetry::clock::now_ms;
 
 /// A metered quantity, represented by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct Meter(u8);
+pub struct Meter(u8);
 
 /// The entity that usage is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) enum MeterScope {
+pub enum MeterScope {
     /// The account.
     Account,
     /// A basin.
@@ -71,14 +70,14 @@ const OPERATIONS_FROM: u8 = 9;
 
 impl Meter {
     /// Streaming read operations: minutes of a session.
-    pub(crate) const READ_STREAMING: Self = Self(6);
+    pub const READ_STREAMING: Self = Self(6);
     /// Unary read operations.
-    pub(crate) const READ_UNARY: Self = Self(7);
+    pub const READ_UNARY: Self = Self(7);
     /// Metered bytes read.
-    pub(crate) const READ_BYTES: Self = Self(8);
+    pub const READ_BYTES: Self = Self(8);
 
     /// Stored metered bytes. This is a sampled gauge, not a counter.
-    pub(crate) const STORED: Self = Self(37);
+    pub const STORED: Self = Self(37);
 
     /// Combines two values of the same minute: the sum for a counter, the maximum for a gauge.
     #[must_use]
@@ -88,24 +87,24 @@ impl Meter {
 
     /// Returns the meter for append operations. One operation is a minute of appends to a stream over a connection.
     #[must_use]
-    pub(crate) const fn append_ops(class: MeteredClass) -> Self {
+    pub const fn append_ops(class: MeteredClass) -> Self {
         Self(class as u8)
     }
 
     /// Returns the meter for appended metered bytes.
     #[must_use]
-    pub(crate) const fn append_bytes(class: MeteredClass) -> Self {
+    pub const fn append_bytes(class: MeteredClass) -> Self {
         Self(3 + class as u8)
     }
 
     /// Returns the meter that counts requests for `operation`.
     #[must_use]
-    pub(crate) const fn operation(operation: Operation) -> Self {
+    pub const fn operation(operation: Operation) -> Self {
         Self(OPERATIONS_FROM + operation as u8 - 1)
     }
 
     /// Returns the meters of the operations that every node knows, in numeric order.
-    pub(crate) fn operations(has_feature_level: bool) -> impl Iterator<Item = Self> {
+    pub fn operations(has_feature_level: bool) -> impl Iterator<Item = Self> {
         Operation::ALL.into_iter().filter(move |op| has_feature_level || !op.needs_feature_level()).map(Self::operation)
     }
 
@@ -118,7 +117,7 @@ impl Meter {
 
     /// Returns the stored name.
     #[must_use]
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         NAMES[self.index()]
     }
 
@@ -156,7 +155,8 @@ impl MeterScope {
 
 /// A part of a serialised [`UsageKey`] that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InvalidUsageKey {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidUsageKey {
     #[error("unknown meter `{0}`")]
     Meter(String),
     #[error("invalid basin name `{0}`")]
@@ -192,11 +192,11 @@ impl From<MeterScope> for String {
 }
 
 /// Key of a usage count: minute since the Unix epoch, scope and meter.
-pub(crate) type UsageKey = (u32, MeterScope, Meter);
+pub type UsageKey = (u32, MeterScope, Meter);
 
 /// Returns the wall-clock time in minutes since the Unix epoch.
 #[must_use]
-pub(crate) fn minute_now() -> u32 {
+pub fn minute_now() -> u32 {
     u32::try_from(now_ms() / 60_000).unwrap_or(u32::MAX)
 }
 

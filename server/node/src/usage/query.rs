@@ -12,23 +12,23 @@ use super::meter::{Meter, MeterScope, UsageKey};
 
 /// A query for usage counts. It is sent between nodes as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct MeterQuery {
+pub struct MeterQuery {
     /// The account or basin to query, or `None` for all basins.
-    pub(crate) scope: Option<MeterScope>,
+    pub scope: Option<MeterScope>,
     /// The data to return.
     #[serde(rename = "wanted")]
-    pub(crate) selection: MeterSelection,
+    pub selection: MeterSelection,
     /// Start of the range, inclusive, in seconds since the Unix epoch.
-    pub(crate) start_s: u32,
+    pub start_s: u32,
     /// End of the range, exclusive, in seconds since the Unix epoch.
-    pub(crate) end_s: u32,
+    pub end_s: u32,
     /// The width of a point in seconds.
-    pub(crate) step_s: NonZeroU32,
+    pub step_s: NonZeroU32,
 }
 
 /// The data that a query returns.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum MeterSelection {
+pub enum MeterSelection {
     /// The time series of these meters.
     Meters(Vec<Meter>),
     /// The names of the basins that had any activity.
@@ -37,7 +37,7 @@ pub(crate) enum MeterSelection {
 
 /// The result of a query.
 #[derive(Debug, Default)]
-pub(crate) struct UsageSeries {
+pub struct UsageSeries {
     points: BTreeMap<Meter, BTreeMap<u32, u64>>,
     points_count: usize,
     basins: BTreeSet<BasinName>,
@@ -46,7 +46,7 @@ pub(crate) struct UsageSeries {
 impl MeterQuery {
     /// Returns the minutes that start within the range.
     #[must_use]
-    pub(crate) const fn minutes(&self) -> Range<u32> {
+    pub const fn minutes(&self) -> Range<u32> {
         self.start_s.div_ceil(60)..self.end_s.div_ceil(60)
     }
 
@@ -62,12 +62,7 @@ impl UsageSeries {
     ///
     /// # Errors
     /// 422 if the result has too many points.
-    pub(crate) fn add(
-        &mut self,
-        query: &MeterQuery,
-        (minute, scope, meter): &UsageKey,
-        value: u64,
-    ) -> Result<(), ApiError> {
+    pub fn add(&mut self, query: &MeterQuery, (minute, scope, meter): &UsageKey, value: u64) -> Result<(), ApiError> {
         if !query.matches_scope(scope) {
             return Ok(());
         }
@@ -106,7 +101,7 @@ impl UsageSeries {
 
     /// Returns the points of a meter in time order.
     #[must_use]
-    pub(crate) fn points(&self, meter: Meter) -> Vec<(u32, u64)> {
+    pub fn points(&self, meter: Meter) -> Vec<(u32, u64)> {
         self.points.get(&meter).into_iter().flatten().map(|(at_s, n)| (*at_s, *n)).collect()
     }
 
@@ -124,7 +119,7 @@ impl UsageSeries {
 
     /// Returns the active basins in name order.
     #[must_use]
-    pub(crate) fn into_basins(self) -> Vec<BasinName> {
+    pub fn into_basins(self) -> Vec<BasinName> {
         self.basins.into_iter().collect()
     }
 }

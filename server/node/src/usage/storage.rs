@@ -17,7 +17,7 @@ use crate::shard_client::{AuthorizedClient, ShardClient, unexpected_reply};
 ///
 /// # Errors
 /// Fails if a shard is busy or shutting down.
-pub(crate) async fn basin_bytes(client: AuthorizedClient<'_>, router: &Router, basin: BasinId) -> Result<u64, Failure> {
+pub async fn basin_bytes(client: AuthorizedClient<'_>, router: &Router, basin: BasinId) -> Result<u64, Failure> {
     let mut sum = 0;
     for source in storage_sources(client, router) {
         sum += total(&source.query_bytes(client, UsageScope::Basin(basin)).await?);
@@ -29,7 +29,7 @@ pub(crate) async fn basin_bytes(client: AuthorizedClient<'_>, router: &Router, b
 ///
 /// # Errors
 /// Fails like [`basin_bytes`], and if the stream does not exist.
-pub(crate) async fn stream_bytes(
+pub async fn stream_bytes(
     client: AuthorizedClient<'_>,
     router: &Router,
     basin: &BasinInfo,
@@ -40,7 +40,7 @@ pub(crate) async fn stream_bytes(
 }
 
 /// Records the stored bytes of every basin now and at the start of each hour. Never returns.
-pub(crate) async fn record_hourly(client: ShardClient, router: Router, totals: Arc<UsageTotals>) {
+pub async fn record_hourly(client: ShardClient, router: Router, totals: Arc<UsageTotals>) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let mut recorded_hour = None;
     loop {

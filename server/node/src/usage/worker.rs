@@ -12,7 +12,7 @@ use super::aggregator::UsageTotals;
 use super::meter::{METERS_COUNT, Meter, MeterScope, minute_now};
 
 /// The usage counters of one worker. Only the worker's thread accesses them.
-pub(crate) struct WorkerMeters {
+pub struct WorkerMeters {
     totals: Arc<UsageTotals>,
     minute: Cell<u32>,
     account: RefCell<Counts>,
@@ -34,17 +34,17 @@ struct BasinCounts {
 ///
 /// Tracks at most [`STREAMS_MAX`] streams. A connection that appends to more in one minute may have some counted twice.
 #[derive(Debug, Default)]
-pub(crate) struct MeteredMinutes(RefCell<HashMap<MeteredStream, u32>>);
+pub struct MeteredMinutes(RefCell<HashMap<MeteredStream, u32>>);
 
 /// Identifies a stream by a hash of its basin and name. A stream ID is unique only within its group, and the worker
 /// does not know the group of a stream in a storage class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct MeteredStream(u64);
+pub struct MeteredStream(u64);
 
 impl MeteredStream {
     /// Returns the key of a basin's stream.
     #[must_use]
-    pub(crate) fn new(basin: BasinId, stream: &StreamName) -> Self {
+    pub fn new(basin: BasinId, stream: &StreamName) -> Self {
         Self(xxh3_64_with_seed(stream.as_str().as_bytes(), basin.0))
     }
 }
@@ -52,29 +52,29 @@ impl MeteredStream {
 impl WorkerMeters {
     /// Creates counters that flush into `totals`.
     #[must_use]
-    pub(crate) fn new(totals: Arc<UsageTotals>) -> Self {
+    pub fn new(totals: Arc<UsageTotals>) -> Self {
         let counts = || Box::new([0; METERS_COUNT]);
         Self { totals, minute: Cell::new(minute_now()), account: RefCell::new(counts()), basins: RefCell::default() }
     }
 
     /// Returns the current minute since the Unix epoch.
     #[must_use]
-    pub(crate) const fn minute(&self) -> u32 {
+    pub const fn minute(&self) -> u32 {
         self.minute.get()
     }
 
     /// Increments an account-level meter.
-    pub(crate) fn record_account(&self, meter: Meter) {
+    pub fn record_account(&self, meter: Meter) {
         self.account.borrow_mut()[meter.index()] += 1;
     }
 
     /// Adds `n` to a meter of a basin.
-    pub(crate) fn record_basin(&self, (id, name): (BasinId, &BasinName), meter: Meter, n: u64) {
+    pub fn record_basin(&self, (id, name): (BasinId, &BasinName), meter: Meter, n: u64) {
         self.basins.borrow_mut().counts_for(id, name)[meter.index()] += n;
     }
 
     /// Meters a durable append on a connection.
-    pub(crate) fn record_append(
+    pub fn record_append(
         &self,
         (id, name): (BasinId, &BasinName),
         counted: &MeteredMinutes,
@@ -92,7 +92,7 @@ impl WorkerMeters {
     }
 
     /// Follows the clock and flushes periodically. Must be called every second.
-    pub(crate) fn tick(&self, second: u32) {
+    pub fn tick(&self, second: u32) {
         let minute = minute_now();
         if minute != self.minute.get() || second.is_multiple_of(FLUSH_INTERVAL_SECS) {
             self.flush();
@@ -101,7 +101,7 @@ impl WorkerMeters {
     }
 
     /// Moves all counts into the shared totals.
-    pub(crate) fn flush(&self) {
+    pub fn flush(&self) {
         let minute = self.minute.get();
         let mut deltas = Vec::new();
         let mut take = |scope: &MeterScope, counts: &mut Counts| {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use engine::event::BasinInfo;
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, NamePrefix, TokenId};
+use node::service::request_token;
 use v1alpha::{
     CreateBasinRequest, DeleteBasinRequest, GetBasinConfigRequest, IssueAccessTokenRequest, ListAccessTokensRequest,
     ListBasinsRequest, ReconfigureBasinRequest, RevokeAccessTokenRequest,
@@ -14,7 +15,6 @@ use v1alpha::{
 
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::service::request_token;
 
 impl GrpcCall<'_> {
     pub(super) fn list_basins(&self, message: Bytes) -> Result<CallOutput, CallError> {

@@ -17,19 +17,19 @@ use http::HeaderMap;
 use http_body::Body;
 use model::token::{AccessTarget, Operation};
 use model::{Failure, ShardId, Unavailable};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::{Charge, MemoryCategory};
+use node::rate_limit::SessionPermit;
+use node::service::encryption::RecordCipher;
+use node::session::SessionSlot;
+use node::shutdown_phase::ShutdownPhase;
+use node::worker::Worker;
 
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
 use crate::http::append::{AppendRequestOptions, resolve_session_stream};
 use crate::http::append_session::AppendSession;
 use crate::http::append_wire::AppendWire;
 use crate::http::request_body::RequestBody;
-use crate::http::session::SessionSlot;
-use crate::memory::{Charge, MemoryCategory};
-use crate::rate_limit::SessionPermit;
-use crate::service::encryption::RecordCipher;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::worker_state::Worker;
 
 /// An append session whose stream is not resolved yet.
 pub(crate) struct AppendStart {

@@ -6,13 +6,13 @@ use api::json;
 use bytes::Bytes;
 use model::token::Operation;
 use model::{NamePrefix, ResolvedStreamConfig};
+use node::service::request_token;
 use v1alpha::{
     CreateStreamRequest, DeleteStreamRequest, GetStreamConfigRequest, ListStreamsRequest, ReconfigureStreamRequest,
 };
 
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::service::request_token;
 
 impl GrpcCall<'_> {
     pub(super) async fn list_streams(&self, message: Bytes) -> Result<CallOutput, CallError> {

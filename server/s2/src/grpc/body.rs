@@ -10,16 +10,16 @@ use api::ApiError;
 use api::grpc::status::Status;
 use bytes::Bytes;
 use http_body::{Body, Frame};
+use node::auth::Access;
+use node::memory::Charge;
+use node::memory::chunk::ResponseChunk;
 use tokio::time::{Instant, Sleep};
 
 use super::append_start::AppendStart;
 use super::status::{CallError, trailers};
 use super::tonic_body::TonicBody;
-use crate::auth::Access;
 use crate::http::append_session::AppendSession;
 use crate::http::read_session::ReadSession;
-use crate::memory::Charge;
-use crate::memory::chunk::ResponseChunk;
 
 /// The body of a gRPC response.
 pub(crate) struct GrpcBody {

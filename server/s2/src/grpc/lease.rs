@@ -5,12 +5,12 @@ use api::grpc::{decode, v1alpha};
 use bytes::Bytes;
 use engine::event::LeaseInfo;
 use model::token::Operation;
+use node::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 use v1alpha::error_detail::Cause;
 use v1alpha::{AcquireRequest, InspectRequest, ReleaseRequest, RenewRequest};
 
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
 impl GrpcCall<'_> {
     pub(super) async fn acquire_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {

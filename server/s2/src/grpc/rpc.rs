@@ -1,9 +1,9 @@
 //! The methods of the `s2.v1alpha` package and their paths.
 
 use http::Method;
+use telemetry::metrics::routes::{APPEND_SESSION_ROW, READ_SESSION_ROW};
 
 use crate::route::Route;
-use crate::telemetry::metrics::routes::{APPEND_SESSION_ROW, READ_SESSION_ROW};
 
 /// A gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,9 +121,9 @@ impl Rpc {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
+    use telemetry::metrics::routes::ROUTE_NAMES;
 
     use super::*;
-    use crate::telemetry::metrics::routes::ROUTE_NAMES;
 
     /// The subset of `FileDescriptorSet` that is needed to list the methods.
     #[derive(Clone, PartialEq, prost::Message)]

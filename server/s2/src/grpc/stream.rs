@@ -9,6 +9,9 @@ use api::{ApiError, Code, Compression};
 use bytes::Bytes;
 use engine::event::ReadBatch;
 use model::token::Operation;
+use node::memory::MemoryCategory;
+use node::shard_client::router::check_not_deleting;
+use node::usage::Meter;
 use v1alpha::{CheckTailRequest, ReadRequest, ReadSessionRequest};
 
 use super::append_start::AppendStart;
@@ -20,9 +23,6 @@ use crate::http::append_wire::ack;
 use crate::http::read::{self, UnaryRead, read_unary_batch};
 use crate::http::read_session::{self, GrpcReadEncoder};
 use crate::http::request_body::RequestBody;
-use crate::memory::MemoryCategory;
-use crate::shard_client::router::check_not_deleting;
-use crate::usage::Meter;
 
 /// An append needs at least one of these operations. Its records determine which ones.
 const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];

@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 use api::ApiError;
 use http_body::{Body as _, Frame};
 use model::{Failure, Unavailable};
+use node::memory::chunk::ResponseChunk;
+use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::shutdown_phase::ShutdownPhase;
+use node::worker::Worker;
 use tonic::body::Body;
 
 use super::anonymous::AnonymousCallSlot;
-use crate::memory::chunk::ResponseChunk;
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
-use crate::shutdown_phase::ShutdownPhase;
-use crate::worker_state::Worker;
 
 /// The response body of a tonic service.
 pub(crate) struct TonicBody {

@@ -13,6 +13,10 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Request, Response};
 use http_body::{Body as _, Frame};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::MemoryCategory;
+use node::worker::Worker;
 use tokio::sync::mpsc;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::{Gzip, Zstd};
@@ -25,16 +29,12 @@ use super::body::{GrpcBody, GrpcBodyState};
 use super::status::CallError;
 use super::tonic_body::TonicBody;
 use super::{grpc_response, rpc};
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
 use crate::http::request_body::RequestBody;
 use crate::http::response::HttpResponse;
 use crate::http::response_body::ResponseContent as PayloadKind;
-use crate::memory::MemoryCategory;
-use crate::worker_state::Worker;
 
 /// The tonic services of one worker.
-pub(crate) struct TonicServices {
+pub struct TonicServices {
     services: Vec<(&'static str, RefCell<BoxedService>)>,
     reporter: HealthReporter,
     anonymous_calls: Rc<AnonymousCalls>,
@@ -48,7 +48,7 @@ impl TonicServices {
     ///
     /// # Errors
     /// Fails if the compiled-in descriptors are inconsistent, which is a bug.
-    pub(crate) async fn new() -> Result<Self, tonic_reflection::server::Error> {
+    pub async fn new() -> Result<Self, tonic_reflection::server::Error> {
         let builder = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(api::grpc::DESCRIPTORS)
@@ -73,12 +73,12 @@ impl TonicServices {
     }
 
     /// Sets the status that the health service reports to its clients.
-    pub(crate) async fn set_serving(&self, is_serving: bool) {
+    pub async fn set_serving(&self, is_serving: bool) {
         self.report(if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
     }
 
     /// Wakes all open streaming calls.
-    pub(crate) fn wake_all(&self) {
+    pub fn wake_all(&self) {
         self.anonymous_calls.wake_all();
     }
 

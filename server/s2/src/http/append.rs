@@ -9,6 +9,18 @@ use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use model::{BasinName, Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::BudgetClient;
+use node::service::Caller;
+use node::service::basins::auto_create_basin;
+use node::service::encryption::{self, RecordCipher};
+use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::unexpected_reply;
+use node::usage::Meter;
+use node::usage::worker::MeteredStream;
+use node::worker::Worker;
+use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
 
 use super::append_session::AppendSession;
 use super::append_wire::{AppendWire, ack};
@@ -16,18 +28,6 @@ use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, 
 use super::request_body::RequestBody;
 use super::response::{self, HttpResponse, header};
 use super::response_body::ResponseContent;
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::BudgetClient;
-use crate::route;
-use crate::service::Caller;
-use crate::service::basins::auto_create_basin;
-use crate::service::encryption::{self, RecordCipher};
-use crate::shard_client::router::{check_not_deleting, stream_spec};
-use crate::shard_client::unexpected_reply;
-use crate::usage::Meter;
-use crate::usage::worker::MeteredStream;
-use crate::worker_state::Worker;
 
 /// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
@@ -48,7 +48,7 @@ pub(crate) async fn append(
         Ok(AppendKind::Unary { input, output }) => (input, output),
         Ok(AppendKind::S2s) => {
             return match open_session(worker, connection, headers, body, stream, access).await {
-                Ok(response) => Ok((crate::telemetry::metrics::routes::APPEND_SESSION_ROW, response)),
+                Ok(response) => Ok((APPEND_SESSION_ROW, response)),
                 Err((body, error)) => {
                     tokio::task::spawn_local(limits::drain(body));
                     Err(error)
@@ -93,7 +93,7 @@ pub(crate) async fn append(
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
     };
-    Ok((crate::telemetry::metrics::routes::APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
+    Ok((APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
 }
 
 /// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if

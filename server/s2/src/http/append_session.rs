@@ -23,25 +23,25 @@ use bytes::BytesMut;
 use engine::event::{Append, Op, Reply, SessionId, Target};
 use http_body::Body;
 use model::{Failure, ShardId, Unavailable};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use node::memory::{Charge, MemoryCategory};
+use node::rate_limit::LimitKeys;
+use node::rate_limit::append_throttle::AppendThrottle;
+use node::service::encryption::RecordCipher;
+use node::session::SessionSlot;
+use node::shard_client::{
+    ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply,
+};
+use node::shutdown_phase::ShutdownPhase;
+use node::usage::worker::MeteredStream;
+use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
 use super::append_wire::{self, AppendWire, ack};
 use super::limits;
 use super::request_body::RequestBody;
-use super::session::SessionSlot;
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
-use crate::memory::{Charge, MemoryCategory};
-use crate::rate_limit::LimitKeys;
-use crate::rate_limit::append_throttle::AppendThrottle;
-use crate::service::encryption::RecordCipher;
-use crate::shard_client::{
-    ELECTION_RETRY_INTERVAL, ELECTION_TIME_MAX, PendingReply, RESERVED_QUEUE_SLOTS, SubmitError, unexpected_reply,
-};
-use crate::shutdown_phase::ShutdownPhase;
-use crate::usage::worker::MeteredStream;
-use crate::worker_state::Worker;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;

@@ -8,16 +8,16 @@ use bytes::Bytes;
 use engine::event::{BackupMessage, Op, Reply};
 use http::StatusCode;
 use http::request::Parts;
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
+use node::shard_client::unexpected_reply;
+use node::worker::Worker;
 use tokio::time::Instant;
 
 use super::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
 use super::request_body::RequestBody;
 use super::response::{self, HttpResponse};
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
-use crate::rate_limit::catch_up::{CatchUp, CatchUpProgress};
-use crate::shard_client::unexpected_reply;
-use crate::worker_state::Worker;
 
 /// Passes a request of a backup to the leader of its group.
 ///

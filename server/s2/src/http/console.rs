@@ -12,11 +12,11 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
+use node::connection::timeouts::ClientConnection;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::response::{self, HttpResponse, header};
 use super::static_body::StaticBody;
-use crate::connection::timeouts::ClientConnection;
 
 /// Responds to a request for a path of the console.
 pub(super) fn respond(connection: &ClientConnection, parts: &Parts) -> HttpResponse {
@@ -46,12 +46,12 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-static PAGE: File = File::new("text/html; charset=utf-8", include_bytes!("../../console/dist/index.html"));
-static SCRIPT: File = File::new("text/javascript; charset=utf-8", include_bytes!("../../console/dist/console.js"));
-static STYLES: File = File::new("text/css; charset=utf-8", include_bytes!("../../console/dist/console.css"));
-static FONT: File = File::new("font/woff2", include_bytes!("../../console/dist/inter.woff2"));
-static ICON: File = File::new("image/svg+xml", include_bytes!("../../console/dist/icon.svg"));
-static LICENCES: File = File::new("text/plain; charset=utf-8", include_bytes!("../../console/dist/licences.txt"));
+static PAGE: File = File::new("text/html; charset=utf-8", include_bytes!("../../../console/dist/index.html"));
+static SCRIPT: File = File::new("text/javascript; charset=utf-8", include_bytes!("../../../console/dist/console.js"));
+static STYLES: File = File::new("text/css; charset=utf-8", include_bytes!("../../../console/dist/console.css"));
+static FONT: File = File::new("font/woff2", include_bytes!("../../../console/dist/inter.woff2"));
+static ICON: File = File::new("image/svg+xml", include_bytes!("../../../console/dist/icon.svg"));
+static LICENCES: File = File::new("text/plain; charset=utf-8", include_bytes!("../../../console/dist/licences.txt"));
 
 /// An embedded file.
 struct File {

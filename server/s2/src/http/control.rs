@@ -10,13 +10,13 @@ use engine::event::{BasinInfo, Provision};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use model::{BasinName, ResolvedStreamConfig, StreamName};
+use node::auth::Access;
+use node::service::{Caller, request_token};
+use node::worker::Worker;
 
 use super::response::{self, HttpResponse, header};
 use super::usage;
-use crate::auth::Access;
 use crate::route::decode_segment;
-use crate::service::{Caller, request_token};
-use crate::worker_state::Worker;
 
 /// A control-plane request with its complete body.
 pub(crate) struct ControlRequest<'a> {
@@ -192,7 +192,7 @@ pub(crate) fn basin_name(segment: &str) -> Result<BasinName, ApiError> {
 ///
 /// # Errors
 /// 400 `bad_path`.
-pub(crate) fn stream_name(segment: &str) -> Result<StreamName, ApiError> {
+pub fn stream_name(segment: &str) -> Result<StreamName, ApiError> {
     StreamName::try_from(&*decode_segment(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0))
 }
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
 use model::{Failure, Position, ShardId, Unavailable};
+use node::auth::Access;
+use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
+use node::rate_limit::catch_up::{CatchUp, CatchUpProgress, CatchUpRate};
+use node::shard_client::leader_wait::LeaderWait;
+use node::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
 use tokio::time::{Instant, Sleep};
 
 use super::unpack::{KeptFrames, Unpacked, unpack};
-use crate::auth::Access;
-use crate::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
-use crate::rate_limit::catch_up::{CatchUp, CatchUpProgress, CatchUpRate};
-use crate::shard_client::leader_wait::LeaderWait;
-use crate::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
 
 /// Maximum batches in one read reply from a shard.
 pub(crate) const READ_BATCHES: usize = 4;

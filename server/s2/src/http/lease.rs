@@ -8,14 +8,14 @@ use engine::event::{BasinInfo, LeaseInfo};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use model::StreamName;
+use node::service::Caller;
+use node::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::response::{self, HttpResponse, header};
-use crate::service::Caller;
-use crate::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 
 /// Handles a request to `/v1/streams/{stream}/lease`.
 ///

@@ -11,12 +11,12 @@ use api::{ApiError, Code, Compression};
 use bytes::{Bytes, BytesMut};
 use http_body::Body;
 use model::{Failure, Unavailable};
+use node::connection::timeouts::ClientConnection;
+use node::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
+use node::shutdown_phase::ShutdownPhase;
+use node::worker::Worker;
 
 use super::request_body::RequestBody;
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
-use crate::shutdown_phase::ShutdownPhase;
-use crate::worker_state::Worker;
 
 /// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
 pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;

@@ -16,14 +16,14 @@ use std::sync::LazyLock;
 
 use api::components;
 use http::Method;
-use parts::OperationSpec;
+use node::connection::timeouts::ClientConnection;
 use serde_json::{Map, Value, json};
 
 use super::response::HttpResponse;
 use super::static_body::StaticBody;
-use crate::auth::operation;
-use crate::connection::timeouts::ClientConnection;
+use crate::operation;
 use crate::route::{AdminRoute, KafkaRoute, Route};
+use parts::OperationSpec;
 
 /// Responds with the document, which is built on first use.
 #[must_use]

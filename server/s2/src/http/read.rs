@@ -14,6 +14,18 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use model::stored::tail_field;
 use model::{Failure, Position, Rejected, ShardId, StreamName, Unavailable};
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::service::Caller;
+use node::service::encryption::{self, RecordCipher};
+use node::session::SessionSlot;
+use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::unexpected_reply;
+use node::shutdown_phase::ShutdownPhase;
+use node::usage::Meter;
+use node::worker::Worker;
+use telemetry::metrics::routes::{READ_ROW, READ_SESSION_ROW};
 use tokio::time::Instant;
 
 use super::append::{S2_FORMAT, stream_config_header};
@@ -21,19 +33,7 @@ use super::cursor::{BATCH_BYTES_MAX, READ_BATCHES, READ_BYTES_MAX, ReadCursor, T
 use super::read_session::{ReadSession, ReadWire};
 use super::response::{self, HttpResponse, header};
 use super::response_body::ResponseContent;
-use super::session::SessionSlot;
 use super::unpack::{Unpacked, unpack};
-use crate::auth::Access;
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
-use crate::route;
-use crate::service::Caller;
-use crate::service::encryption::{self, RecordCipher};
-use crate::shard_client::router::{check_not_deleting, stream_spec};
-use crate::shard_client::unexpected_reply;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::usage::Meter;
-use crate::worker_state::Worker;
 
 /// Handles GET `/streams/{stream}/records/tail`.
 ///
@@ -89,7 +89,7 @@ pub(crate) async fn read(
             let response = unary_response(caller, opened, wire, format).await?;
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
-            return Ok((crate::telemetry::metrics::routes::READ_ROW, response));
+            return Ok((READ_ROW, response));
         }
         ReadKind::S2s => {
             let compression = negotiate::session_compression(header(headers, http::header::ACCEPT_ENCODING));
@@ -106,10 +106,7 @@ pub(crate) async fn read(
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
     let opened = open_read(caller, headers, basin, stream, query, (&budget_client, MemoryCategory::Sessions)).await?;
     let session = start_session((worker, access), connection, basin, (slot, opened), wire);
-    Ok((
-        crate::telemetry::metrics::routes::READ_SESSION_ROW,
-        response::streaming(content_type, ResponseContent::Read(Box::new(session))),
-    ))
+    Ok((READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
 }
 
 /// Creates the session for an opened read.

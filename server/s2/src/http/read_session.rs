@@ -15,17 +15,17 @@ use bytes::Bytes;
 use engine::event::ReadBatch;
 use model::stored::tail_field;
 use model::{BasinId, BasinName, Failure, Position, Unavailable};
+use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use node::memory::{Charge, MemoryCategory};
+use node::service::encryption::RecordCipher;
+use node::session::SessionSlot;
+use node::shutdown_phase::ShutdownPhase;
+use node::usage::Meter;
+use node::worker::Worker;
+use telemetry::clock::now_ms;
 
 use super::cursor::{ReadCursor, ReadStep};
-use super::session::SessionSlot;
 use super::write_buf::WriteBuffer;
-use crate::clock::now_ms;
-use crate::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
-use crate::memory::{Charge, MemoryCategory};
-use crate::service::encryption::RecordCipher;
-use crate::shutdown_phase::ShutdownPhase;
-use crate::usage::Meter;
-use crate::worker_state::Worker;
 
 /// Encoding pauses once this many bytes are ready to send.
 const READY_BYTES_MAX: usize = 128 << 10;

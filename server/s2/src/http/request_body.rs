@@ -8,8 +8,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-
-use crate::connection::timeouts::ClientConnection;
+use node::connection::timeouts::ClientConnection;
 
 /// A request body. Reading from it releases the connection's charge for received data.
 pub(crate) struct RequestBody {

@@ -14,7 +14,7 @@ use http_body::Body as _;
 use super::response_body::{ResponseBody, ResponseContent};
 
 /// An HTTP response.
-pub(crate) type HttpResponse = Response<ResponseBody>;
+pub type HttpResponse = Response<ResponseBody>;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
@@ -34,7 +34,7 @@ pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl In
 
 /// Returns a response with a JSON body.
 #[must_use]
-pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
+pub fn json(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
     full(status, "application/json", body)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn serialized(status: StatusCode, value: &impl serde::Serialize) -> H
 
 /// Encodes `value` as JSON.
 #[must_use]
-pub(crate) fn encode(value: &impl serde::Serialize) -> Bytes {
+pub fn encode(value: &impl serde::Serialize) -> Bytes {
     serde_json::to_vec(value).expect("response types have only string keys").into()
 }
 

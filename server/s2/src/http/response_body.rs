@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use node::connection::timeouts::OpenRequest;
+use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use node::memory::{BudgetClient, Charge, MemoryCategory};
 
 use super::append_session::AppendSession;
 use super::read_session::ReadSession;
-use crate::connection::timeouts::OpenRequest;
-use crate::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
 
 /// A response body. Dropped when the response is complete or the client has disconnected.
-pub(crate) struct ResponseBody {
+pub struct ResponseBody {
     content: ResponseContent,
     /// Keeps the request counted as open until the body is dropped.
     open_request: Option<OpenRequest>,

@@ -4,12 +4,12 @@
 use http::header::{ACCEPT, LOCATION, VARY};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
+use node::connection::timeouts::ClientConnection;
 use serde_json::json;
+use telemetry::version::{self, VERSION};
 
 use super::console;
 use super::response::{self, HttpResponse, header};
-use crate::connection::timeouts::ClientConnection;
-use crate::version::{self, VERSION};
 
 /// Responds to a request for the root page or for a path of the console.
 #[must_use]
@@ -27,8 +27,8 @@ fn root_page(accept: Option<&str>) -> HttpResponse {
         |wanted: &str| accept.is_some_and(|accept| accept.split([',', ';']).any(|kind| kind.trim() == wanted));
     let mut response = if accepts("application/json") {
         let about = json!({
-            "name": "millrace", "version": VERSION, "commit": version::commit(), "api": "/v1", "openapi": "/openapi.json",
-            "documentation": DOCUMENTATION, "api_documentation": API_DOCUMENTATION,
+            "name": "millrace", "version": VERSION, "commit": version::commit(), "api": "/v1",
+            "openapi": "/openapi.json", "documentation": DOCUMENTATION, "api_documentation": API_DOCUMENTATION,
         });
         response::json(StatusCode::OK, about.to_string())
     } else if accepts("text/html") {

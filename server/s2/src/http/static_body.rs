@@ -8,11 +8,11 @@ use api::compression::Compressor;
 use api::{Compression, negotiate};
 use bytes::Bytes;
 use http::StatusCode;
+use node::connection::timeouts::ClientConnection;
+use node::memory::MemoryCategory;
+use node::memory::chunk::CHUNK_OVERHEAD_BYTES;
 
 use super::response::{self, HttpResponse};
-use crate::connection::timeouts::ClientConnection;
-use crate::memory::MemoryCategory;
-use crate::memory::chunk::CHUNK_OVERHEAD_BYTES;
 
 /// A constant body and its compressed forms.
 pub(super) struct StaticBody {

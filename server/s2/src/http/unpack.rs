@@ -7,9 +7,8 @@ use std::rc::Rc;
 use engine::event::{ReadLimits, ReadReply, ReadStart};
 use engine::read::view::RecordView;
 use model::Failure;
-
-use crate::memory::{BudgetClient, Charge, MemoryCategory};
-use crate::offload::offload;
+use node::memory::{BudgetClient, Charge, MemoryCategory};
+use node::offload::offload;
 
 /// Frames that a session has read but not delivered yet. Keeping them only saves work, so they are the first memory
 /// that a session gives up.

@@ -7,12 +7,11 @@ use api::usage::{AccountSet, BasinSet, Interval, Metric, MetricSet, StreamSet, U
 use model::config::MeteredClass::{Express, Native, Standard};
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName};
-
-use crate::peers::feature_level::FeatureLevel;
-use crate::service::{Caller, Services};
-use crate::usage::meter::{MeterScope, minute_now};
-use crate::usage::query::{MeterQuery, MeterSelection, UsageSeries};
-use crate::usage::{Meter, storage};
+use node::service::{Caller, Services};
+use node::usage::meter::{MeterScope, minute_now};
+use node::usage::query::{MeterQuery, MeterSelection, UsageSeries};
+use node::usage::{Meter, storage};
+use peers::feature_level::FeatureLevel;
 
 /// Returns a metric set of the account.
 ///

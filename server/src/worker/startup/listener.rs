@@ -26,21 +26,19 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use node::connection::proxy_protocol;
+use node::origin::OriginPolicy;
+use node::settings::Settings;
+use s2::route::Route;
+use telemetry::metrics::page::{self, Exporter};
+use telemetry::metrics::{catalog, collect};
+use telemetry::{clock, process, systemd};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
-
-use crate::clock;
-use crate::connection::proxy_protocol;
-use crate::http::origin::OriginPolicy;
-use crate::route::Route;
-use crate::settings::Settings;
-use crate::telemetry::metrics::page::{self, Exporter};
-use crate::telemetry::metrics::{catalog, collect};
-use crate::telemetry::{process, systemd};
 
 /// Handle of the startup server. Dropping it stops the server.
 pub(crate) struct StartupListener {

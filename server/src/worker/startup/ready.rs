@@ -8,13 +8,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use node::init_file::{InitFile, InitSummary};
+use node::root_token::{self, RootTokenOutcome};
+use node::root_token_output::RootTokenOutput;
+use node::service::Services;
 use tokio::sync::watch;
 
-use super::init_file::{InitFile, InitSummary};
 use super::listener::StartupListener;
-use super::root_token::{self, RootTokenOutcome};
-use super::root_token_output::RootTokenOutput;
-use crate::service::Services;
 
 /// The results of the start-up tasks.
 #[derive(Default)]

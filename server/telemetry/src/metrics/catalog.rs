@@ -6,7 +6,7 @@ use prometheus_client::metrics::MetricType;
 
 /// The description of a metric with `N` labels.
 #[derive(Debug)]
-pub(crate) struct Metric<const N: usize> {
+pub struct Metric<const N: usize> {
     /// The name in queries. That of a counter ends in `_total`.
     pub(super) name: &'static str,
     pub(super) kind: MetricType,
@@ -22,7 +22,7 @@ macro_rules! catalog {
     )+) => {
         $($(
             #[doc = $help]
-            pub(crate) const $constant: Metric<{ <[&str]>::len(&[$($label),*]) }> =
+            pub const $constant: Metric<{ <[&str]>::len(&[$($label),*]) }> =
                 Metric { name: $name, kind: MetricType::$kind, labels: [$($label),*], help: $help };
         )+)+
 

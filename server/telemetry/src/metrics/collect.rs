@@ -12,19 +12,18 @@ use tiering::failures::Operation;
 use super::page::{MetricsPage, Sample, seconds};
 use super::shard_catalog::SHARD_METRICS;
 use super::{ByLimit, Counter, STAGES, STATUSES, WorkerMetrics, catalog, kafka};
-use crate::telemetry::limit_exceeded::{KINDS, SCOPES};
-use crate::telemetry::log;
-use crate::telemetry::memory_category::MemoryCategory;
-use crate::telemetry::metrics::routes::ROUTE_NAMES;
-use crate::version;
+use crate::limit_exceeded::{KINDS, SCOPES};
+use crate::memory_category::MemoryCategory;
+use crate::metrics::routes::ROUTE_NAMES;
+use crate::{log, version};
 
 /// Writes the metric that names the running version.
-pub(crate) fn build_info(page: &mut MetricsPage<'_>) -> fmt::Result {
+pub fn build_info(page: &mut MetricsPage<'_>) -> fmt::Result {
     page.family(&catalog::BUILD_INFO, [([version::VERSION, version::commit()], 1_u64)])
 }
 
 /// Writes the process-wide metrics of recovery, logging and object storage.
-pub(crate) fn server(page: &mut MetricsPage<'_>, recovery_time: Duration) -> fmt::Result {
+pub fn server(page: &mut MetricsPage<'_>, recovery_time: Duration) -> fmt::Result {
     page.single(&catalog::RECOVERY_SECONDS, recovery_time.as_secs_f64())?;
     page.single(&catalog::LOG_LINES_DROPPED_TOTAL, log::dropped_total())?;
     page.single(&catalog::TIER_WRITES_TOTAL, REQUESTS.writes.load(Ordering::Relaxed))?;
@@ -35,7 +34,7 @@ pub(crate) fn server(page: &mut MetricsPage<'_>, recovery_time: Duration) -> fmt
 }
 
 /// Writes the sums over all workers.
-pub(crate) fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fmt::Result {
+pub fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fmt::Result {
     requests(page, workers)?;
     kafka::collect(page, &workers.iter().map(|worker| &worker.kafka).collect::<Vec<_>>())?;
     let stages = STAGES.into_iter().enumerate().map(|(index, stage)| {
@@ -60,7 +59,7 @@ pub(crate) fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]
 }
 
 /// Writes the per-shard metrics. A class shard is labelled with its name instead of a number.
-pub(crate) fn shards(page: &mut MetricsPage<'_>, shards: &[ShardStats], classes: &[(&str, ShardStats)]) -> fmt::Result {
+pub fn shards(page: &mut MetricsPage<'_>, shards: &[ShardStats], classes: &[(&str, ShardStats)]) -> fmt::Result {
     let numbered = || shards.iter().enumerate().map(|(shard, stats)| (shard.to_string(), stats));
     let all: Vec<_> = numbered().chain(classes.iter().map(|(class, stats)| ((*class).to_owned(), stats))).collect();
     for (metric, get) in SHARD_METRICS.into_iter().flat_map(|(_, metrics)| metrics) {
@@ -79,7 +78,7 @@ pub(crate) fn shards(page: &mut MetricsPage<'_>, shards: &[ShardStats], classes:
 }
 
 /// Writes the replication metrics, which only cluster members have.
-pub(crate) fn replication(page: &mut MetricsPage<'_>, shards: &[ReplicationStatus]) -> fmt::Result {
+pub fn replication(page: &mut MetricsPage<'_>, shards: &[ReplicationStatus]) -> fmt::Result {
     let stages = REPLICATION_STAGES
         .map(|(stage, get)| ([stage], shards.iter().map(|shard| get(&shard.latencies).clone()).collect::<Sample>()));
     page.family(&catalog::REPLICATION_SECONDS, stages)?;

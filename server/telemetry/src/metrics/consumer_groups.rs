@@ -22,36 +22,40 @@ pub(super) const STATES: [GroupState; 6] = [
 
 /// The latest sample of a worker. Only the first worker publishes samples.
 #[derive(Debug, Default)]
-pub(crate) struct LatestSample(Mutex<Option<Arc<GroupsSample>>>);
+pub struct LatestSample(Mutex<Option<Arc<GroupsSample>>>);
 
 /// The consumer groups that this node coordinates.
 #[derive(Debug, Default)]
-pub(crate) struct GroupsSample {
+pub struct GroupsSample {
     /// The number of groups in each state.
-    pub(crate) counts: BTreeMap<GroupState, u64>,
+    pub counts: BTreeMap<GroupState, u64>,
     /// The groups that have series of their own.
-    pub(crate) groups: Vec<GroupSample>,
+    pub groups: Vec<GroupSample>,
 }
 
 /// One consumer group.
 #[derive(Debug)]
-pub(crate) struct GroupSample {
-    pub(crate) basin: BasinName,
-    pub(crate) id: String,
-    pub(crate) members_count: u64,
-    pub(crate) topics: BTreeMap<String, TopicLag>,
+pub struct GroupSample {
+    /// The basin that contains the group.
+    pub basin: BasinName,
+    /// The ID that the consumers chose for the group.
+    pub id: String,
+    /// The number of current members.
+    pub members_count: u64,
+    /// The lag in each topic, by its name.
+    pub topics: BTreeMap<String, TopicLag>,
 }
 
 /// The lag of one group in one topic, in offsets.
 #[derive(Debug, Default)]
-pub(crate) struct TopicLag {
+pub struct TopicLag {
     sum: u64,
     max: u64,
 }
 
 impl LatestSample {
     /// Replaces the sample.
-    pub(crate) fn publish(&self, sample: GroupsSample) {
+    pub fn publish(&self, sample: GroupsSample) {
         let old = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(Arc::new(sample));
         // Freeing a large sample must not delay a scrape.
         drop(old);
@@ -64,7 +68,7 @@ impl LatestSample {
 
 impl TopicLag {
     /// Adds the lag of one partition.
-    pub(crate) fn add(&mut self, lag: u64) {
+    pub fn add(&mut self, lag: u64) {
         (self.sum, self.max) = (self.sum.saturating_add(lag), self.max.max(lag));
     }
 }

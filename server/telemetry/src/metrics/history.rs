@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{STAGES, STATUSES, WorkerMetrics};
 use crate::clock::now_ms;
-use crate::telemetry::metrics::routes::{READ_ROW, ROUTE_NAMES};
+use crate::metrics::routes::{READ_ROW, ROUTE_NAMES};
 
 /// The length of the interval that one sample covers, in milliseconds.
-pub(crate) const INTERVAL_MS: u64 = 10_000;
+pub const INTERVAL_MS: u64 = 10_000;
 /// The age at which a sample is dropped, in milliseconds. This bounds the history to 360 samples, about 160 KiB.
 const RETENTION_MS: u64 = 3_600_000;
 /// The routes whose requests come from monitoring systems or browsers, and are not counted.
@@ -26,14 +26,14 @@ const UNCOUNTED_ROUTES: [&str; 10] =
 
 /// The samples of one node, oldest first.
 #[derive(Debug)]
-pub(crate) struct MetricHistory {
+pub struct MetricHistory {
     workers: Vec<Arc<WorkerMetrics>>,
     samples: Mutex<VecDeque<Sample>>,
 }
 
 /// The activity of one node in one interval. The serialized names are part of the peer protocol.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// The nominal end of the interval, in Unix milliseconds.
     time_ms: u64,
     /// The measured length of the interval, in milliseconds.
@@ -59,15 +59,16 @@ struct Counts {
 type Buckets = [u64; LatencyHistogram::BOUNDED_COUNT + 1];
 
 /// The statistics of the Native shards, and of the class shards that the node owns.
-pub(crate) type AllShardStats = (Vec<ShardStats>, Vec<ShardStats>);
+pub type AllShardStats = (Vec<ShardStats>, Vec<ShardStats>);
 
 impl MetricHistory {
-    pub(crate) fn new(workers: Vec<Arc<WorkerMetrics>>) -> Self {
+    /// Creates an empty history that samples the metrics of `workers`.
+    pub fn new(workers: Vec<Arc<WorkerMetrics>>) -> Self {
         Self { workers, samples: Mutex::default() }
     }
 
     /// Adds a sample at the end of each interval. Never returns.
-    pub(crate) async fn record_periodically(&self, shards: &dyn Fn() -> AllShardStats) {
+    pub async fn record_periodically(&self, shards: &dyn Fn() -> AllShardStats) {
         let (mut previous, mut previous_at) = (self.read_counters(&shards()), Instant::now());
         loop {
             // The margin skips a boundary that has just been sampled, even if the timer fired early by this clock.
@@ -81,7 +82,7 @@ impl MetricHistory {
     }
 
     /// Returns all samples.
-    pub(crate) fn samples(&self) -> Vec<Sample> {
+    pub fn samples(&self) -> Vec<Sample> {
         self.lock().iter().cloned().collect()
     }
 
@@ -134,7 +135,7 @@ impl Counts {
 }
 
 /// Merges the samples of all nodes into the points of the hour before `now_ms`, oldest first.
-pub(crate) fn merge(samples: &[Sample], now_ms: u64) -> Vec<HistoryPoint> {
+pub fn merge(samples: &[Sample], now_ms: u64) -> Vec<HistoryPoint> {
     let mut intervals = BTreeMap::<_, Vec<_>>::new();
     // The other nodes may not have recorded an interval that has just ended.
     let ages_ms = SETTLE_MS..RETENTION_MS;

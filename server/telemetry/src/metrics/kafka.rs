@@ -14,23 +14,23 @@ use super::{Counter, Histogram, catalog};
 
 /// The Kafka metrics of one worker.
 #[derive(Debug)]
-pub(crate) struct KafkaMetrics {
+pub struct KafkaMetrics {
     /// Request latency by API key.
     request_times: Box<[Histogram]>,
     /// Errors by API key and error code. Few combinations occur, and a request without errors takes no lock.
     errors: Mutex<BTreeMap<(i16, i16), u64>>,
     /// Open connections, which the worker also counts among its own.
-    pub(crate) connections: Counter,
+    pub connections: Counter,
     /// The most CPU time that a connection has used without yielding, in microseconds.
     longest_poll_us: Counter,
     /// Connections closed because of a request that was malformed, too large or not supported.
-    pub(crate) invalid_requests_total: Counter,
+    pub invalid_requests_total: Counter,
     /// Connections closed because the client failed to authenticate, or did not try.
-    pub(crate) authentication_failures_total: Counter,
+    pub authentication_failures_total: Counter,
     /// Transactions that the coordinators on this node aborted after their timeout.
-    pub(crate) transaction_timeouts_total: Counter,
+    pub transaction_timeouts_total: Counter,
     /// The consumer groups that this node coordinates.
-    pub(crate) consumer_groups: LatestSample,
+    pub consumer_groups: LatestSample,
 }
 
 impl Default for KafkaMetrics {
@@ -51,18 +51,18 @@ impl Default for KafkaMetrics {
 
 impl KafkaMetrics {
     /// Counts a connection as open until the returned guard is dropped.
-    pub(crate) fn open_connection(&self) -> impl Drop {
+    pub fn open_connection(&self) -> impl Drop {
         self.connections.add(1);
         OpenConnection(&self.connections)
     }
 
     /// Records a completed request.
-    pub(crate) fn record_request(&self, api: ApiKey, latency: Duration) {
+    pub fn record_request(&self, api: ApiKey, latency: Duration) {
         self.request_times[api as usize].record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Records the CPU time that a connection has used without yielding.
-    pub(crate) fn record_poll(&self, cpu_time: Duration) {
+    pub fn record_poll(&self, cpu_time: Duration) {
         let us = u64::try_from(cpu_time.as_micros()).unwrap_or(u64::MAX);
         self.longest_poll_us.add(us.saturating_sub(self.longest_poll_us.get()));
     }
@@ -73,7 +73,7 @@ impl KafkaMetrics {
     }
 
     /// Records one error code in a response.
-    pub(crate) fn record_error(&self, api: ApiKey, code: i16) {
+    pub fn record_error(&self, api: ApiKey, code: i16) {
         *self.errors.lock().unwrap_or_else(PoisonError::into_inner).entry((api as i16, code)).or_default() += 1;
     }
 }

@@ -13,22 +13,22 @@ use prometheus_client::registry::Registry;
 use super::catalog::Metric;
 
 /// The content type of a rendered page.
-pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A renderer of the `/metrics` page.
 #[derive(Debug)]
-pub(crate) struct Exporter(Registry);
+pub struct Exporter(Registry);
 
 impl Exporter {
     /// Creates an exporter that calls `collect` on each scrape.
-    pub(crate) fn new(collect: impl Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync + 'static) -> Self {
+    pub fn new(collect: impl Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync + 'static) -> Self {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(CallbackCollector(collect)));
         Self(registry)
     }
 
     /// Returns the page with the current values.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let mut page = String::new();
         text::encode(&mut page, &self.0).expect("writing to a String cannot fail");
         page
@@ -36,16 +36,16 @@ impl Exporter {
 }
 
 /// The page of a scrape in progress. Each metric may be written once.
-pub(crate) struct MetricsPage<'a>(DescriptorEncoder<'a>);
+pub struct MetricsPage<'a>(DescriptorEncoder<'a>);
 
 impl MetricsPage<'_> {
     /// Writes a metric that has no labels.
-    pub(crate) fn single(&mut self, metric: &Metric<0>, value: impl Into<Sample>) -> fmt::Result {
+    pub fn single(&mut self, metric: &Metric<0>, value: impl Into<Sample>) -> fmt::Result {
         value.into().encode(metric.kind, &mut self.describe(metric)?)
     }
 
     /// Writes a metric with one series for each item, which consists of the label values and the sample.
-    pub(crate) fn family<const N: usize>(
+    pub fn family<const N: usize>(
         &mut self,
         metric: &Metric<N>,
         series: impl IntoIterator<Item = ([impl ToString; N], impl Into<Sample>)>,
@@ -67,7 +67,7 @@ impl MetricsPage<'_> {
 }
 
 /// The value of one series. Its variant must suit the type of the metric.
-pub(crate) enum Sample {
+pub enum Sample {
     /// For a counter or a gauge.
     Unsigned(u64),
     /// For a gauge.

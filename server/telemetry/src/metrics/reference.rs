@@ -2,6 +2,7 @@
 
 use engine::shard::StepKind;
 use prometheus_client::metrics::MetricType;
+use reference::markdown::{code_list, paragraph, table};
 use tiering::failures::Operation;
 
 use super::catalog::{self, Metric};
@@ -10,10 +11,9 @@ use super::consumer_groups::STATES;
 use super::page::bucket_bounds;
 use super::shard_catalog::SHARD_METRICS;
 use super::{STAGES, STATUSES};
-use crate::reference::markdown::{code_list, paragraph, table};
-use crate::telemetry::limit_exceeded::{KINDS, SCOPES};
-use crate::telemetry::memory_category::MemoryCategory;
-use crate::telemetry::metrics::routes::ROUTE_NAMES;
+use crate::limit_exceeded::{KINDS, SCOPES};
+use crate::memory_category::MemoryCategory;
+use crate::metrics::routes::ROUTE_NAMES;
 
 /// A [`Metric`] with any number of labels.
 pub(super) struct MetricRow {
@@ -29,8 +29,13 @@ impl<const N: usize> From<&Metric<N>> for MetricRow {
     }
 }
 
+#[test]
+fn metrics_page_is_current() {
+    reference::check_page("metrics.md", &render());
+}
+
 /// Returns the page.
-pub(crate) fn render() -> String {
+fn render() -> String {
     let mut page = "# Metrics\n\n".to_owned();
     page += &paragraph(
         "Each node serves its own metrics at `/metrics`, in the OpenMetrics text format, which Prometheus reads. \

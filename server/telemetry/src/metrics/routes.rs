@@ -2,7 +2,7 @@
 
 /// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
 /// unknown paths have one too.
-pub(crate) const ROUTE_NAMES: [&str; 27] = [
+pub const ROUTE_NAMES: [&str; 27] = [
     "health",
     "metrics",
     "basins",
@@ -33,14 +33,14 @@ pub(crate) const ROUTE_NAMES: [&str; 27] = [
 ];
 
 /// Metrics row of unary appends.
-pub(crate) const APPEND_ROW: usize = 6;
+pub const APPEND_ROW: usize = 6;
 /// Metrics row of unary reads.
-pub(crate) const READ_ROW: usize = 7;
+pub const READ_ROW: usize = 7;
 /// Metrics row of append sessions.
-pub(crate) const APPEND_SESSION_ROW: usize = 14;
+pub const APPEND_SESSION_ROW: usize = 14;
 /// Metrics row of read and SSE sessions.
-pub(crate) const READ_SESSION_ROW: usize = 15;
+pub const READ_SESSION_ROW: usize = 15;
 /// Metrics row of gRPC calls outside the API: health, reflection and unknown methods.
-pub(crate) const GRPC_OTHER_ROW: usize = 19;
+pub const GRPC_OTHER_ROW: usize = 19;
 /// Metrics row of unknown paths.
-pub(crate) const UNKNOWN_ROW: usize = 16;
+pub const UNKNOWN_ROW: usize = 16;

@@ -15,9 +15,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use peers::atomic_file::write_atomically;
 use serde::{Deserialize, Serialize};
-
-use crate::peers::atomic_file::write_atomically;
 
 /// An open cluster directory.
 pub(super) struct Directory {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
+use telemetry::log_tail;
 
 use super::control::{NodeDescription, NodeState};
-use crate::telemetry::log_tail;
 
 /// The settings that all nodes share.
 pub(super) struct NodeSettings {

@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 use commands::output::note;
 use commands::signals::StopSignals;
 use rustix::process::Signal;
+use telemetry::fd_limit::DescriptorLimit;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::time::sleep;
 
@@ -20,7 +21,6 @@ use super::directory::{Directory, Layout};
 use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL, host};
 use super::watchdog::Watchdog;
 use super::{StartOptions, delay};
-use crate::telemetry::fd_limit::DescriptorLimit;
 
 /// Runs the cluster in `dir` until a signal or a request stops it. Calls `announce` once all nodes are ready.
 pub(super) async fn supervise(

@@ -10,10 +10,10 @@ use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, getpgrp, getpid, kill_current_process_group};
+use telemetry::process::set_process_name;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::node::own_program;
-use crate::telemetry::process::set_process_name;
 
 /// The supervisor's end of the watchdog. Dropping it kills the process group.
 pub(super) struct Watchdog(Child);

@@ -13,14 +13,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use node::connection::h2_flood_guard::FrameMeter;
+use node::connection::send_fairness::{LimitedWrite, SendQuota, limit_write};
+use node::connection::timeouts::{ClientConnection, ConnectionGuard, ConnectionMonitor};
+use node::shutdown_phase::ShutdownPhase;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use crate::connection::h2_flood_guard::FrameMeter;
-use crate::connection::send_fairness::{LimitedWrite, SendQuota, limit_write};
-use crate::connection::timeouts::{ClientConnection, ConnectionGuard, ConnectionMonitor};
 use crate::http::conn::bad_request;
-use crate::shutdown_phase::ShutdownPhase;
 
 /// A monitored socket, or a TLS stream over one.
 pub(crate) struct MonitoredSocket<S> {

@@ -7,10 +7,10 @@ use api::Code::{
 use api::query::ReadQuery;
 use api::schema::{self, Parameter, reference};
 use http::Method;
+use node::service::encryption;
 use serde_json::{Value, json};
 
 use super::parts::{LEASES, OperationSpec, RECORDS};
-use crate::service::encryption;
 
 /// Returns the `s2-format` header parameter.
 fn format() -> Parameter {

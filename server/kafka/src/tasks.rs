@@ -1,0 +1,30 @@
+//! The background tasks of the Kafka API. They run on the first worker of a node.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use node::worker::{Worker, spawn_essential};
+
+use crate::consumer_groups::{lag, revocation};
+use crate::context::KafkaWorker;
+use crate::transactions::markers;
+use crate::{brokers, reconciler};
+
+/// Starts the tasks that a node needs even without a Kafka listener, because it may lead the Raft group of a
+/// coordinator.
+pub fn start_for_node(worker: &Rc<Worker>) {
+    spawn_essential("topic reconciler", reconciler::run_reconciler(Rc::clone(worker)));
+    spawn_essential("transaction markers", markers::run_marker_delivery(Rc::clone(worker)));
+}
+
+/// Starts the tasks of a node that accepts Kafka clients.
+pub fn start_for_listener(kafka: Rc<KafkaWorker>) {
+    let (worker, settings) = (&kafka.worker, &kafka.settings);
+    if settings.kafka_lag_interval_secs > 0 {
+        let interval = Duration::from_secs(settings.kafka_lag_interval_secs.into());
+        spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));
+    }
+    tracing::info!(advertised = %kafka.advertised, "accepting Kafka clients");
+    spawn_essential("group member revocation", revocation::remove_revoked_members(Rc::clone(worker)));
+    spawn_essential("broker registration", async move { brokers::run_registration(&kafka).await });
+}

@@ -1,0 +1,23 @@
+//! The parts of a server that every client protocol uses: settings, authentication, limits, health, and the services
+//! that turn a request into operations on shards.
+//!
+//! Start at [`worker::Worker`], the state that each request handler receives.
+
+pub mod auth;
+pub mod connection;
+pub mod health;
+pub mod init_file;
+pub mod memory;
+pub mod offload;
+pub mod origin;
+pub mod rate_limit;
+pub mod root_token;
+pub mod root_token_output;
+pub mod service;
+pub mod session;
+pub mod settings;
+pub mod shard_client;
+pub mod shutdown_phase;
+pub mod tls;
+pub mod usage;
+pub mod worker;
