@@ -17,7 +17,7 @@ pub(crate) fn round_trip(
 ) -> io::Result<LatencySummary> {
     let (mut client, server) = socket_pair()?;
     thread::scope(|scope| {
-        scope.spawn(move || serve(server, (request_bytes, response_bytes), work));
+        scope.spawn(move || serve(server, request_bytes, response_bytes, work));
         let (request, mut response) = (vec![0; request_bytes], vec![0; response_bytes]);
         let deadline = Instant::now() + duration;
         let mut latencies = Latencies::new();
@@ -39,7 +39,8 @@ pub(crate) fn round_trip(
 /// Responds to fixed-size requests with fixed-size responses until the client disconnects.
 pub(super) fn serve(
     mut stream: TcpStream,
-    (request_bytes, response_bytes): (usize, usize),
+    request_bytes: usize,
+    response_bytes: usize,
     mut work: impl FnMut() -> io::Result<()>,
 ) {
     let (mut request, response) = (vec![0; request_bytes], vec![0; response_bytes]);

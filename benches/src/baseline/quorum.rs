@@ -20,7 +20,7 @@ pub(super) fn bare_quorum(device: &Device, request_bytes: usize, duration: Durat
         for part in [1, 2] {
             let (leader_end, follower_end) = socket_pair()?;
             let write = device.synced_writer(WRITE_BYTES, part);
-            scope.spawn(move || serve(follower_end, (request_bytes, 1), write));
+            scope.spawn(move || serve(follower_end, request_bytes, 1, write));
             followers.push(Follower { stream: leader_end, acks: 0 });
         }
         let (request, mut write, mut sent) = (vec![0; request_bytes], device.synced_writer(WRITE_BYTES, 0), 0);

@@ -61,13 +61,14 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
         state.is_done.store(true, Ordering::Relaxed);
         (with_sessions, rss_with, open)
     });
-    report(settings.tails, open, (&alone, &with_sessions), rss_before.zip(rss_with))
+    report(settings.tails, open, &alone, &with_sessions, rss_before.zip(rss_with))
 }
 
 fn report(
     wanted: usize,
     open: usize,
-    (alone, with_sessions): (&LoadOutcome<()>, &LoadOutcome<()>),
+    alone: &LoadOutcome<()>,
+    with_sessions: &LoadOutcome<()>,
     rss: Option<(u64, u64)>,
 ) -> Vec<Measurement> {
     let percentile = |outcome: &LoadOutcome<()>, p99: bool| {

@@ -68,12 +68,13 @@ pub fn stream_name(name: &str) -> Result<StreamName, ApiError> {
 ///
 /// 400 `bad_query` if `prefix` or `start_after` is invalid.
 pub fn list_query(
-    (prefix, start_after): (&str, &str),
+    prefix: &str,
+    start_after: &str,
     limit: Option<u64>,
     parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
 ) -> Result<ListQuery, ApiError> {
     let limit = limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    ListQuery::new((prefix, start_after), limit, parse_prefix)
+    ListQuery::new(prefix, start_after, limit, parse_prefix)
 }
 
 fn bad_name(error: InvalidName) -> ApiError {

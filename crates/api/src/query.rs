@@ -223,7 +223,7 @@ impl ListQuery {
                 _ => {}
             }
         }
-        Self::new((&prefix.unwrap_or_default(), &start_after.unwrap_or_default()), limit, parse_prefix)
+        Self::new(&prefix.unwrap_or_default(), &start_after.unwrap_or_default(), limit, parse_prefix)
     }
 
     /// Creates a query whose names are validated by `parse_prefix`. An out-of-range `limit` becomes the maximum.
@@ -232,7 +232,8 @@ impl ListQuery {
     ///
     /// 400 `bad_query` if `prefix` or `start_after` is invalid.
     pub fn new(
-        (prefix, start_after): (&str, &str),
+        prefix: &str,
+        start_after: &str,
         limit: Option<usize>,
         parse_prefix: impl Fn(&str) -> Result<NamePrefix, InvalidName>,
     ) -> Result<Self, ApiError> {

@@ -78,7 +78,7 @@ impl Lookup {
         let Self { seek, cursors, .. } = self;
         let mut next: Option<Row> = None;
         for cursor in cursors.iter_mut() {
-            match next_match(cursor, (&scan_start, seek), &mut blocks, &mut keep, budget) {
+            match next_match(cursor, &scan_start, seek, &mut blocks, &mut keep, budget) {
                 CursorStep::Found(row) if row.covers(seek.from_seq_num) => {
                     next = Some(row);
                     break;
@@ -106,7 +106,8 @@ impl Lookup {
 /// Advances a cursor to the first row that matches `seek` and passes `keep`.
 fn next_match(
     cursor: &mut TableCursor,
-    (scan_start, seek): (&Seek, &Seek),
+    scan_start: &Seek,
+    seek: &Seek,
     blocks: &mut impl FnMut(BlockId) -> Option<Block>,
     keep: &mut impl FnMut(&Row) -> bool,
     budget: &mut u32,

@@ -61,7 +61,7 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
         }
     };
     drop(transfer);
-    let manifest = Manifest::new(&backup, args.connection.url(), (rfc3339(started_ms), rfc3339(now_ms())), bytes);
+    let manifest = Manifest::new(&backup, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()), bytes);
     location.commit(&name, &manifest).await?;
     args.output.print(&manifest.summary(&name), || {
         let (streams, size) = (format_count(manifest.streams_count(), "stream"), format_bytes(bytes));

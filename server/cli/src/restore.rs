@@ -99,7 +99,7 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
             config.shards_default = sizing::default_shards_count(&config, "");
-            restore_backup(&runtime, (&location, &backup), config, args.skip_seq_nums, args.output)
+            restore_backup(&runtime, &location, &backup, config, args.skip_seq_nums, args.output)
         }
         Ok(None) if !location.is_url() => {
             let reason = format!("there is no backup in {0}; to restore from a tier, use `file:{0}`", args.from);

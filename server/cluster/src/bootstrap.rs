@@ -59,8 +59,10 @@ impl Bootstrap {
     /// A message for the operator, if the address cannot be bound.
     pub(crate) fn new(
         address: SocketAddr,
-        (directory, identity): (&Superblock, &Arc<Identity>),
-        (settings, tier): (&Settings, Option<&str>),
+        directory: &Superblock,
+        identity: &Arc<Identity>,
+        settings: &Settings,
+        tier: Option<&str>,
         has_data: bool,
     ) -> anyhow::Result<Self> {
         let Settings { data, zone, .. } = settings;

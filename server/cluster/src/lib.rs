@@ -127,13 +127,13 @@ impl ClusterMode {
                 Admission { membership, feature_level: 0 }
             }
             None if is_unused => {
-                let bootstrap = Bootstrap::new(address, (&directory, &identity), (settings, tier), false)?;
+                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, tier, false)?;
                 // The operator must be able to start the other nodes and run `millrace cluster init`.
                 systemd::report_started();
                 bootstrap.wait_for_membership()?
             }
             None => {
-                let bootstrap = Bootstrap::new(address, (&directory, &identity), (settings, tier), true)?;
+                let bootstrap = Bootstrap::new(address, &directory, &identity, settings, tier, true)?;
                 let wait = move || match bootstrap.wait_for_membership().map(|_| process::request_restart()) {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {

@@ -353,7 +353,7 @@ impl PeerServer {
                             .for_each(|(shard, session)| self.shard_client.end_local_session(shard, session));
                     }
                     Ok(PeerFrame::Request(token, op)) => {
-                        self.dispatch_request(from, (token, op), &responses, &open).await?
+                        self.dispatch_request(from, token, op, &responses, &open).await?
                     }
                     Ok(PeerFrame::Cancel(token)) => {
                         open.follows.borrow_mut().remove(&token).iter().for_each(AbortHandle::abort);
@@ -379,7 +379,8 @@ impl PeerServer {
     async fn dispatch_request(
         &self,
         from: ReplicaId,
-        (token, mut op): (u64, Op),
+        token: u64,
+        mut op: Op,
         responses: &Rc<Outbox>,
         open: &Rc<OpenRequests>,
     ) -> io::Result<()> {

@@ -30,11 +30,7 @@ use crate::tier_check::require_same_tier;
 /// # Errors
 ///
 /// A message for the operator, if the change is not safe or a node does not take part.
-pub async fn replace(
-    data: &Path,
-    (lost, also_lost): (&str, &[String]),
-    target: &NodeAddress,
-) -> anyhow::Result<String> {
+pub async fn replace(data: &Path, lost: &str, also_lost: &[String], target: &NodeAddress) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let current = latest_membership(local, &me).await;
     let other_lost = resolve_also_lost(&current, lost, also_lost).await?;

@@ -86,7 +86,7 @@ pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<String>
 /// # Errors
 ///
 /// A message for the operator, if the removal is not safe or a remaining node does not take part.
-pub async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> anyhow::Result<String> {
+pub async fn remove(data: &Path, node: &str, also_lost: &[String]) -> anyhow::Result<String> {
     let (me, local) = load_member(data)?;
     let cluster = latest_membership(local, &me).await;
     let other_lost = resolve_also_lost(&cluster, node, also_lost).await?;

@@ -76,7 +76,7 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     open.watch = gather(cx, &mut open.slots, &order, goal, open.watch).await;
     let is_idle = open.is_idle();
     let records = take_records(cx, &mut open.slots, &order, goal.bytes_max).await;
-    consumer.record_response(cx, &session, (&open.slots, &records), &order);
+    consumer.record_response(cx, &session, &open.slots, &records, &order);
     let is_served: Vec<bool> = records.iter().map(Option::is_some).collect();
     let mut response = respond(cx, &mut session, &open.slots, records).await;
     for topic in overlong_topics {
@@ -85,7 +85,7 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     if is_idle {
         consumer.idle.keep(cx, &session.partitions, open);
     } else {
-        consumer.read_ahead(cx, open.slots, (&order, &is_served), goal.bytes_max);
+        consumer.read_ahead(cx, open.slots, &order, &is_served, goal.bytes_max);
     }
     let throttle_time_ms = throttle.map_or(0, |time| i32::try_from(time.as_millis()).unwrap_or(i32::MAX));
     let response = response.finish(session.id(), throttle_time_ms);
@@ -177,7 +177,8 @@ impl Consumer {
         &self,
         cx: &RequestContext,
         session: &FetchSession,
-        (slots, records): (&[Slot], &[Option<TakenRecords>]),
+        slots: &[Slot],
+        records: &[Option<TakenRecords>],
         order: &[usize],
     ) {
         let mut metered_bytes = 0;
@@ -188,7 +189,7 @@ impl Consumer {
             }
         }
         if metered_bytes > 0 {
-            cx.services().meters.record_basin((cx.basin.id, &cx.basin.name), Meter::READ_BYTES, metered_bytes);
+            cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::READ_BYTES, metered_bytes);
         }
         let is_left_out = |at: &&usize| {
             let reader = slots[**at].as_ref().ok().filter(|_| records[**at].is_none());
@@ -199,7 +200,7 @@ impl Consumer {
     }
 
     /// Keeps the buffers of the partitions that are still behind. Those that were not served come first next time.
-    fn read_ahead(&self, cx: &RequestContext, slots: Vec<Slot>, (order, is_served): (&[usize], &[bool]), bytes: usize) {
+    fn read_ahead(&self, cx: &RequestContext, slots: Vec<Slot>, order: &[usize], is_served: &[bool], bytes: usize) {
         let mut readers: Vec<_> = slots.into_iter().map(|slot| slot.ok().filter(PartitionReader::is_behind)).collect();
         let (served, waiting): (Vec<usize>, Vec<usize>) = order.iter().copied().partition(|at| is_served[*at]);
         let readers = waiting.into_iter().chain(served).filter_map(|at| readers[at].take()).collect();
@@ -225,8 +226,10 @@ async fn statuses_of(cx: &RequestContext, partitions: &[SessionPartition]) -> Ve
     let mut resolved = Vec::with_capacity(partitions.len());
     for of_topic in partitions.chunk_by(|a, b| a.key.0 == b.key.0) {
         let topic = resolve_topic(cx, topic_key(&of_topic[0].key.0));
-        let keys = of_topic.iter().map(|wanted| (wanted.key.1, wanted.demand.leader_epoch));
-        extend_paced(&mut resolved, keys.map(|key| LedPartition::resolve(cx, &topic, key, Operation::Read))).await;
+        let led = of_topic
+            .iter()
+            .map(|wanted| LedPartition::resolve(cx, &topic, wanted.key.1, wanted.demand.leader_epoch, Operation::Read));
+        extend_paced(&mut resolved, led).await;
     }
     let statuses = poll_statuses(cx, resolved).await;
     let is_beyond_tail = |(wanted, status): (&SessionPartition, &PartitionStatus)| {

@@ -19,8 +19,11 @@ pub(crate) async fn offset_for_leader_epoch(
     let mut partitions = Vec::new();
     for requested in &request.topics {
         let topic = resolve_topic(cx, TopicKey::Name(&requested.topic));
-        let keys = requested.partitions.iter().map(|wanted| (wanted.partition, wanted.current_leader_epoch));
-        extend_paced(&mut partitions, keys.map(|key| LedPartition::resolve_for_offsets(cx, &topic, key))).await;
+        let led = requested
+            .partitions
+            .iter()
+            .map(|wanted| LedPartition::resolve_for_offsets(cx, &topic, wanted.partition, wanted.current_leader_epoch));
+        extend_paced(&mut partitions, led).await;
     }
     let mut statuses = confirmed_statuses(cx, partitions).await.into_iter();
     let mut topics = Vec::new();

@@ -48,7 +48,10 @@ pub(crate) async fn list_offsets(cx: &RequestContext, request: ListOffsetsReques
     while lookups.peek().is_some() {
         pace().await;
         let next = lookups.by_ref().take(CONCURRENT_LOOKUPS);
-        results.extend(join_all(next.map(|lookup| Box::pin(look_up(cx, lookup, isolation, deadline))).collect()).await);
+        results.extend(
+            join_all(next.map(|(query, status)| Box::pin(look_up(cx, query, status, isolation, deadline))).collect())
+                .await,
+        );
     }
     let (mut results, mut topics) = (results.into_iter(), Vec::new());
     for topic in request.topics {
@@ -96,15 +99,15 @@ async fn resolve(
         let is_repeated = |index| topic.as_ref().is_ok_and(|topic| counts[&(topic.id, index)] > 1);
         let partitions = requested.partitions.iter().map(|wanted| {
             let query = OffsetQuery::parse(wanted.timestamp, cx.version);
-            let key = (wanted.partition_index, wanted.current_leader_epoch);
+            let (index, epoch) = (wanted.partition_index, wanted.current_leader_epoch);
             let partition = match query {
-                _ if is_repeated(wanted.partition_index) => Err(ErrorCode::InvalidRequest),
+                _ if is_repeated(index) => Err(ErrorCode::InvalidRequest),
                 None => Err(ErrorCode::UnsupportedVersion),
                 Some(OffsetQuery::Latest | OffsetQuery::Earliest | OffsetQuery::LatestTiered) => {
-                    LedPartition::resolve_for_offsets(cx, &topic, key)
+                    LedPartition::resolve_for_offsets(cx, &topic, index, epoch)
                 }
                 Some(OffsetQuery::MaxTimestamp | OffsetQuery::Timestamp(_)) => {
-                    LedPartition::resolve(cx, &topic, key, Operation::Read)
+                    LedPartition::resolve(cx, &topic, index, epoch, Operation::Read)
                 }
             };
             (query, partition)
@@ -116,7 +119,8 @@ async fn resolve(
 
 async fn look_up(
     cx: &RequestContext,
-    (query, status): (Option<OffsetQuery>, PartitionStatus),
+    query: Option<OffsetQuery>,
+    status: PartitionStatus,
     isolation: Isolation,
     deadline: Instant,
 ) -> Result<Option<FoundOffset>, ErrorCode> {
@@ -134,19 +138,20 @@ async fn look_up(
         OffsetQuery::MaxTimestamp => TimeSearch::for_maximum(trim_point, tail),
         OffsetQuery::Timestamp(timestamp) => TimeSearch::for_timestamp(timestamp, trim_point, tail),
     };
-    let searched = tokio::time::timeout_at(deadline, run_search(cx, (&partition, &status), search)).await;
+    let searched = tokio::time::timeout_at(deadline, run_search(cx, &partition, &status, search)).await;
     Ok(searched.unwrap_or(Err(ErrorCode::RequestTimedOut))?.filter(|found| found.offset < end))
 }
 
 async fn run_search(
     cx: &RequestContext,
-    (partition, status): (&LedPartition, &StreamStatus),
+    partition: &LedPartition,
+    status: &StreamStatus,
     mut search: TimeSearch,
 ) -> Result<Option<FoundOffset>, ErrorCode> {
     while let Some((start, bytes)) = search.next_read() {
         let mut charge = cx.budget.charge(MemoryCategory::Reads, RESERVED_BYTES).await;
         let target = Target { incarnation: Some(status.stream), ..partition.route.target.clone() };
-        let reply = read(cx, partition, (target, start, bytes)).await?;
+        let reply = read(cx, partition, target, start, bytes).await?;
         charge.resize(reply.pinned_bytes);
         let is_compressed = search::has_compressed_batch(&reply.frames);
         let scan = move || search.scan(&reply).map(|()| search);
@@ -162,7 +167,9 @@ async fn run_search(
 async fn read(
     cx: &RequestContext,
     partition: &LedPartition,
-    (target, start, bytes): (Target, ReadStart, u64),
+    target: Target,
+    start: ReadStart,
+    bytes: u64,
 ) -> Result<ReadReply, ErrorCode> {
     let limits = ReadLimits { bytes: Some(bytes), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let read = Read { target, create: None, start, clamp: true, may_follow: true, is_continuation: false, limits };

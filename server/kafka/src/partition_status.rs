@@ -40,7 +40,8 @@ impl LedPartition {
     pub(crate) fn resolve(
         cx: &RequestContext,
         topic: &Result<Arc<Topic>, ErrorCode>,
-        (partition, known_epoch): (i32, i32),
+        partition: i32,
+        known_epoch: i32,
         operation: Operation,
     ) -> Result<Self, ErrorCode> {
         let topic = topic.as_ref().map_err(|code| *code)?;
@@ -56,10 +57,13 @@ impl LedPartition {
     pub(crate) fn resolve_for_offsets(
         cx: &RequestContext,
         topic: &Result<Arc<Topic>, ErrorCode>,
-        partition: (i32, i32),
+        partition: i32,
+        known_epoch: i32,
     ) -> Result<Self, ErrorCode> {
-        match Self::resolve(cx, topic, partition, Operation::Read) {
-            Err(ErrorCode::TopicAuthorizationFailed) => Self::resolve(cx, topic, partition, Operation::CheckTail),
+        match Self::resolve(cx, topic, partition, known_epoch, Operation::Read) {
+            Err(ErrorCode::TopicAuthorizationFailed) => {
+                Self::resolve(cx, topic, partition, known_epoch, Operation::CheckTail)
+            }
             resolved => resolved,
         }
     }

@@ -162,9 +162,16 @@ impl Progress {
             pace().await;
             match timeout_at(deadline, reply).await {
                 Ok(Reply::Appended(appended)) => {
-                    let (services, basin) = (cx.services(), (cx.basin.id, &cx.basin.name));
+                    let (services, basin) = (cx.services(), &cx.basin);
                     cx.worker().metrics.record_append(&appended, services.shard_client.now_us());
-                    services.meters.record_append(basin, cx.metered_minutes(), stream, &appended, metered_bytes);
+                    services.meters.record_append(
+                        basin.id,
+                        &basin.name,
+                        cx.metered_minutes(),
+                        stream,
+                        &appended,
+                        metered_bytes,
+                    );
                     response.succeed(place, &appended, append_time_ms);
                     if let Some(received) = received {
                         unacknowledged.acknowledge(received);

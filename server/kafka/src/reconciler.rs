@@ -129,8 +129,8 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
             let partition = next.replace(next.get() + 1);
             let action = plan.borrow().action(partition);
             let result = async {
-                let group = sync_partition(services, &basin, (topic, partition), &action, term).await?;
-                abort_orphaned_transactions(services, &basin, (topic, partition), group).await.map(|()| group)
+                let group = sync_partition(services, &basin, topic, partition, &action, term).await?;
+                abort_orphaned_transactions(services, &basin, topic, partition, group).await.map(|()| group)
             };
             let result = result.await;
             let group = result.inspect_err(|_| next.set(topic.partitions_count)).map_err(|error| (partition, error))?;
@@ -154,7 +154,8 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
 async fn sync_partition(
     services: &Services,
     basin: &BasinInfo,
-    (topic, partition): (&Topic, u32),
+    topic: &Topic,
+    partition: u32,
     action: &PartitionAction,
     term: u64,
 ) -> Result<GroupId, Failure> {
@@ -165,7 +166,7 @@ async fn sync_partition(
         let reply = services.shard_client.authorized(&Access::INTERNAL).request_and_locate(shard, op);
         match tokio::time::timeout(REQUEST_TIME_MAX, reply).await.unwrap_or(Err(Unavailable::LeaderUnreachable.into()))
         {
-            Ok((_, location)) => return Ok(location.redirect((shard, target)).1.group),
+            Ok((_, location)) => return Ok(location.redirect(shard, target).1.group),
             Err(Failure::Rejected(Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..)))
                 if topic.is_deleting =>
             {
@@ -176,7 +177,7 @@ async fn sync_partition(
                     return Err(Unavailable::Conflict.into());
                 }
                 // The next attempt shows whether a transaction remains.
-                _ = abort_transactions(services, basin, (topic, partition), u64::MAX).await;
+                _ = abort_transactions(services, basin, topic, partition, u64::MAX).await;
             }
             Err(failure) if is_transient(&failure) && Instant::now() < deadline => {}
             Err(failure) => return Err(failure),
@@ -192,14 +193,15 @@ async fn sync_partition(
 async fn abort_orphaned_transactions(
     services: &Services,
     basin: &BasinInfo,
-    (topic, partition): (&Topic, u32),
+    topic: &Topic,
+    partition: u32,
     group: GroupId,
 ) -> Result<(), Failure> {
     let producer_id_min = services.router.registry_view().restored_producer_id_min();
     if producer_id_min == 0 || !group.is_class_group() || topic.is_deleting {
         return Ok(());
     }
-    abort_transactions(services, basin, (topic, partition), producer_id_min).await
+    abort_transactions(services, basin, topic, partition, producer_id_min).await
 }
 
 /// Aborts the open transactions of the producers with IDs below `producer_id_min`, in one partition only.
@@ -210,7 +212,8 @@ async fn abort_orphaned_transactions(
 async fn abort_transactions(
     services: &Services,
     basin: &BasinInfo,
-    (topic, partition): (&Topic, u32),
+    topic: &Topic,
+    partition: u32,
     producer_id_min: u64,
 ) -> Result<(), Failure> {
     let request = async |action| {

@@ -87,7 +87,7 @@ impl SharedLimits {
             let Some((rates, key, stripe)) = stripe else { continue };
             let usage = stripe.usage(*key, *rates, now_ns);
             let Some((kind, wait_ns)) = usage.wait(*rates, now_ns) else { continue };
-            let retry_after_ns = usage.retry_delay_ns(*rates, now_ns, mode, (wait_ns, bytes));
+            let retry_after_ns = usage.retry_delay_ns(*rates, now_ns, mode, wait_ns, bytes);
             if worst.is_none_or(|worst| retry_after_ns > worst.retry_after_ns) {
                 worst = Some(LimitExceeded { scope, kind, limit: rates.limit(kind), retry_after_ns });
             }

@@ -272,7 +272,7 @@ async fn serve_v1(
                 return Err(error);
             }
             let locate = || resolve_stream(worker, parts, route, names);
-            append::legacy_append(worker, connection, parts, body, (missing, locate), access)
+            append::legacy_append(worker, connection, parts, body, missing, locate, access)
                 .await
                 .map(|response| (None, response))
         }
@@ -381,7 +381,8 @@ fn resolve_stream(
     let (basin, stream) = (basin.expect("the route has a basin"), stream.expect("the route has a stream"));
     let basin = worker.services.router.basin_named(&basin)?;
     worker.services.meters.record_basin(
-        (basin.id, &basin.name),
+        basin.id,
+        &basin.name,
         Meter::operation(operation::metered_operation(&route, &parts.method)),
         1,
     );
@@ -495,7 +496,7 @@ async fn serve_control_plane(
         let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::BadJson, content: BodyContent::Document };
         let budget_client = connection.budget_client_for(access, None);
         let BufferedBody { bytes, charge } =
-            read_body(worker, (connection, &budget_client), body, encoding, limit).await?;
+            read_body(worker, connection, &budget_client, body, encoding, limit).await?;
         (bytes, Some(charge))
     };
     // Check the token here, because a request that is served from memory skips the check on the shard path.
@@ -503,7 +504,7 @@ async fn serve_control_plane(
     let metered = Meter::operation(operation::metered_operation(&route, &parts.method));
     let resolve_basin = || {
         let basin = worker.services.router.basin_named(basin.as_ref().expect("the route has a basin"))?;
-        worker.services.meters.record_basin((basin.id, &basin.name), metered, 1);
+        worker.services.meters.record_basin(basin.id, &basin.name, metered, 1);
         Ok::<_, ApiError>(basin)
     };
     if !matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_)) {

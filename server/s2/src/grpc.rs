@@ -196,7 +196,7 @@ impl GrpcCall<'_> {
             content: BodyContent::Document,
         };
         let budget_client = self.connection.budget_client_for(&self.access, None);
-        let body = read_body(self.worker, (self.connection, &budget_client), body, Compression::None, limit).await?;
+        let body = read_body(self.worker, self.connection, &budget_client, body, Compression::None, limit).await?;
         let BufferedBody { bytes, mut charge } = body;
         let bytes = decode_single_message(bytes, encoding)?;
         if !charge.try_grow(bytes.len().saturating_sub(charge.bytes())) {
@@ -256,7 +256,7 @@ impl GrpcCall<'_> {
         let name = self.basin_name()?;
         self.access.permit_any(operations, AccessTarget { basin: Some(&name), stream, token: None })?;
         let basin = self.worker.services.router.basin_named(&name)?;
-        self.worker.services.meters.record_basin((basin.id, &basin.name), Meter::operation(operations[0]), 1);
+        self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
         Ok(basin)
     }
 

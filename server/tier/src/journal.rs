@@ -44,7 +44,8 @@ impl TierContext {
     pub(crate) fn open_journal(
         self: &Arc<Self>,
         runtime: &Runtime,
-        (group, begin): (GroupId, CreateJournal),
+        group: GroupId,
+        begin: CreateJournal,
         dir: CreateDir<'_>,
     ) -> Result<Option<driver::Journal>, ClassShardError> {
         let place = Arc::clone(&self.journals[&group]);

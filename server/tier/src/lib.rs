@@ -219,7 +219,7 @@ impl Tier {
         let threads = Arc::new(threads);
         let journals = JournalHandle::new(context.journals.keys().copied().collect(), {
             let (context, threads) = (Arc::clone(&context), Arc::clone(&threads));
-            move |group, begin, dir| context.open_journal(threads.runtime(), (group, begin), dir)
+            move |group, begin, dir| context.open_journal(threads.runtime(), group, begin, dir)
         });
         let handle = TierHandle::new(move |request| {
             let (runtime, context) = (threads.runtime(), Arc::clone(&context));

@@ -12,7 +12,8 @@ use crate::output::{CommandError, EXIT_UNKNOWN_OUTCOME};
 pub(super) async fn append_command(
     client: &mut Client,
     stream: &StreamAddress,
-    (name, body): (&str, &[u8]),
+    name: &str,
+    body: &[u8],
     conditions: &AppendConditions,
 ) -> anyhow::Result<u64> {
     let record = AppendRecord { timestamp: None, headers: &[(b"", name.as_bytes())], body };

@@ -28,9 +28,14 @@ pub struct FenceArgs {
 
 pub(crate) async fn fence(args: FenceArgs) -> anyhow::Result<()> {
     let (stream, token) = (&args.stream, args.new_token.as_str());
-    let command = ("fence", token.as_bytes());
-    let seq_num =
-        append_command(&mut args.connection.client()?, stream, command, &args.conditions.conditions()).await?;
+    let seq_num = append_command(
+        &mut args.connection.client()?,
+        stream,
+        "fence",
+        token.as_bytes(),
+        &args.conditions.conditions(),
+    )
+    .await?;
     args.output.print(&json!({ "fencing_token": token, "seq_num": seq_num }), || match token {
         "" => format!("cleared the fencing token of {stream}"),
         token => format!("set the fencing token of {stream} to `{}`", escape(token)),

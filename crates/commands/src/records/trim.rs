@@ -38,8 +38,8 @@ pub(crate) async fn trim(args: TrimArgs) -> anyhow::Result<()> {
     output::confirm(&format!("Permanently remove the records before {before} from {stream}?"), args.yes)?;
     // The first connection may have timed out while the user decided.
     let mut client = args.connection.client()?;
-    let command = ("trim", &before.to_be_bytes()[..]);
-    let seq_num = append_command(&mut client, stream, command, &args.conditions.conditions()).await?;
+    let seq_num =
+        append_command(&mut client, stream, "trim", &before.to_be_bytes()[..], &args.conditions.conditions()).await?;
     let result = json!({ "trim_point": before, "seq_num": seq_num });
     args.output.print(&result, || format!("trimmed the records before {before} from {stream}"))
 }

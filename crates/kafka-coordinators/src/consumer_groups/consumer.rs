@@ -165,7 +165,8 @@ impl ConsumerGroup {
     /// Checks the bounds for a member that is new or takes the place of the member `old_id`, and for the new topics.
     fn check_capacity(
         &self,
-        (id, settings): (&str, &Settings),
+        id: &str,
+        settings: &Settings,
         old_id: Option<&str>,
         topics: &TopicTable,
         bytes_max: usize,

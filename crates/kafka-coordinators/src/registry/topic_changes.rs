@@ -40,7 +40,7 @@ pub(super) fn handle(
             (_, Ok(topic)) => topic,
             (Some(other), Err(_)) => return Err(already_exists(other)),
             (None, Err(_)) => {
-                let topic = create(store, (basin, name, id), partitions_count, &settings)?;
+                let topic = create(store, basin, name, id, partitions_count, &settings)?;
                 allow_adoption(Topic { replication_factor, ..topic }, may_adopt)
             }
         },
@@ -48,7 +48,7 @@ pub(super) fn handle(
         TopicChange::Grow { partitions_count, may_adopt } => allow_adoption(grow(live?, partitions_count)?, may_adopt),
         TopicChange::Delete => Topic { is_deleting: true, ..existing? },
         TopicChange::MarkSynced { revision, term, partitions_count, locations } => {
-            mark_synced(existing?, (revision, term), partitions_count, locations)
+            mark_synced(existing?, revision, term, partitions_count, locations)
         }
         TopicChange::MarkFailed { revision, reason } => mark_failed(existing?, revision, reason),
         TopicChange::Resync => existing?,
@@ -71,7 +71,9 @@ pub(super) fn handle(
 
 fn create(
     store: &dyn RowStore,
-    (basin, name, id): (BasinId, TopicName, TopicId),
+    basin: BasinId,
+    name: TopicName,
+    id: TopicId,
     partitions_count: u32,
     settings: &[ConfigEdit],
 ) -> Result<Topic, Refusal> {
@@ -138,7 +140,7 @@ fn grow(topic: Topic, partitions_count: u32) -> Result<Topic, Refusal> {
 
 /// Records the reconciler's progress, even if the topic has changed since. Constant changes then cannot keep new
 /// partitions hidden.
-fn mark_synced(topic: Topic, (revision, term): (u64, u64), partitions_count: u32, locations: Vec<u8>) -> Topic {
+fn mark_synced(topic: Topic, revision: u64, term: u64, partitions_count: u32, locations: Vec<u8>) -> Topic {
     if revision <= topic.synced_revision || revision > topic.revision {
         return topic;
     }

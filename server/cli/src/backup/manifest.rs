@@ -33,12 +33,7 @@ struct GroupEntry {
 }
 
 impl Manifest {
-    pub(super) fn new(
-        backup: &Backup,
-        source: String,
-        (started_at, finished_at): (String, String),
-        bytes: u64,
-    ) -> Self {
+    pub(super) fn new(backup: &Backup, source: String, started_at: String, finished_at: String, bytes: u64) -> Self {
         let entry = |group: &BackupGroup| GroupEntry {
             catalogs: group.catalogs_count,
             chunks: group.chunks_count,

@@ -159,10 +159,10 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         Command::Replace { data, lost, also_lost, successor, join_secret_file } => {
             successor.wait_for_dns().await;
             let successor = &successor.with_secret_file(join_secret_file.as_deref()).await?;
-            outcome(replace(data, (lost, also_lost), successor).await?, data)?
+            outcome(replace(data, lost, also_lost, successor).await?, data)?
         }
         Command::Add { data, nodes } => outcome(add(data, nodes).await?, data)?,
-        Command::Remove { data, node, also_lost } => outcome(remove(data, (node, also_lost)).await?, data)?,
+        Command::Remove { data, node, also_lost } => outcome(remove(data, node, also_lost).await?, data)?,
         Command::Drain { data, node, undo } => outcome(drain(data, node, *undo).await?, data)?,
         Command::MoveLeader { data, group, node } => outcome(move_leader(data, *group, node).await?, data)?,
         Command::Status(status_args) => {

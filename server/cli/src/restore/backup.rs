@@ -18,7 +18,8 @@ use crate::exit::{EXIT_CORRUPT, EXIT_SYSTEM, exit_with_error};
 /// Creates the data directory of `config`. Each stream skips `skipped` sequence numbers.
 pub(super) fn restore_backup(
     runtime: &Runtime,
-    (location, backup): (&BackupLocation, &FoundBackup),
+    location: &BackupLocation,
+    backup: &FoundBackup,
     mut config: NodeConfig,
     skipped: u32,
     output: OutputArgs,

@@ -30,7 +30,7 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     for id in groups {
         let group = GroupListing::read(bucket, id).await?;
         lost += progress.suspend(|| group.report_missing());
-        let read = |object| verify_object(Arc::clone(bucket), id, object, progress.clone());
+        let read = |(chunk, bytes)| verify_object(Arc::clone(bucket), id, chunk, bytes, progress.clone());
         for (valid, corrupt) in for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?.0 {
             (count, lost) = (count + valid, lost + corrupt);
         }
@@ -48,7 +48,8 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
 async fn verify_object(
     bucket: Arc<Bucket>,
     group: GroupId,
-    (chunk, bytes): (ChunkId, u64),
+    chunk: ChunkId,
+    bytes: u64,
     progress: Progress,
 ) -> Result<(usize, usize), TierError> {
     let verified = verify_chunk(&bucket, group, chunk).await;

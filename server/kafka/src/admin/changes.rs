@@ -104,7 +104,7 @@ pub(super) async fn apply_changes(
     for pending in submitted {
         pace().await;
         results.push(match pending {
-            Ok(Some(pending)) => await_revision(cx, pending, is_current, deadline).await,
+            Ok(Some((id, revision))) => await_revision(cx, id, revision, is_current, deadline).await,
             Ok(None) => Ok(()),
             Err(refusal) => Err(refusal),
         });
@@ -149,7 +149,7 @@ async fn submit(
     let change = change.clone()?;
     let (id, validate_only) = (change.id, change.validate_only);
     cx.access.check()?;
-    cx.services().meters.record_basin((cx.basin.id, &cx.basin.name), Meter::operation(operation), 1);
+    cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::operation(operation), 1);
     match deadline.run(cx.services().registry_request(RegistryRequest::Topic(change))).await? {
         Ok(RegistryResponse::Revision(revision)) => Ok((!validate_only).then_some((id, revision))),
         Ok(RegistryResponse::Refused(refusal)) => Err(refusal),
@@ -165,7 +165,8 @@ async fn submit(
 /// Waits until all partitions of a topic have reached a revision, or one has refused it.
 async fn await_revision(
     cx: &RequestContext,
-    (id, revision): (TopicId, u64),
+    id: TopicId,
+    revision: u64,
     is_view_current: bool,
     deadline: Deadline,
 ) -> Result<(), Refusal> {

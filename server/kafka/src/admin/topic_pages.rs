@@ -45,7 +45,7 @@ pub(crate) async fn describe_topic_partitions(
         let start = u32::try_from(resumed).unwrap_or(0).min(topic.ready_count);
         let end = topic.ready_count.min(start + remaining);
         if remaining > 0 {
-            response.topics.push(describe(cx, entry, (&topic, start..end), &brokers));
+            response.topics.push(describe(cx, entry, &topic, start..end, &brokers));
             remaining -= end - start;
         }
         if end < topic.ready_count {
@@ -77,7 +77,8 @@ async fn remaining_topics(
 fn describe(
     cx: &RequestContext,
     entry: DescribeTopicPartitionsResponseTopic,
-    (topic, partitions): (&Topic, Range<u32>),
+    topic: &Topic,
+    partitions: Range<u32>,
     brokers: &Brokers,
 ) -> DescribeTopicPartitionsResponseTopic {
     let partitions = partitions.map(|partition| {

@@ -26,8 +26,14 @@ const OFFSET_OVERHEAD_BYTES: u64 = 64;
 pub(crate) async fn offset_commit(cx: &RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
-        let position = (it.committed_offset, it.committed_leader_epoch);
-        to_offset(cx, &topic.name, it.partition_index, position, it.committed_metadata.as_deref())
+        to_offset(
+            cx,
+            &topic.name,
+            it.partition_index,
+            it.committed_offset,
+            it.committed_leader_epoch,
+            it.committed_metadata.as_deref(),
+        )
     }))
     .await;
     let mut codes = merge(checks, commit(cx, &request, offsets).await);
@@ -113,7 +119,8 @@ pub(super) fn to_offset(
     cx: &RequestContext,
     topic: &str,
     index: i32,
-    (offset, leader_epoch): (i64, i32),
+    offset: i64,
+    leader_epoch: i32,
     metadata: Option<&str>,
 ) -> Result<CommittedOffset, ErrorCode> {
     let (partition, topic_id) = resolve(cx, topic, index)?;

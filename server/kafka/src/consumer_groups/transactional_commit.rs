@@ -27,8 +27,14 @@ pub(crate) async fn txn_offset_commit(cx: &RequestContext, request: TxnOffsetCom
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     let (offsets, checks) = separate(partitions.map(|(topic, it)| {
         authorize(cx)?;
-        let position = (it.committed_offset, it.committed_leader_epoch);
-        to_offset(cx, &topic.name, it.partition_index, position, it.committed_metadata.as_deref())
+        to_offset(
+            cx,
+            &topic.name,
+            it.partition_index,
+            it.committed_offset,
+            it.committed_leader_epoch,
+            it.committed_metadata.as_deref(),
+        )
     }))
     .await;
     let mut codes = merge(checks, commit(cx, &request, offsets).await);

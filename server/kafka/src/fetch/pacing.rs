@@ -35,7 +35,7 @@ impl Pacing {
         }
         let meters = &cx.services().meters;
         if std::mem::replace(&mut self.metered_minute, meters.minute()) != meters.minute() {
-            meters.record_basin((cx.basin.id, &cx.basin.name), Meter::READ_STREAMING, 1);
+            meters.record_basin(cx.basin.id, &cx.basin.name, Meter::READ_STREAMING, 1);
         }
         if !is_throttled(cx) {
             self.catching_up.clear();

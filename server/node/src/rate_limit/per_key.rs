@@ -153,7 +153,8 @@ impl KeyUsage {
         rates: Rates,
         now_ns: u64,
         mode: RetryMode,
-        (wait_ns, bytes): (u64, u64),
+        wait_ns: u64,
+        bytes: u64,
     ) -> u64 {
         match mode {
             RetryMode::Independent => wait_ns,
@@ -224,7 +225,7 @@ mod tests {
         usage.take(rates, 0, 200);
         let (kind, wait) = usage.wait(rates, 0).expect("it is empty");
         assert_eq!((kind, wait), (LimitKind::Bytes, 200_000_000));
-        let mut retry_ms = |mode| usage.retry_delay_ns(rates, 0, mode, (wait, 300)) / 1_000_000;
+        let mut retry_ms = |mode| usage.retry_delay_ns(rates, 0, mode, wait, 300) / 1_000_000;
         assert_eq!([retry_ms(RetryMode::Independent), retry_ms(RetryMode::Independent)], [200, 200]);
         assert_eq!(
             [retry_ms(RetryMode::Queued), retry_ms(RetryMode::Queued), retry_ms(RetryMode::Queued)],

@@ -57,7 +57,8 @@ impl Caller<'_> {
     pub async fn create_stream(
         &self,
         basin: &BasinInfo,
-        (name, config): (StreamName, StreamConfig),
+        name: StreamName,
+        config: StreamConfig,
         request_token: Option<&[u8]>,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         let on = AccessTarget { basin: Some(&basin.name), stream: Some(&name), token: None };
@@ -74,7 +75,8 @@ impl Caller<'_> {
     pub async fn ensure_stream(
         &self,
         basin: &BasinInfo,
-        (name, config): (StreamName, StreamConfig),
+        name: StreamName,
+        config: StreamConfig,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         check_not_deleting(basin)?;
         self.services.require_feature_level_if(config.needs_feature_level()).await?;

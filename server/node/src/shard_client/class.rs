@@ -23,7 +23,7 @@ impl StreamLocation {
     pub(super) const BY_NAME: Self = Self(None);
 
     /// Redirects a shard and target to this location, for later requests to the same incarnation.
-    pub fn redirect(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
+    pub fn redirect(self, shard: ShardId, target: Target) -> (ShardId, Target) {
         match self.0 {
             Some((shard, group)) => (shard, Target { group, ..target }),
             None => (shard, target),

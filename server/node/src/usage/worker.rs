@@ -69,14 +69,15 @@ impl WorkerMeters {
     }
 
     /// Adds `n` to a meter of a basin.
-    pub fn record_basin(&self, (id, name): (BasinId, &BasinName), meter: Meter, n: u64) {
+    pub fn record_basin(&self, id: BasinId, name: &BasinName, meter: Meter, n: u64) {
         self.basins.borrow_mut().counts_for(id, name)[meter.index()] += n;
     }
 
     /// Meters a durable append on a connection.
     pub fn record_append(
         &self,
-        (id, name): (BasinId, &BasinName),
+        id: BasinId,
+        name: &BasinName,
         counted: &MeteredMinutes,
         stream: MeteredStream,
         appended: &Appended,

@@ -20,7 +20,7 @@ impl GrpcCall<'_> {
     pub(super) fn list_basins(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListBasinsRequest = decode(message)?;
         self.access.authorize(Operation::ListBasins, AccessTarget::default())?;
-        let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_basin)?;
+        let page = list_query(&request.prefix, &request.start_after, request.limit, NamePrefix::of_basin)?;
         self.meter_account(Operation::ListBasins);
         let (basins, has_more) = self.caller().list_basins(page);
         let basins = basins.iter().map(|basin| self.basin_to_proto(basin)).collect();
@@ -86,7 +86,7 @@ impl GrpcCall<'_> {
     pub(super) fn list_tokens(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListAccessTokensRequest = decode(message)?;
         self.access.authorize(Operation::ListAccessTokens, AccessTarget::default())?;
-        let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_token)?;
+        let page = list_query(&request.prefix, &request.start_after, request.limit, NamePrefix::of_token)?;
         self.meter_account(Operation::ListAccessTokens);
         let (tokens, has_more) = self.caller().list_tokens(&page);
         let access_tokens = tokens.iter().map(|token| token::access_token_info(token)).collect();

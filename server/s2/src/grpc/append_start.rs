@@ -12,22 +12,22 @@ use api::grpc::append::{AppendInput, append_request};
 use api::grpc::frame::MessageDecoder;
 use api::grpc::stream_name;
 use api::{ApiError, Code, Compression};
-use engine::event::{BasinInfo, Target};
+use engine::event::BasinInfo;
 use http::HeaderMap;
 use http_body::Body;
 use model::token::{AccessTarget, Operation};
-use model::{Failure, ShardId, Unavailable};
+use model::{Failure, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::memory::{Charge, MemoryCategory};
 use node::rate_limit::SessionPermit;
-use node::service::encryption::RecordCipher;
 use node::session::SessionSlot;
 use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
 
+use super::GrpcCall;
 use crate::http::append::{AppendRequestOptions, resolve_session_stream};
-use crate::http::append_session::AppendSession;
+use crate::http::append_session::{AppendSession, SessionStream};
 use crate::http::append_wire::AppendWire;
 use crate::http::request_body::RequestBody;
 
@@ -53,25 +53,25 @@ struct SessionParts {
     buffer_charge: Charge,
 }
 
-type ResolveResult = Result<(SessionPermit, ((ShardId, Target), Option<RecordCipher>)), ApiError>;
+type ResolveResult = Result<(SessionPermit, SessionStream), ApiError>;
 type ResolveFuture = Pin<Box<dyn Future<Output = ResolveResult>>>;
 
 impl AppendStart {
     /// Creates the initial state, before any of the body is read.
     #[must_use]
     pub(crate) fn new(
-        (worker, connection): (&Rc<Worker>, &Rc<ClientConnection>),
-        headers: &HeaderMap,
-        access: &Access,
+        call: &GrpcCall<'_>,
         basin: Arc<BasinInfo>,
         slot: SessionSlot,
-        (body, encoding): (RequestBody, Compression),
+        body: RequestBody,
+        encoding: Compression,
     ) -> Self {
+        let GrpcCall { worker, connection, access, .. } = call;
         let buffer_charge = Charge::new(&connection.budget_client_for(access, Some(basin.id)), MemoryCategory::Inputs);
         Self {
             worker: Rc::clone(worker),
             connection: Rc::clone(connection),
-            headers: AppendRequestOptions::copy_relevant_headers(headers),
+            headers: AppendRequestOptions::copy_relevant_headers(call.headers()),
             access: access.clone(),
             basin,
             parts: Some(SessionParts { slot, body, decoder: MessageDecoder::new(encoding), buffer_charge }),
@@ -87,15 +87,14 @@ impl AppendStart {
             self.resolving = Some((self.start_resolve(&first.1)?, first));
         }
         let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
-        let (permit, (target, record_cipher)) = ready!(resolving.as_mut().poll(cx))?;
-        let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
+        let (permit, stream) = ready!(resolving.as_mut().poll(cx))?;
+        let (Some((_, (bytes, first))), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
             unreachable!("a session is opened once")
         };
         let SessionParts { slot, body, decoder, buffer_charge: _ } = parts;
         let slot = slot.with_permit(permit);
-        let wire = AppendWire::grpc(decoder, first);
-        let keys = (&self.access, record_cipher);
-        let session = AppendSession::new(&self.worker, &self.connection, slot, target, keys, (body, wire));
+        let wire = AppendWire::grpc(decoder, bytes, first);
+        let session = AppendSession::new(&self.worker, &self.connection, slot, stream, &self.access, body, wire);
         Poll::Ready(Ok(Some(Box::new(session))))
     }
 
@@ -137,10 +136,10 @@ impl AppendStart {
         self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
         let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.token_id(), &self.basin.name, &name)?;
         let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
-        let stream = (Arc::clone(&self.basin), name);
+        let basin = Arc::clone(&self.basin);
         Ok(Box::pin(async move {
             let resolved =
-                resolve_session_stream(&worker, stream, &AppendRequestOptions::from_headers(&headers, &access)?)
+                resolve_session_stream(&worker, &basin, name, &AppendRequestOptions::from_headers(&headers, &access)?)
                     .await?;
             Ok((permit, resolved))
         }))

@@ -18,7 +18,7 @@ impl GrpcCall<'_> {
     pub(super) async fn list_streams(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: ListStreamsRequest = decode(message)?;
         let basin = self.authorize_basin(&[Operation::ListStreams], None)?;
-        let page = list_query((&request.prefix, &request.start_after), request.limit, NamePrefix::of_stream)?;
+        let page = list_query(&request.prefix, &request.start_after, request.limit, NamePrefix::of_stream)?;
         let (streams, has_more) = self.caller().list_streams(&basin, page).await?;
         let streams = streams.iter().map(stream_to_proto).collect();
         Ok(CallOutput::from_message(&v1alpha::ListStreamsResponse { streams, has_more }))
@@ -30,7 +30,7 @@ impl GrpcCall<'_> {
         let basin = self.authorize_basin(&[Operation::CreateStream], Some(&name))?;
         let config = config::stream_config(request.config.as_ref())?;
         let token = request_token(self.headers())?;
-        let (stream, _) = self.caller().create_stream(&basin, (name, config), token).await?;
+        let (stream, _) = self.caller().create_stream(&basin, name, config, token).await?;
         Ok(CallOutput::from_message(&v1alpha::CreateStreamResponse { info: Some(stream_to_proto(&stream)) }))
     }
 

@@ -42,8 +42,7 @@ impl GrpcCall<'_> {
         let name = self.full_stream_name(&stream)?;
         let basin = self.authorize_basin(&APPEND_OPERATIONS, Some(&name))?;
         let options = AppendRequestOptions::from_headers(self.headers(), &self.access)?;
-        let stream = (basin, name);
-        let appended = append_batch(self.worker, self.connection, &stream, &options, (batch, conditions)).await?;
+        let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
         Ok(CallOutput::Message(append_response(&ack(&appended)), None))
     }
 
@@ -60,8 +59,7 @@ impl GrpcCall<'_> {
                 .acquire_basin_permit(self.access.token_id(), &basin.name)
                 .map_err(ApiError::from)?,
         );
-        let context = (self.worker, self.connection);
-        let start = AppendStart::new(context, self.headers(), &self.access, basin, slot, (body, encoding));
+        let start = AppendStart::new(self, basin, slot, body, encoding);
         Ok(GrpcBodyState::AppendStarting(Box::new(start)))
     }
 
@@ -70,10 +68,19 @@ impl GrpcCall<'_> {
         let (name, query) = wire::read_request(&request)?;
         let name = self.add_stream_prefix(name)?;
         let basin = self.authorize_basin(&[Operation::Read], Some(&name))?;
-        self.worker.services.meters.record_basin((basin.id, &basin.name), Meter::READ_UNARY, 1);
+        self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
         let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
-        let budget = (&budget_client, MemoryCategory::Reads);
-        let opened = match read::open_read(self.caller(), self.headers(), &basin, name, query.unary(), budget).await {
+        let opened = match read::open_read(
+            self.caller(),
+            self.headers(),
+            &basin,
+            name,
+            query.unary(),
+            &budget_client,
+            MemoryCategory::Reads,
+        )
+        .await
+        {
             Ok(opened) => opened,
             Err(error) => return Ok(CallOutput::Message(tail_response_or_error(error)?, None)),
         };
@@ -98,15 +105,24 @@ impl GrpcCall<'_> {
             .map_err(ApiError::from)?;
         let slot = slot.with_permit(permit);
         let budget_client = self.connection.budget_client_for(&self.access, Some(basin.id));
-        let budget = (&budget_client, MemoryCategory::Sessions);
-        let opened = match read::open_read(self.caller(), self.headers(), &basin, name, query, budget).await {
+        let opened = match read::open_read(
+            self.caller(),
+            self.headers(),
+            &basin,
+            name,
+            query,
+            &budget_client,
+            MemoryCategory::Sessions,
+        )
+        .await
+        {
             Ok(opened) => opened,
             Err(error) => return Ok(CallOutput::Message(tail_response_or_error(error)?, None)),
         };
         let compressor = Compressor::new(self.compression);
         let responses = GrpcReadEncoder { compressor, heartbeats: request.heartbeats, has_records: false };
         let wire = read_session::ReadWire::Grpc(responses);
-        let session = read::start_session((self.worker, &self.access), self.connection, &basin, (slot, opened), wire);
+        let session = read::start_session(self.worker, &self.access, self.connection, &basin, slot, opened, wire);
         Ok(CallOutput::Session(Box::new(session)))
     }
 

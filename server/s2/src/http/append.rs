@@ -14,7 +14,7 @@ use node::connection::timeouts::ClientConnection;
 use node::memory::BudgetClient;
 use node::service::Caller;
 use node::service::basins::auto_create_basin;
-use node::service::encryption::{self, RecordCipher};
+use node::service::encryption;
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::shard_client::unexpected_reply;
 use node::usage::Meter;
@@ -22,7 +22,7 @@ use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
 
-use super::append_session::AppendSession;
+use super::append_session::{AppendSession, SessionStream};
 use super::append_wire::{AppendWire, ack};
 use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
 use super::request_body::RequestBody;
@@ -68,18 +68,18 @@ pub(crate) async fn append(
             BodyLimit { bytes_max: PROTO_BYTES_MAX, code: Code::BadProto, content: BodyContent::Document }
         }
     };
-    let stream = match stream {
+    let (basin, stream) = match stream {
         Ok(stream) => stream,
         Err(error) => {
             tokio::task::spawn_local(limits::drain(body));
             return Err(error);
         }
     };
-    let budget_client = connection.budget_client_for(access, Some(stream.0.id));
+    let budget_client = connection.budget_client_for(access, Some(basin.id));
     let BufferedBody { bytes, charge: _charge } =
-        read_whole_body(worker, (connection, &budget_client), headers, body, limit).await?;
+        read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
-    let input = match input {
+    let (batch, conditions) = match input {
         BodyEncoding::Json => {
             let input = json::append_input(&bytes, negotiate::format(header(headers, &S2_FORMAT))?)?;
             // The parser copied the records, so the body can be freed.
@@ -88,7 +88,7 @@ pub(crate) async fn append(
         }
         BodyEncoding::Proto => proto::append_input(bytes)?,
     };
-    let ack = ack(&append_batch(worker, connection, &stream, &options, input).await?);
+    let ack = ack(&append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?);
     let body = match output {
         BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
         BodyEncoding::Proto => proto::append_ack(&ack),
@@ -106,13 +106,14 @@ pub(crate) async fn legacy_append(
     connection: &Rc<ClientConnection>,
     parts: &Parts,
     body: RequestBody,
-    (missing, locate): (Option<BasinName>, impl FnOnce() -> Result<(Arc<BasinInfo>, StreamName), ApiError>),
+    missing: Option<BasinName>,
+    locate: impl FnOnce() -> Result<(Arc<BasinInfo>, StreamName), ApiError>,
     access: &Access,
 ) -> Result<HttpResponse, ApiError> {
     let headers = &parts.headers;
     let limit = BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords };
     let budget_client = connection.budget_client_for(access, None);
-    let body = read_whole_body(worker, (connection, &budget_client), headers, body, limit).await?;
+    let body = read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
     let input = json::legacy_append_input(&body.bytes);
     if let Some(basin) = missing {
@@ -122,22 +123,23 @@ pub(crate) async fn legacy_append(
         // Refresh the metadata, because another node may have created the basin.
         worker.services.refresh_metadata(None).await?;
     }
-    let stream = locate()?;
-    let input = input?;
-    let appended = append_batch(worker, connection, &stream, &options, input).await?;
+    let (basin, stream) = locate()?;
+    let (batch, conditions) = input?;
+    let appended = append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?;
     Ok(response::json(StatusCode::OK, json::legacy_append_ack(&ack(&appended))))
 }
 
 /// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
 async fn read_whole_body(
     worker: &Worker,
-    owner: (&Rc<ClientConnection>, &Rc<BudgetClient>),
+    connection: &Rc<ClientConnection>,
+    budget_client: &Rc<BudgetClient>,
     headers: &HeaderMap,
     body: RequestBody,
     limit: BodyLimit,
 ) -> Result<BufferedBody, ApiError> {
     let encoding = negotiate::content_encoding(header(headers, http::header::CONTENT_ENCODING));
-    let body = read_body(worker, owner, body, encoding.clone().unwrap_or_default(), limit).await?;
+    let body = read_body(worker, connection, budget_client, body, encoding.clone().unwrap_or_default(), limit).await?;
     encoding?;
     Ok(body)
 }
@@ -181,9 +183,11 @@ impl<'a> AppendRequestOptions<'a> {
 pub(crate) async fn append_batch(
     worker: &Rc<Worker>,
     connection: &ClientConnection,
-    (basin, stream): &(Arc<BasinInfo>, StreamName),
+    basin: &BasinInfo,
+    stream: &StreamName,
     options: &AppendRequestOptions<'_>,
-    (batch, conditions): (Batch, AppendConditions),
+    batch: Batch,
+    conditions: AppendConditions,
 ) -> Result<Appended, ApiError> {
     options.access.permit_batch(&batch)?;
     check_not_deleting(basin)?;
@@ -197,14 +201,17 @@ pub(crate) async fn append_batch(
     let appended = append_with_cipher(
         Caller { services: &worker.services, access: options.access },
         options.headers,
-        (shard, target),
-        (batch, conditions),
+        shard,
+        target,
+        batch,
+        conditions,
         create,
     )
     .await?;
     worker.metrics.record_append(&appended, worker.services.shard_client.now_us());
     worker.services.meters.record_append(
-        (basin.id, &basin.name),
+        basin.id,
+        &basin.name,
         &connection.metered_minutes,
         MeteredStream::new(basin.id, stream),
         &appended,
@@ -229,8 +236,10 @@ fn should_create_stream(basin: &BasinInfo, access: &Access) -> bool {
 pub(crate) async fn append_with_cipher(
     caller: Caller<'_>,
     headers: &HeaderMap,
-    (shard, target): (ShardId, Target),
-    (batch, conditions): (Batch, AppendConditions),
+    shard: ShardId,
+    target: Target,
+    batch: Batch,
+    conditions: AppendConditions,
     create: Option<StreamSpec>,
 ) -> Result<Appended, ApiError> {
     let AppendConditions { match_seq_num, fencing_token } = conditions;
@@ -266,8 +275,8 @@ pub(crate) async fn append_with_cipher(
         let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
         // An encrypted batch is bound to this incarnation. A plaintext batch may go to any incarnation.
         let incarnation = cipher.map(|_| stream);
-        let destination = (shard, Target { incarnation, ..target.clone() });
-        let (shard, target) = if incarnation.is_some() { location.redirect(destination) } else { destination };
+        let target = Target { incarnation, ..target.clone() };
+        let (shard, target) = if incarnation.is_some() { location.redirect(shard, target) } else { (shard, target) };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None };
         match caller.shard_client().request_and_locate(shard, Op::Append(append)).await {
@@ -295,18 +304,17 @@ async fn open_session(
     access: &Access,
 ) -> Result<HttpResponse, (RequestBody, ApiError)> {
     let opened = async {
-        let stream = stream?;
+        let (basin, name) = stream?;
         let options = AppendRequestOptions::from_headers(headers, access)?;
-        check_not_deleting(&stream.0)?;
+        check_not_deleting(&basin)?;
         let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
-        let (basin, name) = &stream;
-        let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, name)?);
-        Ok((slot, resolve_session_stream(worker, stream, &options).await?))
+        let slot =
+            slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &name)?);
+        Ok((slot, resolve_session_stream(worker, &basin, name, &options).await?))
     };
     match opened.await {
-        Ok((slot, (target, record_cipher))) => {
-            let body = (body, AppendWire::s2s());
-            let session = AppendSession::new(worker, connection, slot, target, (access, record_cipher), body);
+        Ok((slot, stream)) => {
+            let session = AppendSession::new(worker, connection, slot, stream, access, body, AppendWire::s2s());
             Ok(response::streaming("s2s/proto", ResponseContent::Append(Box::new(session))))
         }
         Err(error) => Err((body, error)),
@@ -319,13 +327,14 @@ async fn open_session(
 /// The append errors of the S2 API.
 pub(crate) async fn resolve_session_stream(
     worker: &Worker,
-    (basin, stream): (Arc<BasinInfo>, StreamName),
+    basin: &BasinInfo,
+    stream: StreamName,
     options: &AppendRequestOptions<'_>,
-) -> Result<((ShardId, Target), Option<RecordCipher>), ApiError> {
-    check_not_deleting(&basin)?;
+) -> Result<SessionStream, ApiError> {
+    check_not_deleting(basin)?;
     worker.services.require_feature_level_if(options.config.needs_feature_level()).await?;
-    let create = should_create_stream(&basin, options.access).then(|| stream_spec(&basin, &options.config));
-    let (shard, target) = worker.services.router.target(&basin, stream);
+    let create = should_create_stream(basin, options.access).then(|| stream_spec(basin, &options.config));
+    let (shard, target) = worker.services.router.target(basin, stream);
     let (reply, location) = worker
         .services
         .shard_client
@@ -334,7 +343,8 @@ pub(crate) async fn resolve_session_stream(
         .await?;
     let Reply::SessionOpened(incarnation, cipher) = reply else { unexpected_reply("an open-session request", &reply) };
     let record_cipher = encryption::record_cipher(options.headers, cipher, &target, incarnation)?;
-    Ok((location.redirect((shard, Target { incarnation: Some(incarnation), ..target })), record_cipher))
+    let (shard, target) = location.redirect(shard, Target { incarnation: Some(incarnation), ..target });
+    Ok(SessionStream { shard, target, record_cipher })
 }
 
 /// Parses `s2-stream-config`, the configuration for a stream that this request creates.

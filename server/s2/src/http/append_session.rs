@@ -39,7 +39,7 @@ use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
-use super::append_wire::{self, AppendWire, ack};
+use super::append_wire::{AppendWire, DecodedInput, ack};
 use super::limits;
 use super::request_body::RequestBody;
 
@@ -51,6 +51,15 @@ const IN_FLIGHT_MAX: usize = 4096;
 const INPUT_OVERHEAD_BYTES: usize = 512;
 /// Size at which coalesced acks are sent as one chunk, in bytes.
 const ACKS_BYTES_MAX: usize = 32 << 10;
+
+/// The stream to which a session appends.
+pub(crate) struct SessionStream {
+    pub(crate) shard: ShardId,
+    /// Includes the stream's ID, so that the session never continues in a new stream of the same name.
+    pub(crate) target: Target,
+    /// Set if the stream is encrypted.
+    pub(crate) record_cipher: Option<RecordCipher>,
+}
 
 /// An open append session.
 pub(crate) struct AppendSession {
@@ -115,10 +124,12 @@ impl AppendSession {
         worker: &Rc<Worker>,
         connection: &Rc<ClientConnection>,
         slot: SessionSlot,
-        (shard, target): (ShardId, Target),
-        (access, record_cipher): (&Access, Option<RecordCipher>),
-        (body, wire): (RequestBody, AppendWire),
+        stream: SessionStream,
+        access: &Access,
+        body: RequestBody,
+        wire: AppendWire,
     ) -> Self {
+        let SessionStream { shard, target, record_cipher } = stream;
         let budget_client = connection.budget_client_for(access, Some(target.basin_id));
         Self {
             appends_charge: Charge::new(&budget_client, MemoryCategory::Appends),
@@ -271,7 +282,8 @@ impl AppendSession {
                 && self.appends_charge.budget_client().can_charge(MemoryCategory::Acks, 1))
     }
 
-    fn append(&mut self, (mut bytes, mut batch, conditions): append_wire::DecodedInput, cx: &mut Context<'_>) {
+    fn append(&mut self, input: DecodedInput, cx: &mut Context<'_>) {
+        let DecodedInput { mut bytes, mut batch, conditions } = input;
         if let Err(error) = self.access.permit_batch(&batch) {
             return self.end_with(error);
         }
@@ -369,9 +381,9 @@ impl AppendSession {
             let Reply::Appended(appended) = reply else { unexpected_reply("an append", &reply) };
             self.leader_wait = None;
             self.worker.metrics.record_append(&appended, self.worker.services.shard_client.now_us());
-            let basin = (self.target.basin_id, &self.target.basin);
             self.worker.services.meters.record_append(
-                basin,
+                self.target.basin_id,
+                &self.target.basin,
                 &self.connection.metered_minutes,
                 MeteredStream::new(self.target.basin_id, &self.target.stream),
                 &appended,

@@ -28,11 +28,16 @@ pub(crate) struct GrpcInputs {
     decoder: MessageDecoder,
     /// The stream name in the first input.
     stream: String,
-    first: Option<(usize, Batch, AppendConditions)>,
+    first: Option<DecodedInput>,
 }
 
-/// A decoded input: its encoded size in bytes, its records and its conditions.
-pub(crate) type DecodedInput = (usize, Batch, AppendConditions);
+/// A decoded input.
+pub(crate) struct DecodedInput {
+    /// The encoded size, in bytes.
+    pub(crate) bytes: usize,
+    pub(crate) batch: Batch,
+    pub(crate) conditions: AppendConditions,
+}
 
 impl AppendWire {
     /// Creates an s2s codec at the start of the body.
@@ -43,9 +48,9 @@ impl AppendWire {
 
     /// Creates a gRPC codec that continues after the `first` input, whose encoded size is `bytes`.
     #[must_use]
-    pub(crate) fn grpc(decoder: MessageDecoder, (bytes, first): (usize, AppendInput)) -> Self {
+    pub(crate) fn grpc(decoder: MessageDecoder, bytes: usize, first: AppendInput) -> Self {
         let AppendInput { stream, batch, conditions } = first;
-        Self::Grpc(Box::new(GrpcInputs { decoder, stream, first: Some((bytes, batch, conditions)) }))
+        Self::Grpc(Box::new(GrpcInputs { decoder, stream, first: Some(DecodedInput { bytes, batch, conditions }) }))
     }
 
     /// Buffers the next chunk of the request body.
@@ -68,7 +73,7 @@ impl AppendWire {
                 Some(Frame::Regular { payload, .. }) => {
                     let bytes = payload.len();
                     let (batch, conditions) = s2s::append_input(payload)?;
-                    Ok(Some((bytes, batch, conditions)))
+                    Ok(Some(DecodedInput { bytes, batch, conditions }))
                 }
             },
             Self::Grpc(inputs) => inputs.next(),
@@ -134,6 +139,6 @@ impl GrpcInputs {
                 "stream must be empty or equal to the stream in the session's first message",
             ));
         }
-        Ok(Some((bytes, batch, conditions)))
+        Ok(Some(DecodedInput { bytes, batch, conditions }))
     }
 }

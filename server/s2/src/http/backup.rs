@@ -39,7 +39,7 @@ pub(crate) async fn serve(
     };
     let limit = BodyLimit { bytes_max: CONTROL_BYTES_MAX, code: Code::Invalid, content: BodyContent::Document };
     let budget_client = connection.budget_client_for(&access, None);
-    let body = read_body(worker, (connection, &budget_client), body, Compression::None, limit).await?;
+    let body = read_body(worker, connection, &budget_client, body, Compression::None, limit).await?;
     let invalid = || ApiError::new(Code::Invalid, "the body is not a request of this version of `millrace backup`");
     let request = BackupMessage::decode(&body.bytes).map_err(|_| invalid())?;
     let shard = services.router.try_shard(request.group).filter(|_| !request.group.is_class_group());

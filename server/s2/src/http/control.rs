@@ -111,7 +111,7 @@ impl ControlRequest<'_> {
         let token = request_token(self.headers())?;
         let spec = json::parse_create_stream(self.required_json()?)?;
         let name = self.access.add_stream_prefix(spec.stream).map_err(|e| ApiError::new(Code::BadJson, e.0))?;
-        let (stream, provision) = self.caller().create_stream(basin, (name, spec.config), token).await?;
+        let (stream, provision) = self.caller().create_stream(basin, name, spec.config, token).await?;
         Ok(provision_response(StatusCode::CREATED, provision, json::stream_info(&stream)))
     }
 
@@ -121,7 +121,7 @@ impl ControlRequest<'_> {
             Method::GET => Ok(stream_config_response(&*self.caller().stream_config(basin, name).await?)),
             Method::PUT => {
                 let config = json::parse_ensure_stream(self.optional_json()?)?;
-                let (stream, provision) = self.caller().ensure_stream(basin, (name, config)).await?;
+                let (stream, provision) = self.caller().ensure_stream(basin, name, config).await?;
                 Ok(provision_response(ensure_status(provision), provision, json::stream_info(&stream)))
             }
             Method::PATCH => {

@@ -15,9 +15,10 @@ use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStar
 use model::{Failure, Position, ShardId, Unavailable};
 use node::auth::Access;
 use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
-use node::rate_limit::catch_up::{CatchUp, CatchUpProgress, CatchUpRate};
+use node::rate_limit::catch_up::{CatchUp, CatchUpProgress};
 use node::shard_client::leader_wait::LeaderWait;
 use node::shard_client::{ELECTION_RETRY_INTERVAL, PendingReply, ShardClient, SubmitError, unexpected_reply};
+use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
 use super::unpack::{KeptFrames, Unpacked, unpack};
@@ -58,6 +59,17 @@ pub(crate) enum ReadStep {
     End,
     /// The read ended with this failure.
     Failed(Failure),
+}
+
+/// The first reply of a read, and the address and limits with which the read continues.
+pub(crate) struct FirstReply {
+    pub(crate) shard: ShardId,
+    /// Includes the stream's ID, so that the read never continues in a new stream of the same name.
+    pub(crate) target: Target,
+    pub(crate) limits: ReadLimits,
+    pub(crate) unpacked: Unpacked,
+    /// The memory reserved for the reply.
+    pub(crate) charge: Charge,
 }
 
 /// The state of a streaming read.
@@ -119,21 +131,14 @@ enum ReadCursorState {
 }
 
 impl ReadCursor {
-    /// Creates a cursor that continues after the first reply. `target` includes the stream's incarnation.
+    /// Creates a cursor that continues after the first reply.
     #[must_use]
-    pub(crate) fn new(
-        (shard_client, access): (&ShardClient, &Access),
-        budget_client: &Rc<BudgetClient>,
-        (shard, target): (ShardId, Target),
-        (limits, wait): (ReadLimits, TailWait),
-        first: (Charge, Unpacked),
-        rate: Option<Rc<CatchUpRate>>,
-        connection_id: u64,
-    ) -> Self {
+    pub(crate) fn new(worker: &Worker, access: &Access, first: FirstReply, wait: TailWait, connection_id: u64) -> Self {
         let now = Instant::now();
-        let (charge, (first, rest)) = first;
+        let FirstReply { shard, target, limits, unpacked: (first, rest), charge } = first;
+        let budget_client = charge.budget_client();
         let mut cursor = Self {
-            shard_client: shard_client.clone(),
+            shard_client: worker.services.shard_client.clone(),
             access: access.clone(),
             budget_client: Rc::clone(budget_client),
             shard,
@@ -152,7 +157,7 @@ impl ReadCursor {
             wait_until: None,
             heartbeat_phase_us: connection_id % HEARTBEAT_SLOTS * (HEARTBEAT_PERIOD_US / HEARTBEAT_SLOTS),
             leader_wait: LeaderWait::new(LEADERLESS_TIME_MAX),
-            catch_up: rate.map(|rate| CatchUp::new(rate, progress(&first))),
+            catch_up: worker.catch_up_rate.clone().map(|rate| CatchUp::new(rate, progress(&first))),
             kept_frames: KeptFrames::new(rest, budget_client),
             reads_frames: false,
         };

@@ -74,7 +74,8 @@ impl BodyLimit {
 /// server shuts down first.
 pub(crate) async fn read_body(
     worker: &Worker,
-    (connection, budget_client): (&Rc<ClientConnection>, &Rc<BudgetClient>),
+    connection: &Rc<ClientConnection>,
+    budget_client: &Rc<BudgetClient>,
     mut body: RequestBody,
     encoding: Compression,
     limit: BodyLimit,

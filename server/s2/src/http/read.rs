@@ -29,11 +29,11 @@ use telemetry::metrics::routes::{READ_ROW, READ_SESSION_ROW};
 use tokio::time::Instant;
 
 use super::append::{S2_FORMAT, stream_config_header};
-use super::cursor::{BATCH_BYTES_MAX, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
+use super::cursor::{BATCH_BYTES_MAX, FirstReply, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
 use super::read_session::{ReadSession, ReadWire};
 use super::response::{self, HttpResponse, header};
 use super::response_body::ResponseContent;
-use super::unpack::{Unpacked, unpack};
+use super::unpack::unpack;
 
 /// Handles GET `/streams/{stream}/records/tail`.
 ///
@@ -50,14 +50,10 @@ pub(crate) async fn check_tail(
 
 /// A read whose start position has been resolved.
 pub(crate) struct OpenedRead {
-    shard: ShardId,
-    target: Target,
     query: ReadQuery,
-    limits: ReadLimits,
     /// Set if the stream is encrypted.
     record_cipher: Option<RecordCipher>,
-    /// The memory reserved for the first reply, and that reply.
-    first: (Charge, Unpacked),
+    first: FirstReply,
 }
 
 /// Handles GET `/streams/{stream}/records`. Returns the metrics row and the response.
@@ -83,9 +79,8 @@ pub(crate) async fn read(
         ReadKind::Unary(wire) => {
             let format = format()?;
             let opened =
-                open_read(caller, headers, basin, stream, query.unary(), (&budget_client, MemoryCategory::Reads))
-                    .await?;
-            worker.services.meters.record_basin((basin.id, &basin.name), Meter::READ_UNARY, 1);
+                open_read(caller, headers, basin, stream, query.unary(), &budget_client, MemoryCategory::Reads).await?;
+            worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
             let response = unary_response(caller, opened, wire, format).await?;
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
@@ -104,17 +99,19 @@ pub(crate) async fn read(
     };
     let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
-    let opened = open_read(caller, headers, basin, stream, query, (&budget_client, MemoryCategory::Sessions)).await?;
-    let session = start_session((worker, access), connection, basin, (slot, opened), wire);
+    let opened = open_read(caller, headers, basin, stream, query, &budget_client, MemoryCategory::Sessions).await?;
+    let session = start_session(worker, access, connection, basin, slot, opened, wire);
     Ok((READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
 }
 
 /// Creates the session for an opened read.
 pub(crate) fn start_session(
-    (worker, access): (&Rc<Worker>, &Access),
+    worker: &Rc<Worker>,
+    access: &Access,
     connection: &ClientConnection,
     basin: &BasinInfo,
-    (slot, opened): (SessionSlot, OpenedRead),
+    slot: SessionSlot,
+    opened: OpenedRead,
     wire: ReadWire,
 ) -> ReadSession {
     let wait = match opened.query.wait_secs {
@@ -124,18 +121,7 @@ pub(crate) fn start_session(
         Some(_) | None => TailWait::Never,
     };
     let basin = (basin.id, basin.name.clone());
-    let location = (opened.shard, opened.target);
-    let limits = (opened.limits, wait);
-    let budget_client = Rc::clone(opened.first.0.budget_client());
-    let cursor = ReadCursor::new(
-        (&worker.services.shard_client, access),
-        &budget_client,
-        location,
-        limits,
-        opened.first,
-        worker.catch_up_rate.clone(),
-        connection.id(),
-    );
+    let cursor = ReadCursor::new(worker, access, opened.first, wait, connection.id());
     ReadSession::new(worker, basin, slot, cursor, opened.record_cipher, wire)
 }
 
@@ -149,7 +135,8 @@ pub(crate) async fn open_read(
     basin: &BasinInfo,
     stream: StreamName,
     query: ReadQuery,
-    (budget_client, category): (&Rc<BudgetClient>, MemoryCategory),
+    budget_client: &Rc<BudgetClient>,
+    category: MemoryCategory,
 ) -> Result<OpenedRead, ApiError> {
     encryption::check_header(headers)?;
     let config = stream_config_header(headers)?;
@@ -179,21 +166,22 @@ pub(crate) async fn open_read(
     let (first, location) = match caller.shard_client().request_and_locate(shard, Op::Read(read)).await {
         Ok((reply, location)) => (read_reply(reply), location),
         Err(failure) => {
-            check_key_before_revealing_tail(caller, headers, (shard, &target), &failure).await?;
+            check_key_before_revealing_tail(caller, headers, shard, &target, &failure).await?;
             return Err(failure.into());
         }
     };
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
-    let (shard, target) = location.redirect((shard, Target { incarnation: Some(first.stream), ..target }));
-    let first = unpack(first, start, limits).await?;
-    Ok(OpenedRead { shard, target, query, limits, record_cipher, first: (charge, first) })
+    let (shard, target) = location.redirect(shard, Target { incarnation: Some(first.stream), ..target });
+    let unpacked = unpack(first, start, limits).await?;
+    Ok(OpenedRead { query, record_cipher, first: FirstReply { shard, target, limits, unpacked, charge } })
 }
 
 /// Checks the encryption key before an error reveals the tail of an encrypted stream.
 async fn check_key_before_revealing_tail(
     caller: Caller<'_>,
     headers: &HeaderMap,
-    (shard, target): (ShardId, &Target),
+    shard: ShardId,
+    target: &Target,
     failure: &Failure,
 ) -> Result<(), ApiError> {
     if !matches!(failure, Failure::Rejected(Rejected::Unwritten(_))) {
@@ -229,7 +217,8 @@ pub(crate) struct UnaryRead {
 /// The read errors of the S2 API.
 pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> Result<UnaryRead, ApiError> {
     let services = caller.services;
-    let OpenedRead { shard, target, query, limits, record_cipher, first: (mut charge, (first, rest)) } = opened;
+    let OpenedRead { query, record_cipher, first } = opened;
+    let FirstReply { shard, target, limits, unpacked: (first, rest), mut charge } = first;
     drop(rest);
     let wait = Duration::from_secs(query.wait_secs.unwrap_or(0).into());
     // Release the unused reservation, which a waiting read does not need.
@@ -273,12 +262,12 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
         }
     };
     let filled = match reply {
-        Some(reply) => fill_batch(caller, (shard, &target), limits, reply, &mut charge).await,
+        Some(reply) => fill_batch(caller, shard, &target, limits, reply, &mut charge).await,
         None => None,
     };
     let (batch, tail) = filled.unzip();
     if let Some(batch) = &batch {
-        services.meters.record_basin((target.basin_id, &target.basin), Meter::READ_BYTES, batch.metered_bytes);
+        services.meters.record_basin(target.basin_id, &target.basin, Meter::READ_BYTES, batch.metered_bytes);
     }
     let tail = tail.filter(|_| has_waited);
     let batch = match (batch, &record_cipher) {
@@ -306,7 +295,8 @@ async fn unpack_once(
 /// `FILL_TIME_MAX`, or that follow a concurrent trim, are left for the next read.
 async fn fill_batch(
     caller: Caller<'_>,
-    (shard, target): (ShardId, &Target),
+    shard: ShardId,
+    target: &Target,
     mut limits: ReadLimits,
     mut reply: ReadReply,
     charge: &mut Charge,

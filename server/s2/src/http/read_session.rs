@@ -154,7 +154,7 @@ impl ReadSession {
     }
 
     fn meter(&self, meter: Meter, n: u64) {
-        self.worker.services.meters.record_basin((self.basin.0, &self.basin.1), meter, n);
+        self.worker.services.meters.record_basin(self.basin.0, &self.basin.1, meter, n);
     }
 
     fn handle_shutdown(&mut self) {

@@ -122,7 +122,7 @@ impl ConsumerGroup {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
         let topics = self.topics.rebuilt(self.settings_with(old_id, &settings).map(|it| &it.subscription), None);
-        self.check_capacity((id, &settings), old_id, &topics, bytes_max)?;
+        self.check_capacity(id, &settings, old_id, &topics, bytes_max)?;
         Ok(Admission { old_id: old_id.map(str::to_owned), settings: Some(settings), topics: Some(topics) })
     }
 

@@ -93,7 +93,7 @@ impl ConsumerGroup {
         let subscriptions = self.settings_with(old_id.as_deref(), settings).map(|it| &it.subscription);
         let topics = self.topics.rebuilt(subscriptions, Some(Update { resolved, version, pattern }));
         let bytes_max = if changes_member || !cx.has_headroom { bytes_max } else { usize::MAX };
-        self.check_capacity((id, settings), old_id.as_deref(), &topics, bytes_max)?;
+        self.check_capacity(id, settings, old_id.as_deref(), &topics, bytes_max)?;
         Ok(Admission { old_id, settings: changed, topics: Some(topics) })
     }
 
