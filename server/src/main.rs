@@ -1,5 +1,4 @@
-//! The `millrace` binary: the server, which serves the S2 API from the engine's shards, and the tools that operate,
-//! benchmark, verify and inspect it.
+//! The `millrace` binary. It parses the command line, and assembles a server from the libraries in `server/`.
 
 mod admin;
 mod compaction;

@@ -348,8 +348,8 @@ fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node,
         Ok(true) => Node::start(config),
         Ok(false) => started,
         Err(source) => {
-            let (what, path) = ("write the corruption marker in".to_owned(), config.dir);
-            Err(StartError::Io { operation: what, path, source })
+            let (operation, path) = ("write the corruption marker in".to_owned(), config.dir);
+            Err(StartError::Io { operation, path, source })
         }
     }
 }
@@ -632,8 +632,8 @@ fn print_banner(
         RootTokenOutcome::Revoked => {
             outln!("the previously generated root token was revoked, because the settings specify another one")
         }
-        RootTokenOutcome::NotRevoked(why) => {
-            outln!("the previously generated root token is no longer accepted, but could not be revoked: {why}")
+        RootTokenOutcome::NotRevoked(reason) => {
+            outln!("the previously generated root token is no longer accepted, but could not be revoked: {reason}")
         }
         RootTokenOutcome::Unchanged | RootTokenOutcome::Generated(_) => {}
     }

@@ -9,7 +9,7 @@ use crate::placement::{BasinId, GroupId};
 /// Committed state of a basin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinInfo {
-    /// ID of this incarnation of the basin.
+    /// ID of the basin.
     pub id: BasinId,
     /// Basin name.
     pub name: BasinName,

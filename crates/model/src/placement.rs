@@ -28,11 +28,11 @@ impl GroupId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 
-/// ID of one incarnation of a basin. IDs are never reused.
+/// ID of a basin. IDs are never reused, so a basin that is deleted and created again gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BasinId(pub u64);
 
-/// ID of one incarnation of a stream within its group. IDs are never reused.
+/// ID of a stream within its group. IDs are never reused, so a stream that is deleted and created again gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 

@@ -64,7 +64,7 @@ pub struct Cluster {
     me: ReplicaId,
     identity: Arc<Identity>,
     membership: Arc<Membership>,
-    change: Arc<Reconfiguration>,
+    reconfiguration: Arc<Reconfiguration>,
     incarnations: Arc<Incarnations>,
     join_proof: Option<String>,
     address: SocketAddr,
@@ -169,9 +169,13 @@ impl ClusterMode {
              directory, and run `millrace cluster replace`"
             );
         }
-        let change = Arc::new(Reconfiguration::new(&settings.data, &membership));
-        let [is_replacement, has_lost, is_first] =
-            [change.replacement_marker(), change.corruption_marker(), change.origin_marker()].map(|mark| mark.exists());
+        let reconfiguration = Arc::new(Reconfiguration::new(&settings.data, &membership));
+        let [is_replacement, has_lost, is_first] = [
+            reconfiguration.replacement_marker(),
+            reconfiguration.corruption_marker(),
+            reconfiguration.origin_marker(),
+        ]
+        .map(|mark| mark.exists());
         let learners = membership.learners().collect();
         config.voters = ReplicaConfig {
             is_replacement,
@@ -188,7 +192,7 @@ impl ClusterMode {
         let join_proof =
             JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
         let cluster =
-            Cluster { me, join_proof, identity, membership, change, incarnations, address, zone, compression };
+            Cluster { me, join_proof, identity, membership, reconfiguration, incarnations, address, zone, compression };
         Ok(Self { cluster: Some(cluster), initial_feature_level })
     }
 
@@ -224,7 +228,8 @@ impl Cluster {
     ) -> std::io::Result<Vec<WorkerClusterContext>> {
         let (_, listeners) = bind(self.address, workers_count)?;
         let (me, identity, membership) = (self.me, Arc::clone(&self.identity), Arc::clone(&self.membership));
-        let (leaders, change, zone) = (Arc::clone(leaders), Arc::clone(&self.change), Arc::clone(&self.zone));
+        let (leaders, reconfiguration, zone) =
+            (Arc::clone(leaders), Arc::clone(&self.reconfiguration), Arc::clone(&self.zone));
         let (compression, traffic) = (self.compression, Arc::default());
         let (incarnations, clocks) =
             (Arc::clone(&self.incarnations), Arc::new(PeerClocks::new(membership.nodes.len())));
@@ -236,14 +241,14 @@ impl Cluster {
             identity,
             membership,
             leaders,
-            reconfiguration: change,
+            reconfiguration,
             incarnations,
             clocks,
             zone,
             compression,
             traffic,
         };
-        let mut recovery_markers = self.change.recovery_markers();
+        let mut recovery_markers = self.reconfiguration.recovery_markers();
         let new_context = |listener| {
             let traffic = Arc::new(Traffic::new(self.membership.ids().filter(|id| *id != me)));
             let peers = Peers { traffic, ..peers.clone() };
@@ -262,7 +267,7 @@ impl Cluster {
     pub fn accept_log_corruption(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
         let has_other_replicas = !config.voters.is_only_voter() && !config.voters.persist_before_send;
         if has_other_replicas {
-            self.change.corruption_marker().create()?;
+            self.reconfiguration.corruption_marker().create()?;
             config.voters.has_lost_state = true;
         }
         Ok(has_other_replicas)

@@ -159,8 +159,8 @@ impl PeerServer {
                 });
                 send_handshake(&mut stream, &HandshakeResponse::from(result)).await
             }
-            HandshakeRequest::Drain { is_drained: is_resting } => {
-                let commands = self.router.shards().map(|shard| (shard, LeadershipCommand::Drain(is_resting)));
+            HandshakeRequest::Drain { is_drained } => {
+                let commands = self.router.shards().map(|shard| (shard, LeadershipCommand::Drain(is_drained)));
                 let result = self.send_leadership_commands(caller, commands.collect()).await;
                 send_handshake(&mut stream, &HandshakeResponse::from(result)).await
             }
@@ -267,16 +267,16 @@ impl PeerServer {
 
     /// Rejects a caller that did not authenticate with the key of a current member.
     fn require_member(&self, caller: Caller) -> anyhow::Result<()> {
-        let Peers { membership, reconfiguration: change, .. } = &self.peers;
-        let mut nodes = membership.nodes.iter().filter(|node| change.filter().is_member(node.id.into()));
+        let Peers { membership, reconfiguration, .. } = &self.peers;
+        let mut nodes = membership.nodes.iter().filter(|node| reconfiguration.filter().is_member(node.id.into()));
         let is_member = nodes.any(|node| caller == Caller::Authenticated(node.key));
         is_member.then_some(()).context("only a cluster member may send this request")
     }
 
     /// Returns the member with this ID, unless it was removed or replaced.
     fn member(&self, node: NodeId) -> Option<&Member> {
-        let Peers { membership, reconfiguration: change, .. } = &self.peers;
-        membership.member(node.into()).filter(|member| change.filter().is_member(member.id.into()))
+        let Peers { membership, reconfiguration, .. } = &self.peers;
+        membership.member(node.into()).filter(|member| reconfiguration.filter().is_member(member.id.into()))
     }
 
     /// Whether this node has recorded its own removal.

@@ -67,10 +67,10 @@ pub(crate) async fn promote_learners(server: Rc<PeerServer>) {
 /// Removes the origin's marker and restarts. Afterwards other nodes may lead, and the origin replicates entries in
 /// parallel with its own write.
 fn finish(server: &PeerServer) {
-    let Peers { reconfiguration: change, .. } = &server.peers;
-    if change.origin_marker().exists() {
+    let Peers { reconfiguration, .. } = &server.peers;
+    if reconfiguration.origin_marker().exists() {
         tracing::info!("all learners promoted; restarting to complete the change");
-        if let Err(error) = change.origin_marker().remove().and_then(|()| process::request_restart()) {
+        if let Err(error) = reconfiguration.origin_marker().remove().and_then(|()| process::request_restart()) {
             tracing::warn!(%error, "restart after learner promotion failed; appends are slower until you restart this node");
         }
     }

@@ -67,7 +67,7 @@ macro_rules! handler {
     };
 }
 
-/// Declares each API with its versions, its scheduling, and the path of its handler within `kafka`.
+/// Declares each API with its versions, its scheduling, and the path of its handler within this crate.
 macro_rules! apis {
     ($($key:ident $min:literal..=$max:literal $mode:ident $($path:ident)::*;)+) => {
         /// All supported APIs.

@@ -322,10 +322,10 @@ pub struct LedGroup {
 
 impl From<&LedGroupStatus> for LedGroup {
     fn from(
-        &LedGroupStatus { id, term, lag_entries, lag_us, in_sync_count: disks_count, transferring_to }: &LedGroupStatus,
+        &LedGroupStatus { id, term, lag_entries, lag_us, in_sync_count, transferring_to }: &LedGroupStatus,
     ) -> Self {
         let transferring_to = transferring_to.map(|node| NodeId(node.0));
-        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, in_sync_replicas: disks_count, transferring_to }
+        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, in_sync_replicas: in_sync_count, transferring_to }
     }
 }
 

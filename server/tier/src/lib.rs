@@ -1,4 +1,4 @@
-//! The tier service: runs the shards' tier jobs (uploads, reads, catalogs, compaction, deletion) against object
+//! The tier service: runs the shards' tier jobs (uploads, reads, catalogs, chunk merges, deletion) against object
 //! storage, on dedicated threads.
 
 mod check;
@@ -52,7 +52,7 @@ use crate::upload::ChunkMemory;
 
 /// The catalog upload in progress for each shard, with its term.
 ///
-/// The term identifies late parts from an earlier incarnation of a storage-class shard.
+/// The term identifies late parts from an earlier run of a storage-class shard.
 type CatalogWriters = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
 /// A runtime that shuts down without waiting for requests to an unresponsive bucket.

@@ -11,7 +11,7 @@ use regex_lite::{Regex, RegexBuilder};
 
 use super::limits::REGEX_PROGRAM_BYTES_MAX;
 
-/// A partition of one incarnation of a topic.
+/// A partition of the topic with a given ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionId {
     /// The ID of the topic.

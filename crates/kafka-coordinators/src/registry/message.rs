@@ -52,7 +52,7 @@ pub enum RegistryRequest {
     },
 }
 
-/// A change to one incarnation of a topic.
+/// A change to the topic with a given ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRequest {
     /// The topic's basin.

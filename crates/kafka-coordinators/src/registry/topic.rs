@@ -16,14 +16,14 @@ use super::stream_change::{SettingRevisions, StreamChange};
 /// The maximum number of partitions of one topic.
 pub const PARTITIONS_MAX: u32 = 100_000;
 
-/// One incarnation of a topic.
+/// A topic. One that is deleted and created again is another topic, with a new ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topic {
     /// The topic's basin.
     pub basin: BasinId,
     /// The topic's name.
     pub name: TopicName,
-    /// The ID of this incarnation.
+    /// The topic's ID.
     pub id: TopicId,
     /// The topic's settings.
     pub config: TopicConfig,
@@ -131,7 +131,7 @@ impl Topic {
         first.shards(CLASS_SHARDS_MAX).nth(usize::from(location & 0xf))
     }
 
-    /// Returns the request that makes a change to this incarnation of the topic.
+    /// Returns the request that makes a change to this topic, and never to a later one of the same name.
     #[must_use]
     pub fn request(&self, change: TopicChange, validate_only: bool) -> RegistryRequest {
         let Self { basin, id, .. } = *self;

@@ -138,7 +138,7 @@ pub enum TransactionResponse {
 pub enum Participant {
     /// A partition in the producer's basin.
     Partition {
-        /// The incarnation of the topic.
+        /// The ID of the topic.
         #[serde(with = "TopicIdDef")]
         topic_id: TopicId,
         /// The zero-based index of the partition.

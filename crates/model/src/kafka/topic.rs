@@ -10,7 +10,7 @@ use crate::{InvalidName, StreamName};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName(Arc<str>);
 
-/// The UUID of one incarnation of a topic (KIP-516). A topic that is deleted and created again gets a new ID.
+/// The UUID of a topic (KIP-516). A topic that is deleted and created again gets a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicId(pub u128);
 

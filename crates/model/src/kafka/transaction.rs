@@ -1,6 +1,6 @@
 //! The values that a transaction coordinator exchanges with partitions and consumer groups (KIP-98 and KIP-890).
 
-/// One incarnation of a transactional producer. A higher epoch fences all lower epochs of the same ID.
+/// The ID and epoch of a transactional producer. A higher epoch fences all lower epochs of the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProducerEpoch {
     /// The producer ID, at most `i64::MAX`.

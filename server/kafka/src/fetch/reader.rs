@@ -20,7 +20,7 @@ use crate::context::RequestContext;
 use crate::isolation::Isolation;
 use crate::partition_status::LedPartition;
 
-/// One incarnation of a stream.
+/// Identifies a stream, even after its name is reused.
 pub(super) type StreamKey = (GroupId, StreamId);
 
 /// A partition of a fetch whose offset is in range.

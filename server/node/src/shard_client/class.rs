@@ -22,7 +22,7 @@ impl StreamLocation {
     /// The stream is in the group that its name hashes to.
     pub(super) const BY_NAME: Self = Self(None);
 
-    /// Redirects a shard and target to this location, for later requests to the same incarnation.
+    /// Redirects a shard and target to this location, for later requests to the same stream.
     pub fn redirect(self, shard: ShardId, target: Target) -> (ShardId, Target) {
         match self.0 {
             Some((shard, group)) => (shard, Target { group, ..target }),

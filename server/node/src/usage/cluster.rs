@@ -95,13 +95,13 @@ impl RemoteNodes {
     /// Sends the query to all other nodes concurrently. Returns the tasks and the queried nodes. Dropping the set
     /// cancels the tasks.
     fn scatter(&self, query: &MeterQuery) -> (JoinSet<(NodeId, io::Result<Bytes>)>, MissingNodes) {
-        let Peers { me, membership, reconfiguration: change, .. } = &self.peers;
+        let Peers { me, membership, reconfiguration, .. } = &self.peers;
         let now = Instant::now();
         self.backoff_until.borrow_mut().retain(|_, until| *until > now);
         let (mut tasks, mut missing) = (JoinSet::new(), MissingNodes::new());
         for node in &membership.nodes {
-            let is_available =
-                change.filter().is_member(node.id.into()) && !self.backoff_until.borrow().contains_key(&node.id);
+            let is_available = reconfiguration.filter().is_member(node.id.into())
+                && !self.backoff_until.borrow().contains_key(&node.id);
             if node.id.0 != me.0 && is_available {
                 missing.insert(node.id, None);
                 let (peers, node, query) = (self.peers.clone(), node.clone(), query.clone());

@@ -273,7 +273,7 @@ pub(crate) async fn append_with_cipher(
         let encrypted = encryption::record_cipher(headers, cipher, &target, stream)?
             .map(|record_cipher| record_cipher.encrypt_batch(&batch));
         let batch = encrypted.transpose()?.unwrap_or_else(|| batch.clone());
-        // An encrypted batch is bound to this incarnation. A plaintext batch may go to any incarnation.
+        // An encrypted batch is bound to this stream's ID. A plaintext batch may go to any stream with the name.
         let incarnation = cipher.map(|_| stream);
         let target = Target { incarnation, ..target.clone() };
         let (shard, target) = if incarnation.is_some() { location.redirect(shard, target) } else { (shard, target) };
@@ -285,7 +285,7 @@ pub(crate) async fn append_with_cipher(
                 resolved = Some((stream, cipher, if incarnation.is_some() { location } else { new_location }));
             }
             Ok((reply, _)) => unexpected_reply("an append", &reply),
-            // The incarnation was deleted, and a new stream may have taken its name.
+            // The stream was deleted, and a new stream may have taken its name.
             Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => resolved = None,
             Err(failure) => return Err(failure.into()),
         }
