@@ -25,8 +25,8 @@ use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::worker::Worker;
 use s2::dispatch::AdminApi;
-use s2::http::response::{self, HttpResponse, encode};
 use s2::operation;
+use s2::response::{self, HttpResponse, encode};
 use s2::route::{AdminRoute, Route};
 use telemetry::version;
 

@@ -1,148 +1,23 @@
-//! Append handlers: unary appends and the start of append sessions (docs/reference/s2-compatibility.md).
+//! Appends, for both HTTP and gRPC: checks, encryption, and finding the stream of a session.
+
+pub(crate) mod session;
+pub(crate) mod wire;
 
 use std::rc::Rc;
-use std::sync::Arc;
 
-use api::negotiate::{self, AppendKind, BodyEncoding};
-use api::{ApiError, AppendConditions, Code, json, proto};
+use api::{ApiError, AppendConditions, Code, json};
 use engine::event::{Append, Appended, BasinInfo, Op, Reply, StreamSpec, Target};
-use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use model::{BasinName, Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use model::{Batch, Failure, Operation, Rejected, ShardId, StreamConfig, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
-use node::memory::BudgetClient;
-use node::service::Caller;
-use node::service::basins::auto_create_basin;
-use node::service::encryption;
+use node::service::{Caller, encryption};
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::shard_client::unexpected_reply;
-use node::usage::Meter;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
-use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
 
-use super::append_session::{AppendSession, SessionStream};
-use super::append_wire::{AppendWire, ack};
-use super::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
-use super::request_body::RequestBody;
-use super::response::{self, HttpResponse, header};
-use super::response_body::ResponseContent;
-
-/// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
-///
-/// # Errors
-/// The append errors of the S2 API. Once a session is open, its errors are sent in the response body.
-pub(crate) async fn append(
-    worker: &Rc<Worker>,
-    connection: &Rc<ClientConnection>,
-    parts: &Parts,
-    body: RequestBody,
-    stream: Result<(Arc<BasinInfo>, StreamName), ApiError>,
-    access: &Access,
-) -> Result<(usize, HttpResponse), ApiError> {
-    let headers = &parts.headers;
-    let kind =
-        negotiate::append_kind(header(headers, http::header::CONTENT_TYPE), header(headers, http::header::ACCEPT));
-    let (input, output) = match kind {
-        Ok(AppendKind::Unary { input, output }) => (input, output),
-        Ok(AppendKind::S2s) => {
-            return match open_session(worker, connection, headers, body, stream, access).await {
-                Ok(response) => Ok((APPEND_SESSION_ROW, response)),
-                Err((body, error)) => {
-                    tokio::task::spawn_local(limits::drain(body));
-                    Err(error)
-                }
-            };
-        }
-        Err(error) => {
-            tokio::task::spawn_local(limits::drain(body));
-            return Err(error);
-        }
-    };
-    let limit = match input {
-        BodyEncoding::Json => {
-            BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords }
-        }
-        BodyEncoding::Proto => {
-            BodyLimit { bytes_max: PROTO_BYTES_MAX, code: Code::BadProto, content: BodyContent::Document }
-        }
-    };
-    let (basin, stream) = match stream {
-        Ok(stream) => stream,
-        Err(error) => {
-            tokio::task::spawn_local(limits::drain(body));
-            return Err(error);
-        }
-    };
-    let budget_client = connection.budget_client_for(access, Some(basin.id));
-    let BufferedBody { bytes, charge: _charge } =
-        read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
-    let options = AppendRequestOptions::from_headers(headers, access)?;
-    let (batch, conditions) = match input {
-        BodyEncoding::Json => {
-            let input = json::append_input(&bytes, negotiate::format(header(headers, &S2_FORMAT))?)?;
-            // The parser copied the records, so the body can be freed.
-            drop(bytes);
-            input
-        }
-        BodyEncoding::Proto => proto::append_input(bytes)?,
-    };
-    let ack = ack(&append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?);
-    let body = match output {
-        BodyEncoding::Json => json::append_ack(&ack).into_bytes(),
-        BodyEncoding::Proto => proto::append_ack(&ack),
-    };
-    Ok((APPEND_ROW, response::full(StatusCode::OK, output.content_type(), body)))
-}
-
-/// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if
-/// any.
-///
-/// # Errors
-/// See [`append`].
-pub(crate) async fn legacy_append(
-    worker: &Rc<Worker>,
-    connection: &Rc<ClientConnection>,
-    parts: &Parts,
-    body: RequestBody,
-    missing: Option<BasinName>,
-    locate: impl FnOnce() -> Result<(Arc<BasinInfo>, StreamName), ApiError>,
-    access: &Access,
-) -> Result<HttpResponse, ApiError> {
-    let headers = &parts.headers;
-    let limit = BodyLimit { bytes_max: JSON_BYTES_MAX, code: Code::BadJson, content: BodyContent::JsonRecords };
-    let budget_client = connection.budget_client_for(access, None);
-    let body = read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
-    let options = AppendRequestOptions::from_headers(headers, access)?;
-    let input = json::legacy_append_input(&body.bytes);
-    if let Some(basin) = missing {
-        input.as_ref().map_err(Clone::clone)?;
-        worker.services.meters.record_account(Meter::operation(Operation::CreateBasin));
-        auto_create_basin(worker.services.shard_client.authorized(access), &worker.services.router, basin).await?;
-        // Refresh the metadata, because another node may have created the basin.
-        worker.services.refresh_metadata(None).await?;
-    }
-    let (basin, stream) = locate()?;
-    let (batch, conditions) = input?;
-    let appended = append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?;
-    Ok(response::json(StatusCode::OK, json::legacy_append_ack(&ack(&appended))))
-}
-
-/// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
-async fn read_whole_body(
-    worker: &Worker,
-    connection: &Rc<ClientConnection>,
-    budget_client: &Rc<BudgetClient>,
-    headers: &HeaderMap,
-    body: RequestBody,
-    limit: BodyLimit,
-) -> Result<BufferedBody, ApiError> {
-    let encoding = negotiate::content_encoding(header(headers, http::header::CONTENT_ENCODING));
-    let body = read_body(worker, connection, budget_client, body, encoding.clone().unwrap_or_default(), limit).await?;
-    encoding?;
-    Ok(body)
-}
+use self::session::SessionStream;
 
 /// The parameters of an append other than its records.
 pub(crate) struct AppendRequestOptions<'a> {
@@ -293,34 +168,6 @@ pub(crate) async fn append_with_cipher(
     Err(Failure::from(Unavailable::Conflict).into())
 }
 
-/// Opens an s2s append session. Once the stream is resolved the response is 200, before any frame arrives. On error,
-/// returns the unread request body too.
-async fn open_session(
-    worker: &Rc<Worker>,
-    connection: &Rc<ClientConnection>,
-    headers: &HeaderMap,
-    body: RequestBody,
-    stream: Result<(Arc<BasinInfo>, StreamName), ApiError>,
-    access: &Access,
-) -> Result<HttpResponse, (RequestBody, ApiError)> {
-    let opened = async {
-        let (basin, name) = stream?;
-        let options = AppendRequestOptions::from_headers(headers, access)?;
-        check_not_deleting(&basin)?;
-        let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
-        let slot =
-            slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &name)?);
-        Ok((slot, resolve_session_stream(worker, &basin, name, &options).await?))
-    };
-    match opened.await {
-        Ok((slot, stream)) => {
-            let session = AppendSession::new(worker, connection, slot, stream, access, body, AppendWire::s2s());
-            Ok(response::streaming("s2s/proto", ResponseContent::Append(Box::new(session))))
-        }
-        Err(error) => Err((body, error)),
-    }
-}
-
 /// Finds or creates the stream of a session, and builds its record cipher if the stream is encrypted.
 ///
 /// # Errors
@@ -370,5 +217,3 @@ const CIPHER_ATTEMPTS_MAX: usize = 4;
 
 /// The header with the configuration of a stream that an append creates.
 static STREAM_CONFIG: HeaderName = HeaderName::from_static("s2-stream-config");
-/// The header that selects the encoding of record data in JSON.
-pub(crate) static S2_FORMAT: HeaderName = HeaderName::from_static("s2-format");

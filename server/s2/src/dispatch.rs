@@ -29,10 +29,10 @@ use telemetry::metrics::routes::UNKNOWN_ROW;
 
 use crate::grpc::tonic_services::TonicServices;
 use crate::http::control::{ControlRequest, basin_name, stream_name};
-use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
-use crate::http::request_body::RequestBody;
-use crate::http::response::{self, HttpResponse, header};
 use crate::http::{append, backup, lease, openapi, read, root};
+use crate::limits::{BodyContent, BodyLimit, BufferedBody, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, drain, read_body};
+use crate::request_body::RequestBody;
+use crate::response::{self, HttpResponse, header};
 use crate::route::{AdminRoute, Route};
 use crate::{grpc, operation};
 

@@ -46,11 +46,11 @@ use node::worker::Worker;
 use telemetry::metrics::routes::GRPC_OTHER_ROW;
 use tokio::time::Instant;
 
-use crate::http::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
-use crate::http::read_session::ReadSession;
-use crate::http::request_body::RequestBody;
-use crate::http::response::{HttpResponse, header};
-use crate::http::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
+use crate::limits::{BodyContent, BodyLimit, BufferedBody, read_body};
+use crate::read::session::ReadSession;
+use crate::request_body::RequestBody;
+use crate::response::{HttpResponse, header};
+use crate::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX};
 use body::GrpcBody;
 use rpc::Rpc;
 use status::CallError;

@@ -1,11 +1,17 @@
 //! The S2 API over HTTP and gRPC.
 //!
-//! [`server`] serves a connection, and [`dispatch`] routes each request to a handler in `http` or `grpc`. The gRPC
-//! handlers reuse the bodies, appends and reads of `http`.
+//! [`server`] serves a connection, and [`dispatch`] routes each request to a handler in `http` or `grpc`. Both kinds of
+//! handler use `append` and `read`, and the same request and response bodies.
 
+mod append;
 pub mod dispatch;
 pub mod grpc;
 pub mod http;
+mod limits;
 pub mod operation;
+mod read;
+mod request_body;
+pub mod response;
+mod response_body;
 pub mod route;
 pub mod server;

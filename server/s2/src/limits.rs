@@ -16,7 +16,7 @@ use node::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
 use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
 
-use super::request_body::RequestBody;
+use crate::request_body::RequestBody;
 
 /// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
 pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;

@@ -1,18 +1,17 @@
-//! Read handlers: check tail, unary reads and the start of read sessions (docs/reference/s2-compatibility.md).
+//! Reads, for both HTTP and gRPC: resolving the start position, filling a unary read, and starting a session.
+
+mod cursor;
+pub(crate) mod session;
+mod unpack;
+mod write_buf;
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::compression::Compressor;
-use api::negotiate::{self, ReadKind};
+use api::ApiError;
 use api::query::{self, ReadQuery};
-use api::sse::EventId;
-use api::{ApiError, json};
-use bytes::{Bytes, BytesMut};
 use engine::event::{BasinInfo, Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, Target};
-use http::request::Parts;
-use http::{HeaderMap, StatusCode};
-use model::stored::tail_field;
+use http::HeaderMap;
 use model::{Failure, Position, Rejected, ShardId, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -25,28 +24,12 @@ use node::shard_client::unexpected_reply;
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
-use telemetry::metrics::routes::{READ_ROW, READ_SESSION_ROW};
 use tokio::time::Instant;
 
-use super::append::{S2_FORMAT, stream_config_header};
-use super::cursor::{BATCH_BYTES_MAX, FirstReply, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
-use super::read_session::{ReadSession, ReadWire};
-use super::response::{self, HttpResponse, header};
-use super::response_body::ResponseContent;
-use super::unpack::unpack;
-
-/// Handles GET `/streams/{stream}/records/tail`.
-///
-/// # Errors
-/// The check-tail errors of the S2 API.
-pub(crate) async fn check_tail(
-    caller: Caller<'_>,
-    basin: &BasinInfo,
-    stream: StreamName,
-) -> Result<HttpResponse, ApiError> {
-    let tail = caller.check_tail(basin, stream).await?;
-    Ok(response::json(StatusCode::OK, json::tail_response(tail)))
-}
+use self::cursor::{BATCH_BYTES_MAX, FirstReply, READ_BATCHES, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
+use self::session::{ReadSession, ReadWire};
+use self::unpack::unpack;
+use crate::append::stream_config_header;
 
 /// A read whose start position has been resolved.
 pub(crate) struct OpenedRead {
@@ -54,54 +37,6 @@ pub(crate) struct OpenedRead {
     /// Set if the stream is encrypted.
     record_cipher: Option<RecordCipher>,
     first: FirstReply,
-}
-
-/// Handles GET `/streams/{stream}/records`. Returns the metrics row and the response.
-///
-/// # Errors
-/// The read errors of the S2 API. Once a session is open, its errors are sent in the response body.
-pub(crate) async fn read(
-    worker: &Rc<Worker>,
-    connection: &Rc<ClientConnection>,
-    parts: &Parts,
-    basin: &BasinInfo,
-    stream: StreamName,
-    access: &Access,
-) -> Result<(usize, HttpResponse), ApiError> {
-    let headers = &parts.headers;
-    let caller = Caller { services: &worker.services, access };
-    // Parsed lazily, because `s2-format` applies only to JSON.
-    let format = || negotiate::format(header(headers, &S2_FORMAT));
-    let query = ReadQuery::parse(parts.uri.query().unwrap_or_default())?;
-    let kind = negotiate::read_kind(header(headers, http::header::CONTENT_TYPE), header(headers, http::header::ACCEPT));
-    let budget_client = connection.budget_client_for(access, Some(basin.id));
-    let (wire, content_type, query) = match kind {
-        ReadKind::Unary(wire) => {
-            let format = format()?;
-            let opened =
-                open_read(caller, headers, basin, stream, query.unary(), &budget_client, MemoryCategory::Reads).await?;
-            worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
-            let response = unary_response(caller, opened, wire, format).await?;
-            // Check the token again, because the read may have waited for up to a minute.
-            access.check()?;
-            return Ok((READ_ROW, response));
-        }
-        ReadKind::S2s => {
-            let compression = negotiate::session_compression(header(headers, http::header::ACCEPT_ENCODING));
-            (ReadWire::S2s(compression, Compressor::new(compression)), "s2s/proto", query)
-        }
-        ReadKind::Sse => {
-            let format = format()?;
-            let resumed = header(headers, "last-event-id").map(EventId::parse).transpose()?;
-            let query = resumed.map_or(query, |id| id.resume(query));
-            (ReadWire::Sse(format, resumed.unwrap_or_default()), "text/event-stream", query)
-        }
-    };
-    let slot = worker.sessions.register(&worker.connections, connection)?.with_access(access);
-    let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.token_id(), &basin.name, &stream)?);
-    let opened = open_read(caller, headers, basin, stream, query, &budget_client, MemoryCategory::Sessions).await?;
-    let session = start_session(worker, access, connection, basin, slot, opened, wire);
-    Ok((READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
 }
 
 /// Creates the session for an opened read.
@@ -333,50 +268,6 @@ async fn fill_batch(
     }
     charge.resize(held_bytes);
     Some((batch, reply.tail))
-}
-
-async fn unary_response(
-    caller: Caller<'_>,
-    opened: OpenedRead,
-    wire: negotiate::BodyEncoding,
-    format: api::Format,
-) -> Result<HttpResponse, ApiError> {
-    let UnaryRead { batch, tail, empty_at_tail: _, mut charge } = read_unary_batch(caller, opened).await?;
-    let (body, is_zero_copy) = encode(batch, tail, wire, format)?;
-    // A body that shares the shard's buffers is charged for all the memory that it pins.
-    charge.resize(if is_zero_copy { charge.bytes().max(body.len()) } else { body.len() });
-    let mut response = response::full(StatusCode::OK, wire.content_type(), body);
-    response.body_mut().set_charge(charge);
-    Ok(response)
-}
-
-/// Encodes a unary read response. Also returns true if the body shares the shard's buffers.
-fn encode(
-    batch: Option<ReadBatch>,
-    tail: Option<Position>,
-    wire: negotiate::BodyEncoding,
-    format: api::Format,
-) -> Result<(Bytes, bool), ApiError> {
-    let runs = batch.map(|b| b.runs).unwrap_or_default();
-    Ok(match wire {
-        negotiate::BodyEncoding::Json => {
-            let runs: Vec<&[u8]> = runs.iter().map(|run| &**run).collect();
-            (Bytes::from(json::read_batch(&runs, tail, format)?), false)
-        }
-        negotiate::BodyEncoding::Proto => match (<[Bytes; 1]>::try_from(runs), tail) {
-            (Ok([run]), None) => (run, true),
-            (Ok([run]), Some(tail)) => (concat(&[run], Some(tail)), false),
-            (Err(runs), tail) => (concat(&runs, tail), false),
-        },
-    })
-}
-
-fn concat(runs: &[Bytes], tail: Option<Position>) -> Bytes {
-    let tail = tail.map(tail_field).unwrap_or_default();
-    let mut out = BytesMut::with_capacity(runs.iter().map(Bytes::len).sum::<usize>() + tail.len());
-    runs.iter().for_each(|run| out.extend_from_slice(run));
-    out.extend_from_slice(&tail);
-    out.freeze()
 }
 
 /// Time that a unary read spends fetching more records once it has some.

@@ -11,7 +11,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body as _;
 
-use super::response_body::{ResponseBody, ResponseContent};
+use crate::response_body::{ResponseBody, ResponseContent};
 
 /// An HTTP response.
 pub type HttpResponse = Response<ResponseBody>;
@@ -149,7 +149,7 @@ pub(crate) fn compress(mut response: HttpResponse, accept_encoding: Option<&str>
 }
 
 /// Sets the headers that describe the body's compression, if any.
-pub(super) fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
+pub(crate) fn set_content_encoding(response: &mut HttpResponse, compression: Compression) {
     if let Some(coding) = compression.as_str() {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
         response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));

@@ -11,8 +11,8 @@ use node::connection::timeouts::OpenRequest;
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 
-use super::append_session::AppendSession;
-use super::read_session::ReadSession;
+use crate::append::session::AppendSession;
+use crate::read::session::ReadSession;
 
 /// A response body. Dropped when the response is complete or the client has disconnected.
 pub struct ResponseBody {

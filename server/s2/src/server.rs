@@ -1,5 +1,8 @@
 //! Serves a connection with hyper: HTTP/1.1, or HTTP/2 with prior knowledge, detected from the first bytes.
 
+mod bad_request;
+mod socket;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
@@ -15,8 +18,8 @@ use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use self::socket::MonitoredSocket;
 use super::dispatch::{self, Dispatcher, HEAD_BYTES_MAX};
-use crate::http::conn::socket::MonitoredSocket;
 
 /// Ratio of a worker's memory budget to the HTTP/2 stream window. With the default budget, a window holds two
 /// maximum-size inputs. With a smaller window, such a frame arrives in parts and must be reassembled by copying.

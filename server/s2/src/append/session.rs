@@ -39,9 +39,9 @@ use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
-use super::append_wire::{AppendWire, DecodedInput, ack};
-use super::limits;
-use super::request_body::RequestBody;
+use super::wire::{AppendWire, DecodedInput, ack};
+use crate::limits;
+use crate::request_body::RequestBody;
 
 /// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;

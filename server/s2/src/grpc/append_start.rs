@@ -26,10 +26,10 @@ use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
 
 use super::GrpcCall;
-use crate::http::append::{AppendRequestOptions, resolve_session_stream};
-use crate::http::append_session::{AppendSession, SessionStream};
-use crate::http::append_wire::AppendWire;
-use crate::http::request_body::RequestBody;
+use crate::append::session::{AppendSession, SessionStream};
+use crate::append::wire::AppendWire;
+use crate::append::{AppendRequestOptions, resolve_session_stream};
+use crate::request_body::RequestBody;
 
 /// An append session whose stream is not resolved yet.
 pub(crate) struct AppendStart {

@@ -18,8 +18,8 @@ use tokio::time::{Instant, Sleep};
 use super::append_start::AppendStart;
 use super::status::{CallError, trailers};
 use super::tonic_body::TonicBody;
-use crate::http::append_session::AppendSession;
-use crate::http::read_session::ReadSession;
+use crate::append::session::AppendSession;
+use crate::read::session::ReadSession;
 
 /// The body of a gRPC response.
 pub(crate) struct GrpcBody {

@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::Failure;
 
 use super::grpc_response;
-use crate::http::response::HttpResponse;
-use crate::http::response_body::ResponseContent;
+use crate::response::HttpResponse;
+use crate::response_body::ResponseContent;
 
 /// The error of a failed call.
 #[derive(Debug)]

@@ -18,11 +18,11 @@ use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::http::append::{AppendRequestOptions, append_batch};
-use crate::http::append_wire::ack;
-use crate::http::read::{self, UnaryRead, read_unary_batch};
-use crate::http::read_session::{self, GrpcReadEncoder};
-use crate::http::request_body::RequestBody;
+use crate::append::wire::ack;
+use crate::append::{AppendRequestOptions, append_batch};
+use crate::read::session::{self, GrpcReadEncoder};
+use crate::read::{self, UnaryRead, read_unary_batch};
+use crate::request_body::RequestBody;
 
 /// An append needs at least one of these operations. Its records determine which ones.
 const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
@@ -121,7 +121,7 @@ impl GrpcCall<'_> {
         };
         let compressor = Compressor::new(self.compression);
         let responses = GrpcReadEncoder { compressor, heartbeats: request.heartbeats, has_records: false };
-        let wire = read_session::ReadWire::Grpc(responses);
+        let wire = session::ReadWire::Grpc(responses);
         let session = read::start_session(self.worker, &self.access, self.connection, &basin, slot, opened, wire);
         Ok(CallOutput::Session(Box::new(session)))
     }
@@ -141,5 +141,5 @@ fn tail_response_or_error(error: ApiError) -> Result<OutgoingMessage, ApiError> 
 
 fn batch_message(batch: Option<&ReadBatch>) -> Result<OutgoingMessage, ApiError> {
     let runs = batch.map_or(&[][..], |batch| &batch.runs);
-    wire::batch_response(runs).map_err(|_| read_session::corrupt_batch_error())
+    wire::batch_response(runs).map_err(|_| session::corrupt_batch_error())
 }

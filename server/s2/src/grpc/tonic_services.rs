@@ -29,9 +29,9 @@ use super::body::{GrpcBody, GrpcBodyState};
 use super::status::CallError;
 use super::tonic_body::TonicBody;
 use super::{grpc_response, rpc};
-use crate::http::request_body::RequestBody;
-use crate::http::response::HttpResponse;
-use crate::http::response_body::ResponseContent as PayloadKind;
+use crate::request_body::RequestBody;
+use crate::response::HttpResponse;
+use crate::response_body::ResponseContent as PayloadKind;
 
 /// The tonic services of one worker.
 pub struct TonicServices {

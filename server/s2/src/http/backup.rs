@@ -15,9 +15,9 @@ use node::shard_client::unexpected_reply;
 use node::worker::Worker;
 use tokio::time::Instant;
 
-use super::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
-use super::request_body::RequestBody;
-use super::response::{self, HttpResponse};
+use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, drain, read_body};
+use crate::request_body::RequestBody;
+use crate::response::{self, HttpResponse};
 
 /// Passes a request of a backup to the leader of its group.
 ///

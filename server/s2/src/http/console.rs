@@ -15,8 +15,8 @@ use http::{HeaderValue, StatusCode};
 use node::connection::timeouts::ClientConnection;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::response::{self, HttpResponse, header};
 use super::static_body::StaticBody;
+use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for a path of the console.
 pub(super) fn respond(connection: &ClientConnection, parts: &Parts) -> HttpResponse {

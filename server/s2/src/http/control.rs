@@ -14,8 +14,8 @@ use node::auth::Access;
 use node::service::{Caller, request_token};
 use node::worker::Worker;
 
-use super::response::{self, HttpResponse, header};
 use super::usage;
+use crate::response::{self, HttpResponse, header};
 use crate::route::decode_segment;
 
 /// A control-plane request with its complete body.

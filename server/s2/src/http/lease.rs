@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::response::{self, HttpResponse, header};
+use crate::response::{self, HttpResponse, header};
 
 /// Handles a request to `/v1/streams/{stream}/lease`.
 ///

@@ -7,7 +7,7 @@ use http::{Method, StatusCode};
 use model::network_policy::PolicyRef;
 
 use super::control::ControlRequest;
-use super::response::{self, HttpResponse};
+use crate::response::{self, HttpResponse};
 use crate::route::decode_segment;
 
 impl ControlRequest<'_> {

@@ -19,9 +19,9 @@ use http::Method;
 use node::connection::timeouts::ClientConnection;
 use serde_json::{Map, Value, json};
 
-use super::response::HttpResponse;
 use super::static_body::StaticBody;
 use crate::operation;
+use crate::response::HttpResponse;
 use crate::route::{AdminRoute, KafkaRoute, Route};
 use parts::OperationSpec;
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use telemetry::version::{self, VERSION};
 
 use super::console;
-use super::response::{self, HttpResponse, header};
+use crate::response::{self, HttpResponse, header};
 
 /// Responds to a request for the root page or for a path of the console.
 #[must_use]

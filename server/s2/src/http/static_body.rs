@@ -12,7 +12,7 @@ use node::connection::timeouts::ClientConnection;
 use node::memory::MemoryCategory;
 use node::memory::chunk::CHUNK_OVERHEAD_BYTES;
 
-use super::response::{self, HttpResponse};
+use crate::response::{self, HttpResponse};
 
 /// A constant body and its compressed forms.
 pub(super) struct StaticBody {

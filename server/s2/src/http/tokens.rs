@@ -6,7 +6,7 @@ use http::StatusCode;
 use model::TokenId;
 
 use super::control::ControlRequest;
-use super::response::{self, HttpResponse};
+use crate::response::{self, HttpResponse};
 use crate::route::decode_segment;
 
 impl ControlRequest<'_> {

@@ -20,7 +20,7 @@ use node::shutdown_phase::ShutdownPhase;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use crate::http::conn::bad_request;
+use super::bad_request;
 
 /// A monitored socket, or a TLS stream over one.
 pub(crate) struct MonitoredSocket<S> {
