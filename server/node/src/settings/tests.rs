@@ -38,7 +38,7 @@ fn source_of(loaded: &LoadedSettings, name: &str) -> Source {
 
 #[test]
 fn flag_overrides_file_and_file_overrides_default() {
-    let (_dir, path) = file("listen = \"127.0.0.1:9000\"\nfronts = 3\nsegment-bytes = \"64MiB\"\n");
+    let (_dir, path) = file("listen = \"127.0.0.1:9000\"\nworkers = 3\nsegment-bytes = \"64MiB\"\n");
     let loaded = load(&["--config", &path, "--workers", "7"]).expect("valid settings");
     assert_eq!(loaded.settings.workers, 7);
     assert_eq!(loaded.settings.listen.port(), 9000);
@@ -185,9 +185,9 @@ fn booleans_and_choices_are_case_insensitive() {
 
 #[test]
 fn reload_reports_the_changed_keys() {
-    let (_dir, path) = file("log-filter = \"info\"\nfronts = 1\n");
+    let (_dir, path) = file("log-filter = \"info\"\nworkers = 1\n");
     let before = load(&["--config", &path]).expect("valid").file.expect("there is one");
-    std::fs::write(&path, "log-filter = \"debug\"\nfronts = 2\n").expect("the file is written");
+    std::fs::write(&path, "log-filter = \"debug\"\nworkers = 2\n").expect("the file is written");
     let again = before.reload().expect("valid");
     assert_eq!((again.log_filter.as_deref(), again.changed), (Some("debug"), vec!["workers"]));
     let overridden = load(&["--config", &path, "--log-filter", "warn"]).expect("valid").file.expect("there is one");
