@@ -26,6 +26,7 @@ mod coordinator;
 mod deadline;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod group_slot;
 mod groups;
 mod index;
 mod log;
@@ -44,6 +45,7 @@ mod tier;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use model::GroupId;
 pub use replication::ReplicaConfig;
 
 use crate::event::{Request, SessionId};
@@ -103,6 +105,6 @@ pub(crate) struct Timer {
     armed_us: Option<u64>,
     /// The time at which to write an idle extent, unless another extent is written first.
     idle_at_us: Option<u64>,
-    /// The group whose due streams are handled next, in round-robin order.
-    due_group: usize,
+    /// The search for due streams continues with the first group from this ID on, in round-robin order.
+    due_group: Option<GroupId>,
 }

@@ -51,10 +51,16 @@ pub enum CompactionRequest {
 }
 
 /// A position among the compacted streams of a shard. The default is the start.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanCursor {
-    pub(crate) group_index: usize,
+    pub(crate) group: GroupId,
     pub(crate) slot: u32,
+}
+
+impl Default for ScanCursor {
+    fn default() -> Self {
+        Self { group: GroupId::METADATA, slot: 0 }
+    }
 }
 
 /// The reply to [`CompactionRequest::Begin`].

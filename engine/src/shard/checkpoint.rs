@@ -29,6 +29,7 @@ use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
 use crate::shard::checkpoint::rows::{put_basins, put_rows, put_tokens};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::index::Indexer;
@@ -76,9 +77,11 @@ enum CheckpointPhase {
     /// The access tokens after this ID are next.
     Tokens(Option<TokenId>),
     /// The rows of this group, starting at this catalog slot, are next.
-    Rows(usize, usize),
+    Rows(GroupSlot, usize),
     /// The keyed rows of this group after this key are next.
-    KeyedRows(usize, Option<Bytes>),
+    KeyedRows(GroupSlot, Option<Bytes>),
+    /// The end piece is next.
+    End,
     /// The end piece has been written.
     Ended,
     /// The file is being committed.
@@ -95,6 +98,13 @@ pub(crate) enum SkippedCorruption {
     InReplayRange,
     /// A checkpoint that starts after the corruption is in progress.
     BeingExcluded,
+}
+
+impl CheckpointPhase {
+    /// Returns the phase that starts with the rows of the first group from `id` on, or ends the file if there is none.
+    fn rows_from(groups: &Groups, id: GroupId) -> Self {
+        groups.first_from(id).map_or(Self::End, |slot| Self::Rows(slot, 0))
+    }
 }
 
 impl Checkpointer {
@@ -259,12 +269,11 @@ impl Checkpointer {
             CheckpointPhase::Chunks => CheckpointPart::Bytes(self.encode_chunk_page(cx, groups).into()),
             CheckpointPhase::Basins(after) => CheckpointPart::Bytes(self.encode_basin_page(cx, groups, after.as_ref())),
             CheckpointPhase::Tokens(after) => CheckpointPart::Bytes(self.encode_token_page(cx, groups, after.as_ref())),
-            CheckpointPhase::Rows(group, slot) => {
-                CheckpointPart::Bytes(self.encode_row_page(cx, log, groups, group, slot))
+            CheckpointPhase::Rows(slot, from) => CheckpointPart::Bytes(self.encode_row_page(cx, groups, slot, from)),
+            CheckpointPhase::KeyedRows(slot, after) => {
+                CheckpointPart::Bytes(self.encode_keyed_page(cx, groups, slot, after.as_deref()))
             }
-            CheckpointPhase::KeyedRows(group, after) => {
-                CheckpointPart::Bytes(self.encode_keyed_page(cx, groups, group, after.as_deref()))
-            }
+            CheckpointPhase::End => CheckpointPart::Bytes(self.encode_end(cx, log, groups)),
             CheckpointPhase::Ended => {
                 self.phase = CheckpointPhase::Committing;
                 CheckpointPart::Commit
@@ -326,14 +335,14 @@ impl Checkpointer {
         }
         self.may_need_tier = !log.segments().evicted().is_empty();
         if cx.config.has_tier || self.may_need_tier {
-            let ends = groups.segment_ends().iter().map(|(segment, ends)| (*segment, ends.into())).collect();
+            let ends = groups.stored_segment_ends();
             let (through, elsewhere) = (uploaded_through.0, log.segments().evicted().clone());
             file.push(
                 PieceKind::TieredSegments,
                 TieredSegments { through, evicted: elsewhere, last_indexes: ends }.encode(),
             );
         }
-        if let Some(metadata) = groups.group_index(GroupId::METADATA) {
+        if let Some(metadata) = groups.slot(GroupId::METADATA) {
             self.basins_index = groups[metadata].metadata_as_of();
         }
         [&finish_pieces(cx, file)[..], &self.encode_chunk_page(cx, groups)].concat().into()
@@ -345,10 +354,10 @@ impl Checkpointer {
         cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
         self.phase = if !self.chunks.is_done() {
             CheckpointPhase::Chunks
-        } else if groups.group_index(GroupId::METADATA).is_some() {
+        } else if groups.slot(GroupId::METADATA).is_some() {
             CheckpointPhase::Basins(None)
         } else {
-            CheckpointPhase::Rows(0, 0)
+            CheckpointPhase::rows_from(groups, GroupId::METADATA)
         };
         part
     }
@@ -389,38 +398,42 @@ impl Checkpointer {
     fn encode_token_page(&mut self, cx: &mut Context, groups: &Groups, after: Option<&TokenId>) -> Bytes {
         let mut file = PieceWriter::default();
         let next = put_tokens(cx, groups, &mut file, after);
-        self.phase = next.map_or(CheckpointPhase::Rows(0, 0), |next| CheckpointPhase::Tokens(Some(next)));
+        self.phase = next
+            .map_or(CheckpointPhase::rows_from(groups, GroupId::METADATA), |next| CheckpointPhase::Tokens(Some(next)));
         finish_pieces(cx, file)
     }
 
-    /// Encodes the next rows of a group, or the end piece after the last group.
-    fn encode_row_page(&mut self, cx: &mut Context, log: &Log, groups: &Groups, group_at: usize, slot: usize) -> Bytes {
+    /// Encodes the end piece.
+    fn encode_end(&mut self, cx: &mut Context, log: &Log, groups: &Groups) -> Bytes {
         let mut file = PieceWriter::default();
-        if group_at >= groups.len() {
-            let overstates_durable = Mutation::CheckpointDurableAhead.is_on();
-            let durable_lsn = if overstates_durable { log.writer().end() } else { log.writer().durable_lsn() };
-            let applied = groups.iter().map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
-            file.push(PieceKind::End, CheckpointEnd { durable_lsn, applied }.encode());
-            self.phase = CheckpointPhase::Ended;
-            return finish_pieces(cx, file);
-        }
-        let next = put_rows(cx, groups, &mut file, group_at, slot..slot + PIECE_SLOTS, put_row);
+        let overstates_durable = Mutation::CheckpointDurableAhead.is_on();
+        let durable_lsn = if overstates_durable { log.writer().end() } else { log.writer().durable_lsn() };
+        let applied = groups.iter().map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
+        file.push(PieceKind::End, CheckpointEnd { durable_lsn, applied }.encode());
+        self.phase = CheckpointPhase::Ended;
+        finish_pieces(cx, file)
+    }
+
+    /// Encodes the next rows of a group.
+    fn encode_row_page(&mut self, cx: &mut Context, groups: &Groups, slot: GroupSlot, from: usize) -> Bytes {
+        let mut file = PieceWriter::default();
+        let next = put_rows(cx, &groups[slot], &mut file, from..from + PIECE_SLOTS, put_row);
         self.phase = match next {
-            Some(next) => CheckpointPhase::Rows(group_at, next),
-            None if planted!(groups[group_at].applied.keyed_rows.is_empty(), KeyedRowsNotInCheckpoint => true) => {
-                CheckpointPhase::Rows(group_at + 1, 0)
+            Some(next) => CheckpointPhase::Rows(slot, next),
+            None if planted!(groups[slot].applied.keyed_rows.is_empty(), KeyedRowsNotInCheckpoint => true) => {
+                CheckpointPhase::rows_from(groups, groups[slot].next_id())
             }
-            None => CheckpointPhase::KeyedRows(group_at, None),
+            None => CheckpointPhase::KeyedRows(slot, None),
         };
         finish_pieces(cx, file)
     }
 
     /// Encodes the next page of a group's keyed rows.
-    fn encode_keyed_page(&mut self, cx: &mut Context, groups: &Groups, group_at: usize, after: Option<&[u8]>) -> Bytes {
+    fn encode_keyed_page(&mut self, cx: &mut Context, groups: &Groups, slot: GroupSlot, after: Option<&[u8]>) -> Bytes {
         let mut file = PieceWriter::default();
-        self.phase = match put_keyed_rows(cx, &groups[group_at], &mut file, after) {
-            Some(last) => CheckpointPhase::KeyedRows(group_at, Some(last)),
-            None => CheckpointPhase::Rows(group_at + 1, 0),
+        self.phase = match put_keyed_rows(cx, &groups[slot], &mut file, after) {
+            Some(last) => CheckpointPhase::KeyedRows(slot, Some(last)),
+            None => CheckpointPhase::rows_from(groups, groups[slot].next_id()),
         };
         file.finish()
     }

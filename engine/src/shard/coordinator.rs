@@ -20,6 +20,7 @@ mod produce;
 mod raft;
 mod read;
 mod read_repair;
+mod replicas;
 mod seal;
 mod snapshot;
 mod status;

@@ -21,13 +21,15 @@ pub(crate) mod tasks;
 pub(crate) mod tiered;
 mod usage;
 
-use std::collections::{BTreeSet, VecDeque};
-use std::ops::{Deref, DerefMut};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::{BasinId, BasinName, GroupId, StreamId};
+use replication::Replica;
+use slotmap::SlotMap;
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, TokenChange};
@@ -35,6 +37,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
 use crate::read::trim_grace::Trim;
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::claims::CreateTokens;
 use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::groups::keyed_rows::RowSchedule;
@@ -51,13 +54,14 @@ use crate::stream::state::{Lifecycle, Stream, seconds};
 /// The state of all groups of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    /// The groups, ordered by ID.
-    groups: Vec<Group>,
+    groups: SlotMap<GroupSlot, Group>,
+    /// The slot of each group, ordered by ID. It is shared so that [`Groups::slots`] neither borrows nor allocates.
+    by_id: Arc<[(GroupId, GroupSlot)]>,
     /// The basins that all groups have dropped. No stream can be created in them again, even by a request with stale
     /// basin metadata.
     deleted_basins: DeletedBasins,
-    /// Dropped basins whose streams still have to be removed, as group index and basin.
-    pending_removals: VecDeque<(usize, BasinId)>,
+    /// Dropped basins whose streams still have to be removed, each with its group.
+    pending_removals: VecDeque<(GroupSlot, BasinId)>,
     /// The last entry of each group in each segment, which tracks upload progress.
     segment_ends: SegmentEnds,
     create_tokens: CreateTokens,
@@ -66,17 +70,17 @@ pub(crate) struct Groups {
     pub(crate) row_schedule: RowSchedule,
 }
 
-impl Deref for Groups {
-    type Target = [Group];
+impl Index<GroupSlot> for Groups {
+    type Output = Group;
 
-    fn deref(&self) -> &[Group] {
-        &self.groups
+    fn index(&self, slot: GroupSlot) -> &Group {
+        &self.groups[slot]
     }
 }
 
-impl DerefMut for Groups {
-    fn deref_mut(&mut self) -> &mut [Group] {
-        &mut self.groups
+impl IndexMut<GroupSlot> for Groups {
+    fn index_mut(&mut self, slot: GroupSlot) -> &mut Group {
+        &mut self.groups[slot]
     }
 }
 
@@ -120,6 +124,16 @@ pub(crate) struct IndexingParams {
 }
 
 impl Group {
+    /// Elects this replica on a single node, and publishes that to the workers.
+    pub(crate) fn lead_alone(&mut self, now: Now, effects: &mut Effects) {
+        self.campaign(now.mono_us);
+        effects.push(Effect::PublishLeader {
+            group: self.id,
+            leader: self.replica.leader(),
+            term: self.replica.term(),
+        });
+    }
+
     fn has_dropped(&self, basin: BasinId) -> bool {
         self.applied.catalog.is_dropped(basin) && !self.applied.catalog.is_purging(basin)
     }
@@ -251,22 +265,136 @@ impl Group {
 }
 
 impl Groups {
-    pub(crate) fn new(groups: Vec<Group>) -> Self {
-        Self { groups, ..Self::default() }
+    /// Adds an empty group, in the slot of a removed one if there is any.
+    ///
+    /// # Panics
+    /// Panics if the group is already on this shard.
+    pub(crate) fn insert(&mut self, id: GroupId, replica: Replica) -> GroupSlot {
+        let position = self.position(id).expect_err("a shard has at most one replica of a group");
+        let slot = self.groups.insert_with_key(|slot| Group::new(id, slot, replica));
+        let (before, after) = self.by_id.split_at(position);
+        self.by_id = [before, &[(id, slot)], after].concat().into();
+        self.segment_ends.add_group(slot);
+        slot
     }
 
-    /// Enables the tracking of upload progress, starting from the state in a checkpoint.
-    pub(crate) fn track_segment_ends(&mut self, segment_ends: SegmentEnds) {
-        self.segment_ends = segment_ends;
+    /// Removes a group, and the work that is queued for it.
+    pub(crate) fn remove(&mut self, slot: GroupSlot) -> Group {
+        // Every field is named, so that a new one cannot be forgotten here.
+        let Self {
+            groups,
+            by_id,
+            deleted_basins: _,
+            pending_removals,
+            segment_ends,
+            create_tokens: _,
+            background_tasks,
+            row_schedule,
+        } = self;
+        *by_id = by_id.iter().copied().filter(|(_, other)| *other != slot).collect();
+        pending_removals.retain(|(other, _)| *other != slot);
+        segment_ends.remove_group(slot);
+        background_tasks.retain(|task| task.data_group() != Some(slot));
+        row_schedule.remove_group(slot);
+        groups.remove(slot).expect("a group is removed only once")
     }
 
-    /// Returns the index of a group, or `None` if it is not on this shard.
-    pub(crate) fn group_index(&self, id: GroupId) -> Option<usize> {
-        self.groups.binary_search_by_key(&id, |g| g.id).ok()
+    /// Enables the tracking of upload progress, starting from the result of [`Self::stored_segment_ends`].
+    pub(crate) fn track_segment_ends(&mut self, mut stored: BTreeMap<SegmentNo, Box<[u64]>>) {
+        // A checkpoint with different groups is rejected, but only after the log has been scanned.
+        stored.retain(|_, ends| ends.len() == self.len());
+        let base = self.iter().map(|group| (group.slot, group.applied_index)).collect();
+        let segments = stored.into_iter().map(|(segment, ends)| (segment, self.slots().zip(ends).collect())).collect();
+        self.segment_ends = SegmentEnds::new(base, segments);
+    }
+
+    /// Returns the segment ends as a checkpoint stores them: in the order of the groups' IDs.
+    pub(crate) fn stored_segment_ends(&self) -> BTreeMap<SegmentNo, Box<[u64]>> {
+        self.segment_ends
+            .iter()
+            .map(|(segment, ends)| (*segment, self.slots().map(|slot| ends[slot]).collect()))
+            .collect()
+    }
+
+    /// Returns the slot of a group, or `None` if it is not on this shard.
+    pub(crate) fn slot(&self, id: GroupId) -> Option<GroupSlot> {
+        self.position(id).ok().map(|position| self.by_id[position].1)
+    }
+
+    /// Returns the slot of the metadata group.
+    ///
+    /// # Panics
+    /// Panics if that group is not on this shard.
+    pub(crate) fn metadata_slot(&self) -> GroupSlot {
+        self.slot(GroupId::METADATA).expect("only the shard of the metadata group handles basins and tokens")
+    }
+
+    pub(crate) fn metadata(&self) -> &Group {
+        &self.groups[self.metadata_slot()]
+    }
+
+    pub(crate) fn metadata_mut(&mut self) -> &mut Group {
+        let slot = self.metadata_slot();
+        &mut self.groups[slot]
+    }
+
+    /// Searches the groups in the order of their IDs, like [`slice::binary_search`].
+    pub(crate) fn position(&self, id: GroupId) -> Result<usize, usize> {
+        self.by_id.binary_search_by_key(&id, |(id, _)| *id)
+    }
+
+    /// Returns the slot of the first group whose ID is at least `id`. A cursor that is an ID stays valid when groups are
+    /// added or removed.
+    pub(crate) fn first_from(&self, id: GroupId) -> Option<GroupSlot> {
+        let (Ok(position) | Err(position)) = self.position(id);
+        self.by_id.get(position).map(|(_, slot)| *slot)
+    }
+
+    /// Returns the slots of all groups, in the order of their IDs.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = GroupSlot> + Clone + use<> {
+        let by_id = Arc::clone(&self.by_id);
+        (0..by_id.len()).map(move |position| by_id[position].1)
+    }
+
+    /// Returns a group, or `None` if it has been removed.
+    pub(crate) fn get(&self, slot: GroupSlot) -> Option<&Group> {
+        self.groups.get(slot)
+    }
+
+    pub(crate) fn get_mut(&mut self, slot: GroupSlot) -> Option<&mut Group> {
+        self.groups.get_mut(slot)
+    }
+
+    /// Returns false if a group has been removed.
+    pub(crate) fn contains(&self, slot: GroupSlot) -> bool {
+        self.groups.contains_key(slot)
+    }
+
+    /// Returns all groups, in the order of their slots.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Group> + Clone {
+        self.groups.values()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Group> {
+        self.groups.values_mut()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.groups.len()
+    }
+
+    /// Returns the applied state of a stream, if both the stream and its group exist.
+    pub(crate) fn applied_stream(&self, group: GroupId, id: StreamId) -> Option<&Stream> {
+        self.groups[self.slot(group)?].applied.catalog.get(id)
+    }
+
+    pub(crate) fn applied_stream_mut(&mut self, group: GroupId, id: StreamId) -> Option<&mut Stream> {
+        let slot = self.slot(group)?;
+        self.groups[slot].applied.catalog.get_mut(id)
     }
 
     pub(crate) fn streams_count(&self) -> usize {
-        self.groups.iter().map(|g| g.applied.catalog.len()).sum()
+        self.groups.values().map(|g| g.applied.catalog.len()).sum()
     }
 
     /// Applies a batch of entry `index`, whose frame is at `lsn`.
@@ -275,14 +403,14 @@ impl Groups {
     /// Panics if the stream does not exist. The caller must check that first.
     pub(crate) fn apply_batch(
         &mut self,
-        group: usize,
+        slot: GroupSlot,
         index: u64,
         op: &BatchOp,
         lsn: Lsn,
         indexing: IndexingParams,
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let Group { applied, leader_state, overwritten_to, .. } = &mut self.groups[group];
+        let Group { applied, leader_state, overwritten_to, .. } = &mut self.groups[slot];
         let catalog = &mut applied.catalog;
         if let Some(event) =
             op.producer.as_ref().filter(|_| planted!(true, DuplicateAfterFailover => leader_state.is_some()))
@@ -329,24 +457,24 @@ impl Groups {
     }
 
     /// Applies a control operation of entry `index`.
-    pub(crate) fn apply_control(&mut self, group: usize, index: u64, op: &ControlOp) -> ApplyEffects {
+    pub(crate) fn apply_control(&mut self, slot: GroupSlot, index: u64, op: &ControlOp) -> ApplyEffects {
         match op {
             ControlOp::PutBasin { info, request_key } => {
                 let basin = Basin { info: Arc::clone(info), request_key: *request_key };
-                self.groups[group].put_basin(basin, index)
+                self.groups[slot].put_basin(basin, index)
             }
-            ControlOp::PurgeBasin { name } => self.groups[group].purge_basin(name, index),
-            ControlOp::ChangeToken(change) => self.groups[group].change_token(change, index),
+            ControlOp::PurgeBasin { name } => self.groups[slot].purge_basin(name, index),
+            ControlOp::ChangeToken(change) => self.groups[slot].change_token(change, index),
             ControlOp::ChangeChunks { put, up_to, removed } => {
-                self.groups[group].change_chunks(*put, *up_to, removed);
+                self.groups[slot].change_chunks(*put, *up_to, removed);
                 ApplyEffects::default()
             }
             ControlOp::ChangeRows(changes) => {
-                self.change_rows(group, changes);
+                self.change_rows(slot, changes);
                 ApplyEffects::default()
             }
             ControlOp::DropRows { basin } => {
-                self.drop_rows(group, *basin);
+                self.drop_rows(slot, *basin);
                 ApplyEffects::default()
             }
             // An origin changes no state. It only identifies a forwarded append.
@@ -358,10 +486,10 @@ impl Groups {
             | ControlOp::TrimStream { id, .. }
             | ControlOp::CreateBase(NewBase { id, .. })
             | ControlOp::SwitchBase { id, .. }
-            | ControlOp::PutLease { id, .. } => self.groups[group].apply_to_stream(*id, op, index),
+            | ControlOp::PutLease { id, .. } => self.groups[slot].apply_to_stream(*id, op, index),
             ControlOp::DropBasin { basin } => {
-                if self.groups[group].drop_basin(*basin, index) {
-                    self.pending_removals.push_back((group, *basin));
+                if self.groups[slot].drop_basin(*basin, index) {
+                    self.pending_removals.push_back((slot, *basin));
                 }
                 self.consolidate_dropped(*basin);
                 ApplyEffects::default()
@@ -371,10 +499,10 @@ impl Groups {
 
     /// Moves a basin to the shard-wide set of deleted basins once all groups have dropped it.
     fn consolidate_dropped(&mut self, basin: BasinId) {
-        let mut data_groups = self.groups.iter().filter(|g| g.id != GroupId::METADATA);
+        let mut data_groups = self.groups.values().filter(|g| g.id != GroupId::METADATA);
         if self.deleted_basins.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
             self.deleted_basins.insert(basin);
-            self.groups.iter_mut().for_each(|g| g.applied.catalog.forget_dropped(basin));
+            self.groups.values_mut().for_each(|g| g.applied.catalog.forget_dropped(basin));
         }
     }
 
@@ -382,31 +510,31 @@ impl Groups {
     ///
     /// The drop itself is applied atomically, and from then on neither requests nor recovery find the streams. The
     /// progress of their removal is therefore local to this process.
-    pub(crate) fn remove_dropped_streams(&mut self, streams_max: usize) -> Option<(usize, BasinId, ApplyEffects)> {
-        let (group, basin) = *self.pending_removals.front()?;
+    pub(crate) fn remove_dropped_streams(&mut self, streams_max: usize) -> Option<(GroupSlot, BasinId, ApplyEffects)> {
+        let (slot, basin) = *self.pending_removals.front()?;
         let mut change = ApplyEffects::default();
         let is_done = loop {
-            let Some(id) = self.groups[group].applied.catalog.next_to_purge(basin) else { break true };
+            let Some(id) = self.groups[slot].applied.catalog.next_to_purge(basin) else { break true };
             if change.closed.len() >= streams_max {
                 break false;
             }
-            self.groups[group].remove_stream(id, &mut change);
+            self.groups[slot].remove_stream(id, &mut change);
         };
         if is_done {
             self.pending_removals.pop_front();
             self.consolidate_dropped(basin);
         }
-        Some((group, basin, change))
+        Some((slot, basin, change))
     }
 
     /// Returns true if a group has durably dropped a basin and removed all of its streams.
-    pub(crate) fn has_dropped(&self, group: usize, basin: BasinId) -> bool {
-        self.is_basin_deleted(basin) || self.groups[group].has_dropped(basin)
+    pub(crate) fn has_dropped(&self, slot: GroupSlot, basin: BasinId) -> bool {
+        self.is_basin_deleted(basin) || self.groups[slot].has_dropped(basin)
     }
 
     /// Returns true if a group's drop of a basin is pending or applied.
-    pub(crate) fn is_dropping(&self, group: usize, basin: BasinId) -> bool {
-        let Group { applied, leader_state, .. } = &self.groups[group];
+    pub(crate) fn is_dropping(&self, slot: GroupSlot, basin: BasinId) -> bool {
+        let Group { applied, leader_state, .. } = &self.groups[slot];
         applied.catalog.is_dropped(basin)
             || leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin))
     }
@@ -417,8 +545,8 @@ impl Groups {
     }
 
     /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
-    pub(crate) fn rejects_basin(&self, group: usize, basin: BasinId) -> bool {
-        let Group { applied, leader_state, .. } = &self.groups[group];
+    pub(crate) fn rejects_basin(&self, slot: GroupSlot, basin: BasinId) -> bool {
+        let Group { applied, leader_state, .. } = &self.groups[slot];
         let dropping =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin));
         let dropping = planted!(dropping, CreateInDroppingBasin => false);
@@ -427,7 +555,7 @@ impl Groups {
 
     /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
     pub(crate) fn consolidate_all_dropped(&mut self) {
-        let dropped: BTreeSet<BasinId> = self.groups.iter().flat_map(|g| g.applied.catalog.dropped()).collect();
+        let dropped: BTreeSet<BasinId> = self.groups.values().flat_map(|g| g.applied.catalog.dropped()).collect();
         dropped.into_iter().for_each(|basin| self.consolidate_dropped(basin));
     }
 
@@ -441,17 +569,17 @@ impl Groups {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self) {
-        self.groups.iter().for_each(Group::check_invariants);
-        assert!(self.groups.is_sorted_by(|a, b| a.id < b.id), "groups must be ordered by ID");
+        self.groups.values().for_each(Group::check_invariants);
+        assert!(self.by_id.is_sorted_by(|a, b| a.0 < b.0), "groups must be ordered by ID");
         assert!(
-            self.pending_removals.iter().all(|(group, _)| *group < self.groups.len()),
+            self.pending_removals.iter().all(|(slot, _)| self.contains(*slot)),
             "a pending removal must belong to a group of this shard"
         );
     }
 
     /// Publishes the recovered basins and access tokens. On a single node, also elects it the leader of every group.
     pub(crate) fn start_groups(&mut self, config: &ShardConfig, now: Now, effects: &mut Effects) {
-        for group in &mut self.groups {
+        for group in self.groups.values_mut() {
             for basin in group.applied.metadata.iter() {
                 effects.push(Effect::PublishBasin(BasinChange::Put(basin.info.clone())));
             }
@@ -459,9 +587,7 @@ impl Groups {
                 effects.push(Effect::PublishToken(TokenChange::Put(token.clone())));
             }
             if config.voters.is_single_node() {
-                group.campaign(now.mono_us);
-                let (leader, term) = (group.replica.leader(), group.replica.term());
-                effects.push(Effect::PublishLeader { group: group.id, leader, term });
+                group.lead_alone(now, effects);
             }
         }
     }
@@ -469,16 +595,15 @@ impl Groups {
     /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
     /// were relocated.
     pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
-        let Some(at) = self.group_index(group) else { return };
-        if let Some(stream) = self.groups[at].applied.catalog.get_mut(stream) {
+        if let Some(stream) = self.applied_stream_mut(group, stream) {
             stream.index.widen_cold(segment);
         }
     }
 
     /// Replies with a group's local applied index.
     pub(crate) fn reply_applied_index(&self, to: ReplyTo, group: GroupId, effects: &mut Effects) {
-        let at = self.group_index(group);
-        effects.reply(to, at.map_or_else(not_leader_reply, |at| Reply::Applied(self.groups[at].applied_index)));
+        let slot = self.slot(group);
+        effects.reply(to, slot.map_or_else(not_leader_reply, |slot| Reply::Applied(self.groups[slot].applied_index)));
     }
 
     /// Replies once the given entry is applied locally.
@@ -489,7 +614,7 @@ impl Groups {
         (group, index): (GroupId, u64),
         effects: &mut Effects,
     ) {
-        match self.group_index(group).map(|at| &mut self.groups[at]) {
+        match self.slot(group).map(|slot| &mut self.groups[slot]) {
             Some(group) if group.applied_index < index => {
                 group.awaited.entry(index).or_default().push((to, now.mono_us + AWAIT_APPLIED_TIMEOUT_US));
             }
@@ -501,7 +626,7 @@ impl Groups {
     /// Forgets a session that has ended.
     pub(crate) fn forget_session(&mut self, config: &ShardConfig, session: SessionId) {
         if !config.voters.is_single_node() {
-            self.groups.iter_mut().flat_map(|group| &mut group.leader_state).for_each(|leader_state| {
+            self.groups.values_mut().flat_map(|group| &mut group.leader_state).for_each(|leader_state| {
                 leader_state.sessions.remove(&session);
             });
         }
@@ -512,13 +637,13 @@ impl Groups {
         if planted!(config.voters.is_single_node(), TableBeforeApplied => true) {
             return log.applied_end();
         }
-        let waiting = self.groups.iter().filter_map(Group::settled_to);
+        let waiting = self.groups.values().filter_map(Group::settled_to);
         waiting.min().map_or(log.applied_end(), |lsn| lsn.min(log.applied_end()))
     }
 
     /// Installs the remaining fields of a row whose records are all present.
-    pub(crate) fn install_snapshot_row(&mut self, at: usize, row_index: u64, row: Stream) {
-        let group = &mut self.groups[at];
+    pub(crate) fn install_snapshot_row(&mut self, slot: GroupSlot, row_index: u64, row: Stream) {
+        let group = &mut self.groups[slot];
         group.applied.catalog.configure(row.id, Arc::clone(&row.config));
         group.applied.catalog.replace_producers(row.id, row.producers);
         let stream = group.applied.catalog.get_mut(row.id).expect("a stream with installed records exists");
@@ -533,14 +658,14 @@ impl Groups {
     }
 
     /// Returns the groups for modification, together with their last entries in each segment.
-    pub(crate) fn with_segment_ends(&mut self) -> (&mut [Group], &SegmentEnds) {
-        (&mut self.groups, &self.segment_ends)
+    pub(crate) fn with_segment_ends(&mut self) -> (impl Iterator<Item = &mut Group>, &SegmentEnds) {
+        (self.groups.values_mut(), &self.segment_ends)
     }
 
     /// Records that segments before this one have no data of a group after entry `index`. An earlier bound is kept
     /// until the tier reaches it, or the tier might never catch up.
-    pub(crate) fn set_segment_bound(&mut self, segment: SegmentNo, group: usize, index: u64) {
-        self.segment_ends.set_bound(segment, group, index);
+    pub(crate) fn set_segment_bound(&mut self, segment: SegmentNo, slot: GroupSlot, index: u64) {
+        self.segment_ends.set_bound(segment, slot, index);
     }
 
     /// Forgets the segments that are completely in the tier.
@@ -550,8 +675,8 @@ impl Groups {
 
     /// Records that a group's entry in this segment was applied. `None` means that the group's data there cannot be
     /// attributed to an entry.
-    pub(crate) fn record_segment_end(&mut self, segment: SegmentNo, group: usize, index: Option<u64>) {
-        self.segment_ends.record(segment, group, index);
+    pub(crate) fn record_segment_end(&mut self, segment: SegmentNo, slot: GroupSlot, index: Option<u64>) {
+        self.segment_ends.record(segment, slot, index);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The shard's log: the open extent, the extents in flight, the segments and the tail cache.
 //!
-//! This component combines the building blocks in `crate::log`. It knows groups only by their index, and depends on no
+//! This component combines the building blocks in `crate::log`. It knows groups only by their slots, and depends on no
 //! other component.
 
 pub(crate) mod decode;
@@ -20,6 +20,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
 use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::context::Context;
+use crate::shard::log::stage::PersistId;
 use crate::shard::log::stage::{InFlightExtent, StagingArea};
 
 /// The log that all groups of a shard share.
@@ -152,7 +153,7 @@ impl Log {
     }
 
     /// Takes the persist requests of the last sealed extent before it is durable. Only a planted bug does this.
-    pub(crate) fn take_last_persists(&mut self) -> Option<(Lsn, Vec<(usize, u64)>)> {
+    pub(crate) fn take_last_persists(&mut self) -> Option<(Lsn, Vec<PersistId>)> {
         self.sealed.back_mut().map(|extent| (extent.lsn, std::mem::take(&mut extent.persists)))
     }
 

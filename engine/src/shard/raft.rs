@@ -24,17 +24,25 @@ use crate::event::{BucketAccess, Effects, LogReadId, Now, ReadFailure, ReplyTo};
 use crate::format::health::HealthReport;
 use crate::format::lsn::LogEnd;
 use crate::log::Lsn;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::group_slot::PerGroup;
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
 use crate::shard::raft::catch_up::CatchUp;
 use crate::shard::raft::disk_pressure::DiskPressureTracker;
+use crate::shard::raft::disk_pressure::GroupDiskPressure;
 use crate::shard::raft::forwarded_appends::ForwardedAppends;
+use crate::shard::raft::health::GroupHealth;
 use crate::shard::raft::health::Health;
 use crate::shard::raft::leader_transfer::LeaderTransfer;
 use crate::shard::raft::log_retention::LogRetention;
+use crate::shard::raft::log_retention::RetainedFollower;
+use crate::shard::raft::outcome_cache::GroupOutcomes;
+use crate::shard::raft::read_index::GroupReadIndex;
 use crate::shard::raft::read_index::ReadIndexTracker;
 use crate::shard::raft::read_repair::RepairFetches;
 use crate::shard::raft::replicate::PersistRequest;
+use crate::shard::raft::snapshot::source::SnapshotHead;
 use crate::shard::raft::snapshot::{InstallPhase, Snapshots};
 use crate::shard::raft::status::ReplicationLatencies;
 
@@ -42,15 +50,35 @@ use crate::shard::raft::status::ReplicationLatencies;
 /// shard drops further entries, and catches up later.
 pub(crate) const PERSIST_QUEUE_BYTES_MAX: usize = 32 << 20;
 
+/// The replication state of one group, apart from its Raft replica.
+#[derive(Debug, Default)]
+struct GroupReplication {
+    read_index: GroupReadIndex,
+    health: GroupHealth,
+    disk_pressure: GroupDiskPressure,
+    outcomes: GroupOutcomes,
+    /// The applied term at which the queries for the outcomes of forwarded appends were last examined.
+    queries_checked_term: Option<u64>,
+    /// The time until which the operator has pinned the group's leadership to this node.
+    pinned_until_us: u64,
+    /// The followers for which this leader retains its log.
+    retained_followers: BTreeMap<ReplicaId, RetainedFollower>,
+    /// The snapshot head that each follower is paging through.
+    snapshot_heads: BTreeMap<ReplicaId, SnapshotHead>,
+}
+
 /// The replication state of a shard.
+///
+/// The state of a group is in `per_group`. The other fields refer to groups only in work that is queued or in flight.
 #[derive(Debug)]
 pub(crate) struct Replicator {
+    per_group: PerGroup<GroupReplication>,
     /// Persist requests from the replicas that are not yet in the open extent, in order.
     persist_queue: VecDeque<PersistRequest>,
     /// The total size of the frames in `persist_queue`.
     persist_queue_bytes: u64,
     /// Messages waiting to be sent to peers.
-    outbox: VecDeque<(usize, ReplicaId, Message)>,
+    outbox: VecDeque<(GroupSlot, ReplicaId, Message)>,
     /// The time at which the replicas next need a tick. `last_tick_us` is the time of the previous one.
     next_tick_us: Option<u64>,
     last_tick_us: u64,
@@ -75,9 +103,10 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    pub(crate) fn new(extents: VecDeque<LogEnd>, retained_from: LogEnd) -> Self {
+    pub(crate) fn new(groups: &Groups, extents: VecDeque<LogEnd>, retained_from: LogEnd) -> Self {
         let (persist_queue, outbox, read_index) = (VecDeque::new(), VecDeque::new(), ReadIndexTracker::default());
         Self {
+            per_group: groups.slots().map(|slot| (slot, GroupReplication::default())).collect(),
             persist_queue,
             persist_queue_bytes: 0,
             outbox,
@@ -100,9 +129,53 @@ impl Replicator {
         }
     }
 
+    pub(crate) fn add_group(&mut self, slot: GroupSlot) {
+        self.per_group.insert(slot, GroupReplication::default());
+        // The new replica has no deadline until its first tick.
+        self.next_tick_us = None;
+    }
+
+    /// Drops the state and the queued work of a group that this node does not lead, and fails the requests that wait for it.
+    pub(crate) fn remove_group(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+        self.abandon_outcome_queries(now, slot, effects);
+        // Every field is named, so that a new one cannot be forgotten here.
+        let Self {
+            per_group,
+            persist_queue,
+            persist_queue_bytes,
+            outbox,
+            catch_up,
+            snapshots,
+            forwarded,
+            // These end or recompute their work when they find the group missing.
+            read_index: _,
+            repair_fetches: _,
+            leader_transfer: _,
+            retention: _,
+            disk_pressure: _,
+            // These refer to no group.
+            next_tick_us: _,
+            last_tick_us: _,
+            step_us: _,
+            waits: _,
+            extents: _,
+            retained_from: _,
+            peer_reads: _,
+            health: _,
+        } = self;
+        let removed = per_group.remove(slot).expect("a group is removed only once");
+        forwarded.outcomes.remove_group(removed.outcomes);
+        let dropped = persist_queue.iter().filter(|request| request.slot == slot).flat_map(|request| &request.entries);
+        *persist_queue_bytes -= dropped.map(|entry| entry.frames.len() as u64).sum::<u64>();
+        persist_queue.retain(|request| request.slot != slot);
+        outbox.retain(|(other, ..)| *other != slot);
+        catch_up.remove_group(slot);
+        snapshots.remove_group(slot, effects);
+    }
+
     /// Returns true if a group has a persist request that has not been written yet.
-    pub(crate) fn has_queued_persist(&self, group: usize) -> bool {
-        self.persist_queue.iter().any(|persist| persist.group == group)
+    pub(crate) fn has_queued_persist(&self, slot: GroupSlot) -> bool {
+        self.persist_queue.iter().any(|persist| persist.slot == slot)
     }
 
     #[cfg(test)]
@@ -139,25 +212,15 @@ impl Replicator {
         self.repair_fetches.cancel(to);
     }
 
-    /// Forgets a request whose client no longer waits for the reply.
-    pub(crate) fn forget_request(&mut self, to: ReplyTo) {
-        self.read_index.forget(to);
-    }
-
     /// Records a report of `peer` about its replica of `group`.
     pub(crate) fn record_health_report(
         &mut self,
         now_us: u64,
         voters: &ReplicaConfig,
-        (group, peer): (usize, ReplicaId),
+        (slot, peer): (GroupSlot, ReplicaId),
         report: &HealthReport,
     ) {
-        self.health.record_report(now_us, voters, (group, peer), report);
-    }
-
-    /// Registers a request for a group that this node leads.
-    pub(crate) fn register_request(&mut self, group: usize, to: ReplyTo) {
-        self.read_index.register_request(group, to);
+        self.health.record_report(now_us, voters, &mut self.per_group[slot].health, peer, report);
     }
 
     pub(crate) fn record_install_progress(&mut self) {
@@ -192,8 +255,8 @@ impl Replicator {
 
     /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
     /// earlier term can follow it.
-    pub(crate) fn on_entry_applied(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
-        self.forwarded.on_entry_applied((group, index), term, effects);
+    pub(crate) fn on_entry_applied(&mut self, (slot, index): (GroupSlot, u64), term: u64, effects: &mut Effects) {
+        self.forwarded.on_entry_applied((slot, index), term, effects);
     }
 
     /// Assigns `lsn` to the open extent, which holds the most recently written frames.
@@ -213,11 +276,15 @@ impl Replicator {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self, log: &Log, groups: &Groups) {
+        assert!(
+            self.per_group.keys().eq(groups.iter().map(|group| group.slot)),
+            "exactly the shard's groups must have state"
+        );
         let queued = self.persist_queue.iter().flat_map(|request| &request.entries);
         let queued_bytes: u64 = queued.map(|entry| entry.frames.len() as u64).sum();
         assert_eq!(self.persist_queue_bytes, queued_bytes, "the persist queue's size must match its entries");
         assert!(
-            self.persist_queue.iter().all(|request| request.group < groups.len()),
+            self.persist_queue.iter().all(|request| groups.contains(request.slot)),
             "a persist request must belong to a group of this shard"
         );
         assert!(

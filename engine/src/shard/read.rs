@@ -277,7 +277,7 @@ impl Reader {
             let stream_ref = match found {
                 Ok(Some(stream_ref)) => stream_ref,
                 Ok(None) => {
-                    groups.fail(read.to, (not_found(&read.target), ApplyPoint::IMMEDIATE), effects);
+                    groups.fail(read.to, (not_found(&read.target), ApplyPoint::Immediate), effects);
                     return None;
                 }
                 Err(failure) => {
@@ -287,11 +287,11 @@ impl Reader {
             };
             let stream = groups.stream(stream_ref);
             if stream.status() == PendingStatus::Deleting && !is_peer_read(read.to) {
-                groups.fail(read.to, (stream_deleting(&read.target), ApplyPoint::IMMEDIATE), effects);
+                groups.fail(read.to, (stream_deleting(&read.target), ApplyPoint::Immediate), effects);
                 return None;
             }
             let (owner, base_before) = (stream.applied, read.base);
-            let stream = match route_read(&groups[stream_ref.0].applied.catalog, &mut read, owner) {
+            let stream = match route_read(&groups[stream_ref.slot].applied.catalog, &mut read, owner) {
                 Ok(stored) if stored.is_base => StreamView::from_applied(stored),
                 Ok(_) => stream,
                 Err(problem) => {
@@ -403,16 +403,16 @@ pub(crate) fn position_read(
     groups: &mut Groups,
     now: Now,
     to: ReplyTo,
-    (group, id): StreamRef,
+    stream_ref: StreamRef,
     read: Read,
     effects: &mut Effects,
 ) -> Option<PendingRead> {
     let Read { target, create: _, start, clamp, may_follow, is_continuation, limits } = read;
     if may_follow {
-        groups.mark_active_reader(now, (group, id));
+        groups.mark_active_reader(now, stream_ref);
     }
-    let stream = groups.stream((group, id));
-    let apply_point = if stream.is_visible() { ApplyPoint::IMMEDIATE } else { groups.apply_point((group, id)) };
+    let stream = groups.stream(stream_ref);
+    let apply_point = if stream.is_visible() { ApplyPoint::Immediate } else { groups.apply_point(stream_ref) };
     let stream = stream.applied;
     let tail = stream.tail;
     if limits.is_exhausted() {
@@ -431,7 +431,7 @@ pub(crate) fn position_read(
         groups.reply_after(apply_point, to, reply_at_tail(stream, may_follow), effects);
         return None;
     }
-    let target = Target { incarnation: Some(id), ..target };
+    let target = Target { incarnation: Some(stream_ref.id), ..target };
     let range = (Lsn(0), Lsn(0));
     let (entry_seq_num, bytes_min, is_cancelled, table_rows) = (0, 0, false, None);
     let read = PendingRead {
@@ -479,7 +479,7 @@ pub(crate) fn continue_read_with(
         |stream: &&Stream| stream.trim_point <= read.next_seq_num || trim_grace_for(indexer, &read, stream).is_some();
     let streams = stream_ref.and_then(|stream_ref| {
         let owner = groups.stream(stream_ref).applied;
-        Some((owner, fetched_stream(&groups[stream_ref.0].applied.catalog, &read, owner).filter(is_available)?))
+        Some((owner, fetched_stream(&groups[stream_ref.slot].applied.catalog, &read, owner).filter(is_available)?))
     });
     if let Some((owner, stream)) = streams {
         let mut collector = Collector::new(read.next_seq_num, read.seek, stream.tail.seq_num, read.limits);

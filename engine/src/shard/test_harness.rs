@@ -16,6 +16,7 @@ use tiering::TierError;
 use crate::event::*;
 use crate::log::index_job::build;
 use crate::log::{Lsn, SegmentNo};
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::{CheckpointCopy, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
 
 /// The contents of stable storage.
@@ -127,6 +128,8 @@ pub(crate) struct Rig {
     pub(crate) held_jobs: Option<Vec<TableJob>>,
     /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
+    /// While `Some`, the results of uploads are queued here instead of delivered.
+    pub(crate) held_uploads: Option<Vec<TierDone>>,
     /// If true, uploads to the tier fail.
     pub(crate) is_tier_down: bool,
     pub(crate) packing: tiering::ChunkOptions,
@@ -258,6 +261,7 @@ impl Rig {
             no_list_syncs: false,
             held_jobs: None,
             held_reads: None,
+            held_uploads: None,
             is_tier_down: false,
             packing: tiering::ChunkOptions::default(),
             upload_read_bytes: 0,
@@ -275,6 +279,11 @@ impl Rig {
         rig.execute(&mut effects);
         rig.settle();
         Ok((rig, recovered))
+    }
+
+    /// Returns the slot of the group with this ID.
+    pub(crate) fn slot(&self, id: u32) -> GroupSlot {
+        self.shard.groups.slot(GroupId(id)).expect("the shard has the group")
     }
 
     pub(crate) fn step(&mut self, event: Event) {
@@ -454,7 +463,11 @@ impl Rig {
                     }
                     Ok(stored)
                 });
-                self.step(Event::Tier(TierDone::Uploaded(job_spec.group, all)));
+                let done = TierDone::Uploaded(job_spec.group, all);
+                match &mut self.held_uploads {
+                    Some(held) => held.push(done),
+                    None => self.step(Event::Tier(done)),
+                }
             }
             TierJob::Read(id, wanted) => {
                 self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));

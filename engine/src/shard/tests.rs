@@ -18,6 +18,7 @@ mod partition;
 mod partition_retention;
 mod produce;
 mod read;
+mod replicas;
 mod replication;
 mod restored_transactions;
 mod size_retention;
@@ -160,7 +161,7 @@ fn tailing_readers_wake_when_records_are_durable() {
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
     followed.incarnation =
-        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|(_, id)| id);
+        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
     let waiting = rig.send(follow.clone());
@@ -186,7 +187,7 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
     followed.incarnation =
-        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|(_, id)| id);
+        rig.shard.groups.find_stream(&rig.shard.cx, &followed).expect("the lookup succeeds").map(|stream| stream.id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
     assert!(matches!(rig.request(Op::DeleteStream { target: target("s") }), Reply::Done));
@@ -232,6 +233,7 @@ fn basin_drop_interrupted_by_a_restart_resumes_in_every_group() {
     let basin_id = target("s1").basin_id;
     for group in [1, 2] {
         let (mut first, _) = Rig::recover(rig.disk.clone()).expect("intact");
+        let group = first.slot(group);
         first.shard.groups.stage_control(
             &mut first.shard.cx,
             &mut first.shard.log,
@@ -392,7 +394,7 @@ fn basin_limit_rejects_creation_but_not_recovery() {
 
     let fewer = ShardConfig { basins_max: 4, ..config() };
     let (mut rig, _) = Rig::recover_with(fewer, rig.disk).expect("a log may have more basins than the limit");
-    assert_eq!(rig.shard.groups[0].applied.metadata.len(), 10);
+    assert_eq!(rig.shard.groups.metadata().applied.metadata.len(), 10);
     assert_eq!(rejected(rig.request(create(3))), Rejected::TooManyBasins { basins_max: 4 });
 }
 
@@ -583,7 +585,7 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     rig.now.wall_ms += 10_000;
     rig.step(Event::Timer);
     rig.settle();
-    let remaining = [1, 2].map(|group| rig.shard.groups[group].applied.catalog.len());
+    let remaining = [1, 2].map(|group| rig.shard.groups[rig.slot(group)].applied.catalog.len());
     assert!(remaining[0] > 0 && remaining[1] == 0, "{remaining:?}");
 }
 

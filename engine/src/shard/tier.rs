@@ -30,6 +30,7 @@ use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 
+use crate::event::ReplyTo;
 use crate::event::{Effect, Effects, Now};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
@@ -38,6 +39,8 @@ use crate::read::chunk_writer::row_for_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::group_slot::PerGroup;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::index::Indexer;
@@ -46,21 +49,39 @@ use crate::shard::log::space::full_threshold_bytes;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::TierBackpressure;
 use crate::shard::tier::catalog::CatalogUploads;
+use crate::shard::tier::catalog::LastCatalog;
 use crate::shard::tier::compaction::Compactor;
+use crate::shard::tier::compaction::MergeBackoff;
 use crate::shard::tier::gc::GarbageCollector;
+use crate::shard::tier::gc::LiveRef;
 use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::write_through::WriteThroughState;
 use crate::stream::op::ControlOp;
 
+/// The local tier state of one group. The replicated state is in the group's `TieredState`.
+#[derive(Debug, Default)]
+struct GroupTier {
+    /// The last catalog that this process has written, or has failed to write.
+    last_catalog: Option<LastCatalog>,
+    /// Set if the last merge of chunks failed.
+    merge_backoff: Option<MergeBackoff>,
+    /// For each chunk, a stream known to have live records in it.
+    live_refs: BTreeMap<ChunkId, LiveRef>,
+}
+
 /// The local state of tier uploads and maintenance.
+///
+/// The state of a group is in `per_group`. The other fields refer to groups only in work that is queued or in flight.
 #[derive(Debug)]
 pub(crate) struct Tier {
+    per_group: PerGroup<GroupTier>,
     /// The last segment whose contents, and those of all earlier segments, are completely in the tier.
     uploaded_through: SegmentNo,
     /// The last segment that was evicted or was already empty.
     evicted_through: SegmentNo,
-    /// The uploads in progress, by group index. A few groups upload at a time, with one job each.
-    uploads: BTreeMap<usize, UploadState>,
+    /// The uploads in progress. A few groups upload at a time, with one job each. A job's result names only the group's ID,
+    /// so a job of a removed replica stays here until it ends, and delays the uploads of that group's next replica.
+    uploads: BTreeMap<GroupId, UploadState>,
     /// The earliest time for the next upload after a failure.
     retry_at_us: Option<u64>,
     /// The number of segments closed early since the backlog exceeded [`BACKLOG_SEGMENTS`].
@@ -98,8 +119,25 @@ enum UploadState {
     Blocked(UploadInfo, Option<Key>, Option<Key>),
 }
 
+impl UploadState {
+    const fn info(&self) -> &UploadInfo {
+        let (Self::Uploading(info)
+        | Self::Uploaded(info, _)
+        | Self::Committing(info, ..)
+        | Self::Repairing(info, _)
+        | Self::Blocked(info, ..)) = self;
+        info
+    }
+
+    /// Returns true if a job or a fetch is in flight.
+    const fn awaits_result(&self) -> bool {
+        matches!(self, Self::Uploading(_) | Self::Repairing(..))
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 struct UploadInfo {
+    slot: GroupSlot,
     segment: SegmentNo,
     /// The first of the job's [`CHUNK_IDS_PER_JOB`] chunk IDs.
     id: ChunkId,
@@ -116,8 +154,9 @@ pub(crate) enum UploadStep {
 }
 
 impl Tier {
-    pub(crate) fn new(uploaded_through: SegmentNo) -> Self {
+    pub(crate) fn new(groups: &Groups, uploaded_through: SegmentNo) -> Self {
         Self {
+            per_group: groups.slots().map(|slot| (slot, GroupTier::default())).collect(),
             uploaded_through,
             evicted_through: SegmentNo(0),
             uploads: BTreeMap::new(),
@@ -137,6 +176,40 @@ impl Tier {
         }
     }
 
+    pub(crate) fn add_group(&mut self, slot: GroupSlot) {
+        self.per_group.insert(slot, GroupTier::default());
+    }
+
+    /// Drops the state and the queued work of a group. Returns the requests that waited for its uploads.
+    pub(crate) fn remove_group(&mut self, group: &Group) -> Vec<ReplyTo> {
+        // Every field is named, so that a new one cannot be forgotten here.
+        let Self {
+            per_group,
+            uploads,
+            garbage,
+            write_through,
+            // These end their job when they find the group missing.
+            catalogs: _,
+            compaction: _,
+            // These refer to no slot.
+            uploaded_through: _,
+            evicted_through: _,
+            retry_at_us: _,
+            backlog_flushes: _,
+            retry_blocked_us: _,
+            idle_check_us: _,
+            needs_check: _,
+            scrub: _,
+            backpressure: _,
+            filling: _,
+            pending_since: _,
+        } = self;
+        per_group.remove(group.slot);
+        uploads.retain(|id, upload| *id != group.id || upload.awaits_result());
+        garbage.remove_group(group.slot);
+        write_through.remove_group(group.slot)
+    }
+
     /// Returns the last segment up to which the log is completely in the tier.
     pub(crate) const fn uploaded_through(&self) -> SegmentNo {
         self.uploaded_through
@@ -154,14 +227,9 @@ impl Tier {
     }
 
     /// Returns the IDs of a group's chunks that may be in the bucket but are not in its chunk list yet.
-    fn in_flight_chunks(&self, group: usize) -> impl Iterator<Item = ChunkId> {
-        self.uploads.get(&group).into_iter().flat_map(|upload| {
-            let (UploadState::Uploading(info)
-            | UploadState::Uploaded(info, _)
-            | UploadState::Committing(info, ..)
-            | UploadState::Repairing(info, _)
-            | UploadState::Blocked(info, ..)) = upload;
-            (0..CHUNK_IDS_PER_JOB).map(|at| ChunkId { number: info.id.number + at, ..info.id })
+    fn in_flight_chunks(&self, group: GroupId) -> impl Iterator<Item = ChunkId> {
+        self.uploads.get(&group).into_iter().map(UploadState::info).flat_map(|info| {
+            (0..CHUNK_IDS_PER_JOB).map(|offset| ChunkId { number: info.id.number + offset, ..info.id })
         })
     }
 
@@ -209,7 +277,7 @@ impl Tier {
         now: Now,
         effects: &mut Effects,
     ) {
-        if self.retry_at_us.is_some_and(|at| now.mono_us < at)
+        if self.retry_at_us.is_some_and(|at_us| now.mono_us < at_us)
             || self.busy_count() >= UPLOADS_MAX
             || !std::mem::take(&mut self.needs_check)
         {
@@ -227,11 +295,10 @@ impl Tier {
     }
 
     /// Returns the groups with uploaded chunks that are not completely recorded yet.
-    pub(crate) fn uploaded_groups(&self) -> SmallVec<[usize; UPLOADS_MAX]> {
-        let is_stored = |(at, upload): (&usize, &UploadState)| {
-            matches!(upload, UploadState::Uploaded(..) | UploadState::Committing(..)).then_some(*at)
-        };
-        self.uploads.iter().filter_map(is_stored).collect()
+    pub(crate) fn uploaded_groups(&self) -> SmallVec<[GroupSlot; UPLOADS_MAX]> {
+        let is_stored =
+            |upload: &&UploadState| matches!(upload, UploadState::Uploaded(..) | UploadState::Committing(..));
+        self.uploads.values().filter(is_stored).map(|upload| upload.info().slot).collect()
     }
 
     /// Cancels all periodic work, because the shard is shutting down.
@@ -239,6 +306,7 @@ impl Tier {
         (self.retry_at_us, self.garbage, self.catalogs) =
             (None, GarbageCollector::default(), CatalogUploads::default());
         (self.filling, self.retry_blocked_us, self.idle_check_us) = ((None, None), None, None);
+        self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.compaction.stop();
         self.scrub = Scrub::default();
     }
@@ -282,12 +350,12 @@ impl Tier {
     /// Describes each group's upload progress for the simulator's diagnostics.
     pub(crate) fn tier_debug_state(&self, groups: &Groups) -> String {
         let next = SegmentNo(self.uploaded_through.0 + 1);
-        let lines = groups.iter().enumerate().map(|(at, group)| {
+        let lines = groups.iter().map(|group| {
             let stored = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through.0);
-            let (end, up_to) = (groups.segment_ends().upper_bound(next, at), group.applied.tiered.up_to);
+            let (end, up_to) = (groups.segment_ends().upper_bound(next, group.slot), group.applied.tiered.up_to);
             format!(
-                "group {at} tiered to {up_to}, segment end {end:?}, applied {}, uploaded through {stored:?}",
-                group.applied_index
+                "group {} tiered to {up_to}, segment end {end:?}, applied {}, uploaded through {stored:?}",
+                group.id.0, group.applied_index
             )
         });
         let lines: Vec<_> = lines.collect();
@@ -332,20 +400,20 @@ impl Tier {
     fn advance_uploaded_through(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) {
         if let Some(current) = log.segments().current() {
             // Idle groups need a recorded end too.
-            for at in 0..groups.len() {
-                let group = &groups[at];
-                if group.is_exact() && groups.segment_ends().exact_end(current, at).is_none() {
-                    groups.record_segment_end(current, at, Some(group.applied_index));
+            for slot in groups.slots() {
+                let group = &groups[slot];
+                if group.is_exact() && groups.segment_ends().exact_end(current, slot).is_none() {
+                    groups.record_segment_end(current, slot, Some(group.applied_index));
                 }
             }
         }
         while self.uploaded_through < indexer.tables().indexed_through() {
             let next = SegmentNo(self.uploaded_through.0 + 1);
-            let has_all = |(at, group): (usize, &Group)| {
-                let end = groups.segment_ends().upper_bound(next, at);
+            let has_all = |group: &Group| {
+                let end = groups.segment_ends().upper_bound(next, group.slot);
                 planted!(end.is_some_and(|end| end <= group.applied.tiered.up_to), RecycledBeforeStored => true)
             };
-            if !groups.iter().enumerate().all(has_all) {
+            if !groups.iter().all(has_all) {
                 break;
             }
             self.uploaded_through = next;
@@ -361,11 +429,11 @@ impl Tier {
         log: &Log,
         groups: &mut Groups,
         indexer: &Indexer,
-        ((at, segment), after): ((usize, SegmentNo), Option<Key>),
+        ((slot, segment), after): ((GroupSlot, SegmentNo), Option<Key>),
         repaired: Option<(Key, RepairFrames)>,
         effects: &mut Effects,
     ) {
-        let group = &mut groups[at];
+        let group = &mut groups[slot];
         let id = group.allocate_chunk_ids(CHUNK_IDS_PER_JOB).expect("only the leader uploads");
         let tables = indexer.tables().tables_covering(segment);
         let job = UploadJob {
@@ -378,21 +446,21 @@ impl Tier {
             tables,
             repair: repaired,
         };
-        self.uploads.insert(at, UploadState::Uploading(UploadInfo { segment, id, after }));
+        self.uploads.insert(group.id, UploadState::Uploading(UploadInfo { slot, segment, id, after }));
         effects.push(Effect::Tier(TierJob::Upload(job)));
     }
 
     /// Returns the group and segment of the oldest pending upload. A segment can be freed only when all groups have
     /// uploaded it.
-    fn next_upload(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) -> Option<(usize, SegmentNo)> {
+    fn next_upload(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) -> Option<(GroupSlot, SegmentNo)> {
         let mut next = None;
         let (all, segment_ends) = groups.with_segment_ends();
-        for (at, group) in all.iter_mut().enumerate() {
+        for group in all {
             // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
             // IDs.
             let is_term_durable = group.applied_term == group.replica.term();
             let Some(leader_state) = &mut group.leader_state else { continue };
-            if self.uploads.contains_key(&at) {
+            if self.uploads.contains_key(&group.id) {
                 continue;
             }
             if !is_term_durable {
@@ -403,10 +471,10 @@ impl Tier {
             while leader_state.uploaded_through < indexer.tables().indexed_through() {
                 let segment = SegmentNo(leader_state.uploaded_through.0 + 1);
                 let needs_upload =
-                    segment_ends.upper_bound(segment, at).is_none_or(|end| end > group.applied.tiered.up_to);
+                    segment_ends.upper_bound(segment, group.slot).is_none_or(|end| end > group.applied.tiered.up_to);
                 // A segment that was recycled before the tier was configured had no live records.
                 if needs_upload && log.segments().contains(segment) {
-                    next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((at, segment)));
+                    next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((group.slot, segment)));
                     break;
                 }
                 leader_state.uploaded_through = segment;
@@ -417,7 +485,7 @@ impl Tier {
 
     /// Handles the result of an upload job.
     ///
-    /// Returns the index of the group if it now has chunks to record.
+    /// Returns the slot of the group if it now has chunks to record.
     pub(crate) fn on_upload_done(
         &mut self,
         cx: &mut Context,
@@ -426,16 +494,18 @@ impl Tier {
         now: Now,
         group: GroupId,
         result: Result<Vec<UploadedChunk>, TierError>,
-    ) -> Option<usize> {
-        let at = groups.group_index(group).expect("the upload belongs to a group of this shard");
-        let Some(UploadState::Uploading(info)) = self.uploads.remove(&at) else {
+    ) -> Option<GroupSlot> {
+        let Some(UploadState::Uploading(info)) = self.uploads.remove(&group) else {
             unreachable!("an upload completed, but none was in progress")
         };
         // A job without chunks has not touched the bucket.
         if result.as_ref().map_or(true, |all| all.iter().any(|stored| stored.chunk.is_some())) {
             replicator.record_upload(now.mono_us, result.is_ok());
         }
+        let slot = info.slot;
         match result {
+            // The objects of a removed group are orphans.
+            _ if !groups.contains(slot) => self.needs_check = true,
             // A draining shard ignores the result.
             Ok(_) if cx.is_draining => {}
             Ok(all) => {
@@ -445,12 +515,12 @@ impl Tier {
                     cx.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
                     cx.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
                 }
-                self.uploads.insert(at, UploadState::Uploaded(info, all.into()));
-                return Some(at);
+                self.uploads.insert(group, UploadState::Uploaded(info, all.into()));
+                return Some(slot);
             }
             Err(_) => {
                 // Resume at the same row, or some records would be uploaded twice.
-                if let (Some(leader_state), Some(after)) = (&mut groups[at].leader_state, info.after) {
+                if let (Some(leader_state), Some(after)) = (&mut groups[slot].leader_state, info.after) {
                     leader_state.partial_upload = Some((info.segment, after));
                 }
                 self.needs_check = true;
@@ -467,10 +537,11 @@ impl Tier {
         log: &Log,
         groups: &mut Groups,
         indexer: &Indexer,
-        at: usize,
+        slot: GroupSlot,
         effects: &mut Effects,
     ) -> Option<UploadStep> {
-        let (info, mut all, entry_index) = match self.uploads.remove(&at) {
+        let group_id = groups[slot].id;
+        let (info, mut all, entry_index) = match self.uploads.remove(&group_id) {
             Some(UploadState::Uploaded(info, all)) => (info, all, None),
             Some(UploadState::Committing(info, all, index)) => (info, all, Some(index)),
             None | Some(UploadState::Uploading(_) | UploadState::Repairing(..) | UploadState::Blocked(..)) => {
@@ -478,25 +549,25 @@ impl Tier {
             }
         };
         let (UploadInfo { segment, id, .. }, stored) = (info, all[0]);
-        if !groups.leads_in(cx, at, id.term) {
+        if !groups.leads_in(cx, slot, id.term) {
             // The current leader uploads the data again. These objects are orphans.
             if Mutation::ZombieChunkCounted.is_on() && entry_index.is_none() {
-                groups[at].change_chunks(stored.chunk, 0, &[]);
+                groups[slot].change_chunks(stored.chunk, 0, &[]);
             }
             self.needs_check = true;
             return None;
         }
-        let group = &groups[at];
+        let group = &groups[slot];
         let is_complete = stored.next.is_none() && stored.corrupt_row.is_none();
-        let up_to = groups.segment_ends().exact_end(segment, at).filter(|_| is_complete);
+        let up_to = groups.segment_ends().exact_end(segment, slot).filter(|_| is_complete);
         let up_to = up_to.map_or(group.applied.tiered.up_to, |end| end.max(group.applied.tiered.up_to));
         let has_changes = stored.chunk.is_some() || up_to > group.applied.tiered.up_to;
         match entry_index {
             Some(index) if group.applied_index < index => {
-                self.uploads.insert(at, UploadState::Committing(info, all, index));
+                self.uploads.insert(group_id, UploadState::Committing(info, all, index));
             }
             None if has_changes => {
-                self.uploads.insert(at, UploadState::Uploaded(info, all));
+                self.uploads.insert(group_id, UploadState::Uploaded(info, all));
                 return Some(UploadStep::Record(ControlOp::ChangeChunks {
                     put: stored.chunk,
                     up_to,
@@ -505,19 +576,19 @@ impl Tier {
             }
             Some(_) | None if all.len() > 1 => {
                 all.pop_front();
-                self.uploads.insert(at, UploadState::Uploaded(info, all));
-                return self.advance_upload(cx, log, groups, indexer, at, effects);
+                self.uploads.insert(group_id, UploadState::Uploaded(info, all));
+                return self.advance_upload(cx, log, groups, indexer, slot, effects);
             }
             Some(_) | None => {
                 if let Some(row) = stored.corrupt_row {
-                    self.uploads.insert(at, UploadState::Repairing(info, stored.next));
+                    self.uploads.insert(group_id, UploadState::Repairing(info, stored.next));
                     return Some(UploadStep::Repair(row));
                 }
                 if let Some(key) = stored.next {
-                    self.start_upload(log, groups, indexer, ((at, segment), Some(key)), None, effects);
+                    self.start_upload(log, groups, indexer, ((slot, segment), Some(key)), None, effects);
                     return None;
                 }
-                groups[at].leader_state().uploaded_through = segment;
+                groups[slot].leader_state().uploaded_through = segment;
                 self.needs_check = true;
             }
         }
@@ -530,15 +601,16 @@ impl Tier {
         cx: &mut Context,
         log: &mut Log,
         groups: &Groups,
-        at: usize,
+        slot: GroupSlot,
         op: ControlOp,
     ) {
-        let Some(UploadState::Uploaded(info, all)) = self.uploads.remove(&at) else {
+        let group_id = groups[slot].id;
+        let Some(UploadState::Uploaded(info, all)) = self.uploads.remove(&group_id) else {
             unreachable!("the group has no uploaded chunks to record")
         };
-        let index = groups[at].next_index();
-        groups.stage_control(cx, log, at, op, None);
-        self.uploads.insert(at, UploadState::Committing(info, all, index));
+        let index = groups[slot].next_index();
+        groups.stage_control(cx, log, slot, op, None);
+        self.uploads.insert(group_id, UploadState::Committing(info, all, index));
     }
 
     /// Receives a corrupt row's frames from another replica. `frames` is empty if all replicas confirmed that they lack
@@ -552,18 +624,18 @@ impl Tier {
         (row, frames): (&Row, Option<Vec<(FrameHeader, Bytes)>>),
         effects: &mut Effects,
     ) {
-        let at = groups.group_index(row.key.group).expect("the fetch belongs to a group of this shard");
-        let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&at) else {
+        let group_id = row.key.group;
+        let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&group_id) else {
             unreachable!("the upload is not waiting for a row")
         };
-        let UploadInfo { segment, id, .. } = info;
-        if !groups.leads_in(cx, at, id.term) {
+        let UploadInfo { slot, segment, id, .. } = info;
+        if !groups.leads_in(cx, slot, id.term) {
             self.needs_check = true;
             return;
         }
         let is_lost = frames.as_ref().is_some_and(Vec::is_empty);
         let Some(frames) = frames.filter(|_| !is_lost) else {
-            self.uploads.insert(at, UploadState::Blocked(info, after, is_lost.then_some(row.key)));
+            self.uploads.insert(group_id, UploadState::Blocked(info, after, is_lost.then_some(row.key)));
             return;
         };
         cx.stats.repaired_rows_total += 1;
@@ -575,7 +647,7 @@ impl Tier {
             log,
             groups,
             indexer,
-            ((at, segment), after),
+            ((slot, segment), after),
             Some((row.key, Arc::new(frames.collect()))),
             effects,
         );
@@ -602,13 +674,13 @@ impl Tier {
             self.retry_blocked_us = None;
         }
         let retries: Vec<_> = self.uploads.extract_if(.., |_, upload| should_retry(upload)).collect();
-        for (at, upload) in retries {
-            let UploadState::Blocked(UploadInfo { segment, id, .. }, after, lost) = upload else {
+        for (_, upload) in retries {
+            let UploadState::Blocked(UploadInfo { slot, segment, id, .. }, after, lost) = upload else {
                 unreachable!("only blocked uploads were selected")
             };
-            if groups.leads_in(cx, at, id.term) {
+            if groups.leads_in(cx, slot, id.term) {
                 let skipped_row = lost.filter(|_| is_short).map(|lost| (lost, RepairFrames::default()));
-                self.start_upload(log, groups, indexer, ((at, segment), after), skipped_row, effects);
+                self.start_upload(log, groups, indexer, ((slot, segment), after), skipped_row, effects);
             } else {
                 self.needs_check = true;
             }
@@ -661,8 +733,15 @@ impl Tier {
             self.pending_since.keys().all(|segment| *segment > self.uploaded_through),
             "an uploaded segment must not be pending"
         );
-        for (at, upload) in &self.uploads {
-            assert!(*at < groups.len(), "an upload must belong to a group of this shard");
+        assert!(
+            self.per_group.keys().eq(groups.iter().map(|group| group.slot)),
+            "exactly the shard's groups must have state"
+        );
+        for upload in self.uploads.values() {
+            assert!(
+                groups.contains(upload.info().slot) || upload.awaits_result(),
+                "an upload must belong to a group of this shard"
+            );
             if let UploadState::Uploaded(_, chunks) | UploadState::Committing(_, chunks, _) = upload {
                 assert!(!chunks.is_empty(), "a finished upload must have a result to record");
             }

@@ -15,8 +15,10 @@ use crate::metadata::Basin;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::METADATA;
+use crate::shard::groups::group::Group;
+
 use crate::shard::step_budget::ROW_COST;
 use crate::stream::checkpoint_row::put_row_without_index;
 use crate::stream::op::put_basin;
@@ -30,39 +32,41 @@ impl Checkpointer {
         &self,
         cx: &mut Context,
         groups: &Groups,
-        at: usize,
+        slot: GroupSlot,
         from: &SnapshotCursor,
     ) -> Option<(Bytes, Option<SnapshotCursor>)> {
-        let is_metadata = groups[at].id == GroupId::METADATA;
+        let is_metadata = groups[slot].id == GroupId::METADATA;
         let mut file = PieceWriter::default();
-        let next = match from {
-            SnapshotCursor::Start => {
-                file.push(PieceKind::Group, self.group_row(groups, &groups[at]).encode());
-                Some(first_rows(groups[at].id, !groups[at].applied.keyed_rows.is_empty()))
-            }
-            SnapshotCursor::KeyedRows(after) => {
-                let last = put_keyed_rows(cx, &groups[at], &mut file, after.as_deref());
-                Some(
-                    last.map_or_else(|| first_rows(groups[at].id, false), |last| SnapshotCursor::KeyedRows(Some(last))),
-                )
-            }
-            SnapshotCursor::Basins(after) if is_metadata => {
-                let as_of = groups[at].metadata_as_of();
-                let last = put_basins(cx, groups, &mut file, as_of, after.as_ref());
-                Some(last.map_or(SnapshotCursor::Tokens(None), |last| SnapshotCursor::Basins(Some(last))))
-            }
-            SnapshotCursor::Tokens(after) if is_metadata => {
-                let last = put_tokens(cx, groups, &mut file, after.as_ref());
-                Some(last.map_or(SnapshotCursor::Streams(0), |last| SnapshotCursor::Tokens(Some(last))))
-            }
-            SnapshotCursor::Streams(slot) => {
-                let slot = usize::try_from(*slot).unwrap_or(usize::MAX);
-                let slots = slot..slot.saturating_add(PAGE_SLOTS);
-                put_rows(cx, groups, &mut file, at, slots, put_row_without_index)
-                    .map(|next| SnapshotCursor::Streams(next as u64))
-            }
-            SnapshotCursor::Basins(_) | SnapshotCursor::Tokens(_) | SnapshotCursor::Chunks { .. } => return None,
-        };
+        let next =
+            match from {
+                SnapshotCursor::Start => {
+                    file.push(PieceKind::Group, self.group_row(groups, &groups[slot]).encode());
+                    Some(first_rows(groups[slot].id, !groups[slot].applied.keyed_rows.is_empty()))
+                }
+                SnapshotCursor::KeyedRows(after) => {
+                    let last = put_keyed_rows(cx, &groups[slot], &mut file, after.as_deref());
+                    Some(last.map_or_else(
+                        || first_rows(groups[slot].id, false),
+                        |last| SnapshotCursor::KeyedRows(Some(last)),
+                    ))
+                }
+                SnapshotCursor::Basins(after) if is_metadata => {
+                    let as_of = groups[slot].metadata_as_of();
+                    let last = put_basins(cx, groups, &mut file, as_of, after.as_ref());
+                    Some(last.map_or(SnapshotCursor::Tokens(None), |last| SnapshotCursor::Basins(Some(last))))
+                }
+                SnapshotCursor::Tokens(after) if is_metadata => {
+                    let last = put_tokens(cx, groups, &mut file, after.as_ref());
+                    Some(last.map_or(SnapshotCursor::Streams(0), |last| SnapshotCursor::Tokens(Some(last))))
+                }
+                SnapshotCursor::Streams(start) => {
+                    let start = usize::try_from(*start).unwrap_or(usize::MAX);
+                    let slots = start..start.saturating_add(PAGE_SLOTS);
+                    put_rows(cx, &groups[slot], &mut file, slots, put_row_without_index)
+                        .map(|next| SnapshotCursor::Streams(next as u64))
+                }
+                SnapshotCursor::Basins(_) | SnapshotCursor::Tokens(_) | SnapshotCursor::Chunks { .. } => return None,
+            };
         Some((file.finish(), next))
     }
 }
@@ -88,7 +92,7 @@ pub(super) fn put_basins(
     after: Option<&BasinName>,
 ) -> Option<BasinName> {
     let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
-    let basins = &groups[METADATA].applied.metadata;
+    let basins = &groups.metadata().applied.metadata;
     for Basin { info, request_key } in basins.after(after) {
         put_basin(&mut rows, info);
         rows.option_u64(*request_key);
@@ -114,7 +118,7 @@ pub(super) fn put_tokens(
     after: Option<&TokenId>,
 ) -> Option<TokenId> {
     let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
-    let tokens = groups[METADATA].applied.tokens.after(after);
+    let tokens = groups.metadata().applied.tokens.after(after);
     for token in tokens.filter(|_| !Mutation::TokenNotInCheckpoint.is_on()) {
         put_token(&mut rows, token);
         count += 1;
@@ -136,13 +140,11 @@ pub(super) fn put_tokens(
 /// next slot, or `None` at the end of the catalog.
 pub(super) fn put_rows(
     cx: &mut Context,
-    groups: &Groups,
+    group: &Group,
     file: &mut PieceWriter,
-    group_at: usize,
     slots: Range<usize>,
     put: impl Fn(&mut Writer, &Stream),
 ) -> Option<usize> {
-    let group = &groups[group_at];
     let is_last = slots.end >= group.applied.catalog.slots_count();
     let mut next = (!is_last).then_some(slots.end);
     // All rows of a piece are current to the same entry.

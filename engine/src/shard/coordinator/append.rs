@@ -31,12 +31,14 @@ impl Shard {
             if let Some(session) = session {
                 self.poisoned.insert(session);
             }
-            let reply = Reply::CipherMismatch(stream_ref.1, self.groups.stream(stream_ref).applied.cipher);
+            let reply = Reply::CipherMismatch(stream_ref.id, self.groups.stream(stream_ref).applied.cipher);
             self.groups.reply_after(self.groups.creation_apply_point(stream_ref), to, reply, effects);
         }
         if let Err(failure) = result {
-            if let Some(Ok(Some((group, id)))) = target.map(|target| self.groups.find_stream(&self.cx, &target)) {
-                let (pending, applied) = self.groups[group].pending_and_applied();
+            if let Some(Ok(Some(StreamRef { slot, id }))) =
+                target.map(|target| self.groups.find_stream(&self.cx, &target))
+            {
+                let (pending, applied) = self.groups[slot].pending_and_applied();
                 pending.streams.rewind(&applied.catalog, id);
             }
             if let Some(session) = session.filter(|_| !Mutation::SessionNotPoisoned.is_on()) {
@@ -72,9 +74,9 @@ impl Shard {
             return Err((Unavailable::TierBehind.into(), self.groups.apply_point(stream_ref)));
         }
         self.groups.remember_basin_name(&self.cx.config, stream_ref, &target);
-        let stream = self.groups[stream_ref.0].view(stream_ref.1).expect("just resolved");
+        let stream = self.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
         let (apply_point, cipher) =
-            (ApplyPoint { group: stream_ref.0, index: stream.last_index() }, stream.applied.cipher);
+            (ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() }, stream.applied.cipher);
         if planted!(batch.cipher() != cipher, CipherIgnored => false) {
             return Ok(Some(stream_ref));
         }
@@ -84,7 +86,7 @@ impl Shard {
         let admitted = admitted.map_err(|rejected| {
             let early = (Mutation::SeqNumMismatchEarly.is_on() && matches!(rejected, Rejected::SeqNumMismatch(_)))
                 || (Mutation::TokenMismatchEarly.is_on() && matches!(rejected, Rejected::FencingTokenMismatch(_)));
-            (Failure::Rejected(rejected), if early { ApplyPoint::IMMEDIATE } else { apply_point })
+            (Failure::Rejected(rejected), if early { ApplyPoint::Immediate } else { apply_point })
         })?;
         self.groups.stage_batch(
             &mut self.cx,
@@ -98,7 +100,7 @@ impl Shard {
             self.groups.stage_control(
                 &mut self.cx,
                 &mut self.log,
-                stream_ref.0,
+                stream_ref.slot,
                 ControlOp::Origin { node, number },
                 None,
             );
@@ -116,7 +118,7 @@ impl Shard {
     ) {
         match self.resolve_to_write(now, target, create) {
             Ok(stream_ref) => {
-                let reply = Reply::SessionOpened(stream_ref.1, self.groups.stream(stream_ref).applied.cipher);
+                let reply = Reply::SessionOpened(stream_ref.id, self.groups.stream(stream_ref).applied.cipher);
                 self.groups.reply_after(self.groups.creation_apply_point(stream_ref), to, reply, effects);
             }
             Err(failure) => self.groups.fail(to, failure, effects),
@@ -153,7 +155,7 @@ impl Shard {
         } else {
             Unavailable::LogFull
         };
-        Err((unavailable.into(), ApplyPoint::IMMEDIATE))
+        Err((unavailable.into(), ApplyPoint::Immediate))
     }
 
     /// Returns true if segments are about to become free without client action. After records are trimmed, expire or
@@ -190,7 +192,7 @@ impl Shard {
             },
             None => match create {
                 Some(spec) => self.stage_create(now, target, spec, None, None),
-                None => Err((not_found(target), ApplyPoint::IMMEDIATE)),
+                None => Err((not_found(target), ApplyPoint::Immediate)),
             },
         }
     }
@@ -206,23 +208,21 @@ impl Shard {
     ) -> Result<StreamRef, PendingFailure> {
         self.check_space(WritePurpose::Data)?;
         if self.groups.streams_count() >= self.cx.config.streams_max {
-            return Err((Rejected::TooManyStreams.into(), ApplyPoint::IMMEDIATE));
+            return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
         }
-        let group = self
-            .groups
-            .group_index(target.group)
-            .expect("the router sends requests to the shard that hosts their group");
-        if self.groups.rejects_basin(group, target.basin_id) {
-            return Err((Rejected::BasinDeleting(target.basin.clone()).into(), ApplyPoint::IMMEDIATE));
+        let slot =
+            self.groups.slot(target.group).expect("the router sends requests to the shard that hosts their group");
+        if self.groups.rejects_basin(slot, target.basin_id) {
+            return Err((Rejected::BasinDeleting(target.basin.clone()).into(), ApplyPoint::Immediate));
         }
-        check_compactable(&spec.config, spec.cipher).map_err(|failure| (failure, ApplyPoint::IMMEDIATE))?;
+        check_compactable(&spec.config, spec.cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
         self.groups.check_stream_placement(&self.cx.config, target, &spec)?;
-        let index = self.groups[group].next_index();
-        let (pending, applied) = self.groups[group].pending_and_applied();
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         let Some(id) = pending.streams.allocate(&applied.catalog) else {
             let reason = "the group that this name maps to has used all of its four billion stream IDs; choose another \
                  stream name";
-            return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::IMMEDIATE));
+            return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate));
         };
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, now.wall_ms);
         (stream.cipher, stream.request_key) = (spec.cipher, request_key);
@@ -237,10 +237,10 @@ impl Shard {
             request_key,
         };
         pending.streams.create(stream, index);
-        self.groups.remember_basin_name(&self.cx.config, (group, id), target);
+        self.groups.remember_basin_name(&self.cx.config, StreamRef { slot, id }, target);
         let reply = to.map(|to| (to, Reply::Stream(info, crate::event::Provision::Created)));
-        self.groups.stage_control(&mut self.cx, &mut self.log, group, op, reply);
-        Ok((group, id))
+        self.groups.stage_control(&mut self.cx, &mut self.log, slot, op, reply);
+        Ok(StreamRef { slot, id })
     }
 }
 

@@ -9,6 +9,7 @@ use crate::event::{BackupMessage, Effects, Now, Reply, ReplyTo};
 use crate::format::catalog;
 use crate::format::peer::{SnapshotCursor, SnapshotMessage};
 use crate::shard::Shard;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::read::reply::busy_reply;
 
 impl Shard {
@@ -16,17 +17,17 @@ impl Shard {
         if self.cx.config.has_tier {
             return effects.reply(to, invalid_reply(HAS_TIER));
         }
-        let Some(at) = self.groups.group_index(request.group) else {
+        let Some(slot) = self.groups.slot(request.group) else {
             return effects.reply(to, invalid_reply("the backup request names a group that does not exist"));
         };
         let reply = match request.message {
             _ if self.cx.is_draining => Reply::Failed(Unavailable::Draining.into()),
-            _ if !self.groups[at].is_exact() => busy_reply(),
-            SnapshotMessage::FetchRows(from) => {
-                self.backup_page(at, from).unwrap_or_else(|| invalid_reply("the backup request has an invalid cursor"))
-            }
+            _ if !self.groups[slot].is_exact() => busy_reply(),
+            SnapshotMessage::FetchRows(from) => self
+                .backup_page(slot, from)
+                .unwrap_or_else(|| invalid_reply("the backup request has an invalid cursor")),
             SnapshotMessage::FetchRanges(ranges) if ranges.iter().all(|range| range.from < range.end) => {
-                if self.replicator.begin_backup_response(&self.groups, now, (to, at), ranges) {
+                if self.replicator.begin_backup_response(&self.groups, now, (to, slot), ranges) {
                     return;
                 }
                 busy_reply()
@@ -40,9 +41,9 @@ impl Shard {
         effects.reply(to, reply);
     }
 
-    fn backup_page(&mut self, at: usize, from: SnapshotCursor) -> Option<Reply> {
-        let (rows, next) = self.checkpointer.encode_rows_from(&mut self.cx, &self.groups, at, &from)?;
-        let (group, applied_index, config) = (self.groups[at].id, self.groups[at].applied_index, &self.cx.config);
+    fn backup_page(&mut self, slot: GroupSlot, from: SnapshotCursor) -> Option<Reply> {
+        let (rows, next) = self.checkpointer.encode_rows_from(&mut self.cx, &self.groups, slot, &from)?;
+        let (group, applied_index, config) = (self.groups[slot].id, self.groups[slot].applied_index, &self.cx.config);
         let pieces =
             catalog::wrap(&rows, config.routes.data_groups().len(), (group, applied_index), config.segment_bytes);
         let message = SnapshotMessage::Rows { from, next, applied_index, pieces };

@@ -9,8 +9,11 @@ use model::{GroupId, StreamId};
 use crate::event::{Appended, Effect, Effects, Now, Reply};
 use crate::log::Lsn;
 use crate::shard::Shard;
-use crate::shard::groups::group::{LogEntry, METADATA};
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::group::LogEntry;
+use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::{ApplyEffects, IndexingParams};
+use crate::shard::log::stage::PersistId;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::shard::step_budget::APPLY_COST;
 use crate::shard::tier::write_through::AckTiming;
@@ -45,8 +48,8 @@ impl Shard {
 
             self.cx.stats.extents_total += 1;
             self.cx.stats.extent_bytes_total += extent.bytes;
-            for (group, number) in extent.persists {
-                self.on_persisted(now, (group, number), lsn, &mut woken, effects);
+            for persist in extent.persists {
+                self.on_persisted(now, persist, lsn, &mut woken, effects);
             }
             self.on_snapshot_frames_durable(now, lsn, effects);
         }
@@ -57,7 +60,7 @@ impl Shard {
     /// Wakes and serves the readers that wait on these streams.
     pub(super) fn wake_all(&mut self, now: Now, woken: WokenStreams, effects: &mut Effects) {
         for (group, id) in woken {
-            let stream = self.groups.group_index(group).and_then(|at| self.groups[at].applied.catalog.get(id));
+            let stream = self.groups.applied_stream(group, id);
             self.reader.wake_readers((group, id), stream.map_or(u64::MAX, |stream| stream.last_stable_offset()));
         }
         self.serve_woken(now, effects);
@@ -81,62 +84,72 @@ impl Shard {
     fn on_persisted(
         &mut self,
         now: Now,
-        (group, number): (usize, u64),
+        PersistId { slot, number }: PersistId,
         lsn: Lsn,
         woken: &mut WokenStreams,
         effects: &mut Effects,
     ) {
-        self.replicator.record_local_sync(&self.cx.config, &self.groups, now, group);
-        self.groups[group].log.mark_durable(lsn);
-        self.groups[group].replica.on_persisted(number);
-        self.replicator.handle_ready(&self.cx.config, &mut self.log, &mut self.groups, group, &mut Vec::new(), effects);
-        self.apply_committed(now, group, woken, effects);
+        if !self.groups.contains(slot) {
+            // The group was removed while the extent was being written.
+            return;
+        }
+        self.replicator.record_local_sync(&self.cx.config, &self.groups, now, slot);
+        self.groups[slot].log.mark_durable(lsn);
+        self.groups[slot].replica.on_persisted(number);
+        self.replicator.handle_ready(&self.cx.config, &mut self.log, &mut self.groups, slot, &mut Vec::new(), effects);
+        self.apply_committed(now, slot, woken, effects);
     }
 
     /// Applies the entries that are committed and locally durable.
-    pub(super) fn apply_committed(&mut self, now: Now, group: usize, woken: &mut WokenStreams, effects: &mut Effects) {
-        if self.replicator.snapshots().is_installing_group(group) {
+    pub(super) fn apply_committed(
+        &mut self,
+        now: Now,
+        slot: GroupSlot,
+        woken: &mut WokenStreams,
+        effects: &mut Effects,
+    ) {
+        if self.replicator.snapshots().is_installing_group(slot) {
             return;
         }
-        let (commit, is_sole) = (self.groups[group].committed, self.cx.config.voters.is_single_node());
-        while let Some(entry) = self.groups[group].log.pop_committed(commit) {
+        let (commit, is_sole) = (self.groups[slot].committed, self.cx.config.voters.is_single_node());
+        while let Some(entry) = self.groups[slot].log.pop_committed(commit) {
             if !is_sole {
-                let group_state = &mut self.groups[group];
+                let group_state = &mut self.groups[slot];
                 group_state.log.retain_applied(&entry, group_state.replica.retained_count(entry.index));
             }
-            self.groups[group].advance(entry.index, entry.term);
-            let end = Some(entry.index).filter(|_| self.groups[group].is_exact());
-            self.groups.record_segment_end(self.log.geometry().segment(entry.lsn), group, end);
-            self.replicator.on_entry_applied((group, entry.index), entry.term, effects);
-            self.apply_entry(now, group, entry, woken, effects);
+            self.groups[slot].advance(entry.index, entry.term);
+            let end = Some(entry.index).filter(|_| self.groups[slot].is_exact());
+            self.groups.record_segment_end(self.log.geometry().segment(entry.lsn), slot, end);
+            self.replicator.on_entry_applied((slot, entry.index), entry.term, effects);
+            self.apply_entry(now, slot, entry, woken, effects);
         }
-        let group_state = &mut self.groups[group];
+        let group_state = &mut self.groups[slot];
         group_state.replica.on_applied(group_state.applied_index);
         self.cx.work.add(group_state.release_replies(effects));
         if !is_sole {
-            self.on_role_change(now, group, effects);
-            self.ack_committed_early(now, group, effects);
-            self.replicator.fail_stale_outcome_queries(&self.groups, group, effects);
+            self.on_role_change(now, slot, effects);
+            self.ack_committed_early(now, slot, effects);
+            self.replicator.fail_stale_outcome_queries(&self.groups, slot, effects);
         }
     }
 
     fn apply_entry(
         &mut self,
         now: Now,
-        group: usize,
+        slot: GroupSlot,
         entry: LogEntry,
         woken: &mut WokenStreams,
         effects: &mut Effects,
     ) {
-        let group_id = self.groups[group].id;
+        let group_id = self.groups[slot].id;
         let index = entry.index;
         let (lsn, submitted_us, durable_us) = (entry.lsn, entry.submitted_us, now.mono_us);
         self.cx.work.add(entry.ops.len() as u64 * APPLY_COST);
         let mut last = None;
-        let may_be_reflected = index <= self.groups[group].rows_as_of.max(self.groups[group].basins_as_of);
+        let may_be_reflected = index <= self.groups[slot].rows_as_of.max(self.groups[slot].basins_as_of);
         for op in entry.ops {
             if may_be_reflected
-                && !self.groups[group].should_apply(index, &op).unwrap_or_else(|problem| panic!("{problem}"))
+                && !self.groups[slot].should_apply(index, &op).unwrap_or_else(|problem| panic!("{problem}"))
             {
                 if matches!(op, StagedOp::Batch(..)) {
                     // An `Origin` operation may follow, and it must not be matched with the previous batch.
@@ -147,21 +160,21 @@ impl Shard {
             match op {
                 StagedOp::Batch(op, to, mut times) => {
                     (times.submitted_us, times.durable_us) = (submitted_us, durable_us);
-                    let at = lsn.plus(u64::from(op.offset));
-                    let tail = self.apply_batch((group, index), &op, at, durable_us, effects);
+                    let frame_lsn = lsn.plus(u64::from(op.offset));
+                    let tail = self.apply_batch((slot, index), &op, frame_lsn, durable_us, effects);
                     let ack_timing = self.tier.buffer_write_through_batch(
                         &self.cx.config,
                         &self.log,
                         &mut self.groups,
-                        (group, index),
+                        (slot, index),
                         &op,
-                        at,
+                        frame_lsn,
                     );
                     let stream = (group_id, op.stream);
                     if self.reader.is_awaited(stream) {
                         woken.insert(stream);
                     }
-                    let written = self.groups[group].applied.catalog.get(op.stream);
+                    let written = self.groups[slot].applied.catalog.get(op.stream);
                     let class = written
                         .map_or(self.cx.config.default_class, |written| self.cx.config.class_of(&written.config));
                     let (start, end, trim_point) = (op.first, op.end, written.map_or(0, |written| written.trim_point));
@@ -199,29 +212,29 @@ impl Shard {
                     }
                 }
                 StagedOp::Control(op, reply) => {
-                    let change = self.groups.apply_control(group, index, &op);
+                    let change = self.groups.apply_control(slot, index, &op);
                     self.propagate_change(group_id, change, durable_us, effects);
                     if let ControlOp::CreateStream { id, .. } = &op {
                         // Readers that arrived during the creation will continue, so count the stream as actively read.
-                        self.groups.mark_active_reader(now, (group, *id));
+                        self.groups.mark_active_reader(now, StreamRef { slot, id: *id });
                     }
-                    self.on_control_applied(group_id, &op, effects);
-                    self.on_rows_changed(group, &op, effects);
+                    self.on_control_applied(slot, &op, effects);
+                    self.on_rows_changed(slot, &op, effects);
                     if let ControlOp::Origin { node, number } = op
                         && node == self.cx.config.voters.local_id
                     {
-                        let appended = last
-                            .take()
-                            .filter(|(stream, _)| !self.groups.is_write_through(&self.cx.config, (group, *stream)));
+                        let appended = last.take().filter(|(stream, _)| {
+                            !self.groups.is_write_through(&self.cx.config, StreamRef { slot, id: *stream })
+                        });
                         self.replicator.on_forwarded_append_applied(
                             now,
-                            (group, number),
+                            (slot, number),
                             appended.map(|(_, appended)| appended),
                             effects,
                         );
                     }
                     let ack_timing =
-                        self.tier.buffer_write_through_change(&self.cx.config, &mut self.groups, (group, index), &op);
+                        self.tier.buffer_write_through_change(&self.cx.config, &mut self.groups, (slot, index), &op);
                     if let Some(reply_to_send) = reply {
                         self.tier.reply_applied(
                             &self.cx.config,
@@ -239,7 +252,7 @@ impl Shard {
 
     fn apply_batch(
         &mut self,
-        (group, index): (usize, u64),
+        (slot, index): (GroupSlot, u64),
         op: &BatchOp,
         lsn: Lsn,
         now_us: u64,
@@ -251,8 +264,8 @@ impl Shard {
             window_bytes: self.indexer.window_bytes(&self.cx.config),
             indexed_through,
         };
-        let change = self.groups.apply_batch(group, index, op, lsn, indexing);
-        let (id, stream) = (self.groups[group].id, self.groups[group].applied.catalog.get(op.stream));
+        let change = self.groups.apply_batch(slot, index, op, lsn, indexing);
+        let (id, stream) = (self.groups[slot].id, self.groups[slot].applied.catalog.get(op.stream));
         if stream.is_none_or(|stream| !stream.is_base) {
             self.cx.stats.appends_total += 1;
             self.cx.stats.records_total += op.end.seq_num - op.first.seq_num;
@@ -285,17 +298,18 @@ impl Shard {
         if let Some(change) = change.published {
             effects.push(Effect::PublishBasin(change));
         }
-        let is_published = planted!(true, TokenPublishedOnLeaderOnly => self.groups[METADATA].leader_state.is_some());
-        if let Some(change) = change.published_token.filter(|_| is_published) {
+        let is_published =
+            || planted!(true, TokenPublishedOnLeaderOnly => self.groups.metadata().leader_state.is_some());
+        if let Some(change) = change.published_token.filter(|_| is_published()) {
             effects.push(Effect::PublishToken(change));
         }
     }
 
-    fn on_control_applied(&mut self, group: GroupId, op: &ControlOp, effects: &mut Effects) {
+    fn on_control_applied(&mut self, slot: GroupSlot, op: &ControlOp, effects: &mut Effects) {
+        let group = self.groups[slot].id;
         if let ControlOp::DropBasin { basin } = op {
             self.reader.close_basin_readers(&mut self.cx, &self.groups, group, *basin, effects);
-            let group = self.groups.group_index(group).expect("applied entries belong to a group of this shard");
-            self.groups.notify_basin_dropped(group, *basin, effects);
+            self.groups.notify_basin_dropped(slot, *basin, effects);
         }
         if let ControlOp::ChangeChunks { put, removed: gone, .. } = op {
             self.tier.on_chunk_added(&self.cx.config, group, *put, effects);
@@ -304,8 +318,8 @@ impl Shard {
     }
 
     /// Acknowledges the appends of a group that are committed but not yet durable locally.
-    fn ack_committed_early(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        for (written, reply) in self.groups.take_early_acks(&self.cx.config, now, at) {
+    fn ack_committed_early(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+        for (written, reply) in self.groups.take_early_acks(&self.cx.config, now, slot) {
             self.tier.ack_with_backpressure(
                 &mut self.cx,
                 &self.log,

@@ -12,6 +12,7 @@ use crate::event::{
 use crate::format::frame::FrameHeader;
 use crate::shard::Shard;
 use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::bases::TierProgress;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
@@ -51,10 +52,10 @@ impl Shard {
     }
 
     /// Handles a base whose deadline has passed. The open extent must have space for a control operation.
-    pub(super) fn process_due_base(&mut self, now: Now, (at, id): StreamRef) {
-        let tier = self.tier_progress(at);
-        let needs_check = self.groups.process_due_base(&mut self.cx, &mut self.log, now, (at, id), tier);
-        self.groups[at].applied.catalog.set_deadline(id, if needs_check { now_s(now) + 1 } else { 0 });
+    pub(super) fn process_due_base(&mut self, now: Now, StreamRef { slot, id }: StreamRef) {
+        let tier = self.tier_progress(slot);
+        let needs_check = self.groups.process_due_base(&mut self.cx, &mut self.log, now, StreamRef { slot, id }, tier);
+        self.groups[slot].applied.catalog.set_deadline(id, if needs_check { now_s(now) + 1 } else { 0 });
     }
 
     fn compaction_urgency(&self) -> Urgency {
@@ -94,28 +95,34 @@ impl Shard {
         pass: PassId,
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<(), Failure> {
-        let ((at, _), base) = self.groups.resolve_pass(now, pass)?;
+        let (StreamRef { slot, .. }, base) = self.groups.resolve_pass(now, pass)?;
         self.check_space(WritePurpose::Compaction).map_err(|(failure, _)| failure)?;
         let base = match base {
             Some(base) => base,
-            None => self.groups.stage_base(&mut self.cx, &mut self.log, now, (at, pass))?,
+            None => self.groups.stage_base(&mut self.cx, &mut self.log, now, (slot, pass))?,
         };
-        self.groups.stage_base_frames(&mut self.cx, &mut self.log, now, ((at, base), pass), (frames, to))
+        self.groups.stage_base_frames(
+            &mut self.cx,
+            &mut self.log,
+            now,
+            (StreamRef { slot, id: base }, pass),
+            (frames, to),
+        )
     }
 
     fn finish_pass(&mut self, now: Now, pass: PassId, outcome: PassOutcome) -> Result<(), Failure> {
-        let ((at, stream), _) = self.groups.resolve_pass(now, pass)?;
-        self.groups.finish_pass(&mut self.cx, now, (at, pass), outcome)?;
-        let tier = self.tier_progress(at);
-        self.groups.switch_if_ready(&mut self.cx, &mut self.log, now, (at, stream), tier);
+        let (stream_ref @ StreamRef { slot, .. }, _) = self.groups.resolve_pass(now, pass)?;
+        self.groups.finish_pass(&mut self.cx, now, (slot, pass), outcome)?;
+        let tier = self.tier_progress(slot);
+        self.groups.switch_if_ready(&mut self.cx, &mut self.log, now, stream_ref, tier);
         Ok(())
     }
 
-    fn tier_progress(&self, at: usize) -> TierProgress {
+    fn tier_progress(&self, slot: GroupSlot) -> TierProgress {
         // A catalog that is being written may get the row of a switch, but its chunk list is already fixed.
-        let listed_index = self.tier.unfinished_catalog_listed_index(at);
-        let uploaded_index = listed_index.unwrap_or(self.groups[at].applied.tiered.up_to);
-        let tiered_index = || uploaded_index.min(self.tier.catalog_index(at));
+        let listed_index = self.tier.unfinished_catalog_listed_index(slot);
+        let uploaded_index = listed_index.unwrap_or(self.groups[slot].applied.tiered.up_to);
+        let tiered_index = || uploaded_index.min(self.tier.catalog_index(slot));
         let restorable_index = if self.cx.config.has_tier { tiered_index() } else { u64::MAX };
         TierProgress { restorable_index, is_writing_catalog: listed_index.is_some() }
     }

@@ -12,8 +12,8 @@ use model::{BasinName, Failure, GroupId, Rejected};
 use crate::event::{BasinInfo, Effects, GroupMessage, Now, Provision, Reply, ReplyTo, StreamSpec, Target};
 use crate::metadata::Basin;
 use crate::shard::Shard;
-use crate::shard::groups::group::{ApplyPoint, METADATA};
-use crate::shard::groups::lookup::{metadata_apply_point, not_found};
+use crate::shard::groups::group::ApplyPoint;
+use crate::shard::groups::lookup::not_found;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::pending::PendingStatus;
@@ -44,7 +44,7 @@ impl Shard {
         } else {
             Reply::Failed(Rejected::StreamExists(target.basin.clone(), target.stream.clone()).into())
         };
-        let apply_point = planted!(self.groups.apply_point(stream_ref), CreateRepeatedEarly => ApplyPoint::IMMEDIATE);
+        let apply_point = planted!(self.groups.apply_point(stream_ref), CreateRepeatedEarly => ApplyPoint::Immediate);
         self.groups.reply_after(apply_point, to, reply, effects);
     }
 
@@ -119,7 +119,7 @@ impl Shard {
     pub(super) fn delete_stream(&mut self, now: Now, to: ReplyTo, target: &Target, effects: &mut Effects) {
         let stream_ref = match self.groups.find_stream(&self.cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
-            Ok(None) => return self.groups.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects),
+            Ok(None) => return self.groups.fail(to, (not_found(target), ApplyPoint::Immediate), effects),
             Err(failure) => return self.groups.fail(to, failure, effects),
         };
         let stream = self.groups.stream(stream_ref);
@@ -140,7 +140,7 @@ impl Shard {
             }
             PendingStatus::DeletePending | PendingStatus::CreateAndDeletePending | PendingStatus::Deleting => {
                 let apply_point =
-                    planted!(self.groups.apply_point(stream_ref), DeleteRepeatedEarly => ApplyPoint::IMMEDIATE);
+                    planted!(self.groups.apply_point(stream_ref), DeleteRepeatedEarly => ApplyPoint::Immediate);
                 self.groups.reply_after(apply_point, to, Reply::Done, effects)
             }
         }
@@ -203,7 +203,7 @@ impl Shard {
         match self.groups.find_live_basin(&self.cx, name) {
             Err(failure) => self.groups.fail(to, failure, effects),
             Ok(None) => {
-                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::IMMEDIATE), effects)
+                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate), effects)
             }
             Ok(Some((basin, _))) => {
                 let (mut info, key) = (BasinInfo::clone(&basin.info), basin.request_key);
@@ -221,7 +221,7 @@ impl Shard {
             Err((Failure::Rejected(_), apply_point)) => self.groups.reply_after(apply_point, to, Reply::Done, effects),
             Err(failure) => self.groups.fail(to, failure, effects),
             Ok(None) => {
-                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::IMMEDIATE), effects)
+                self.groups.fail(to, (Rejected::BasinNotFound(name.clone()).into(), ApplyPoint::Immediate), effects)
             }
             Ok(Some((basin, _))) => {
                 let info = BasinInfo { deleted_at_ms: Some(now.wall_ms), ..BasinInfo::clone(&basin.info) };
@@ -243,20 +243,20 @@ impl Shard {
         request_key: Option<u64>,
         effects: &mut Effects,
     ) {
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         let (count, index) = pending.basins.count(&applied.metadata);
         let basins_max = self.cx.config.basins_max;
         if count >= basins_max {
             return self.groups.fail(
                 to,
-                (Rejected::TooManyBasins { basins_max }.into(), metadata_apply_point(index)),
+                (Rejected::TooManyBasins { basins_max }.into(), self.groups.metadata_apply_point(index)),
                 effects,
             );
         }
         if !self.may_use_space(WritePurpose::Data, to, effects) {
             return;
         }
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
         let info = BasinInfo { id, name, config, created_at_ms: now.wall_ms, deleted_at_ms: None };
         self.groups.stage_basin(&mut self.cx, &mut self.log, info, request_key, to, Provision::Created);
@@ -264,17 +264,17 @@ impl Shard {
 
     pub(super) fn on_group_message(&mut self, now: Now, to: GroupId, message: GroupMessage, effects: &mut Effects) {
         // The message can be dropped: its sender retries with the group's current leader.
-        let Some(at) = self.groups.group_index(to) else { return };
-        if self.groups[at].leader_state.is_none() {
+        let Some(slot) = self.groups.slot(to) else { return };
+        if self.groups[slot].leader_state.is_none() {
             return;
         }
         match message {
-            GroupMessage::DropBasin(basin) if self.groups.has_dropped(at, basin) => {
-                self.groups.notify_basin_dropped(at, basin, effects);
+            GroupMessage::DropBasin(basin) if self.groups.has_dropped(slot, basin) => {
+                self.groups.notify_basin_dropped(slot, basin, effects);
             }
-            GroupMessage::DropBasin(basin) => self.groups.queue_task(BackgroundTask::DropBasin(at, basin)),
+            GroupMessage::DropBasin(basin) => self.groups.queue_task(BackgroundTask::DropBasin(slot, basin)),
             GroupMessage::BasinDropped(basin, group) => {
-                if let Some(name) = self.groups[at].leader_state().basin_deletions.on_group_confirmed(basin, group) {
+                if let Some(name) = self.groups[slot].leader_state().basin_deletions.on_group_confirmed(basin, group) {
                     self.groups.queue_task(BackgroundTask::PurgeBasin(name));
                     self.groups.drop_basins(&mut self.cx, now, effects);
                 }
@@ -286,9 +286,9 @@ impl Shard {
     /// Removes a bounded number of streams of a deleted basin.
     pub(super) fn remove_dropped_streams(&mut self, now: Now, effects: &mut Effects) {
         let streams_max = planted!(REMOVED_STREAMS_MAX, DropInOneStep => usize::MAX);
-        let Some((group, basin, change)) = self.groups.remove_dropped_streams(streams_max) else { return };
-        self.propagate_change(self.groups[group].id, change, now.mono_us, effects);
-        self.groups.notify_basin_dropped(group, basin, effects);
+        let Some((slot, basin, change)) = self.groups.remove_dropped_streams(streams_max) else { return };
+        self.propagate_change(self.groups[slot].id, change, now.mono_us, effects);
+        self.groups.notify_basin_dropped(slot, basin, effects);
     }
 }
 

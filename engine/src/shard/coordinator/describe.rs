@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::event::{Effects, Reply, ReplyTo, StoredRange, StreamLayout, Target};
 use crate::shard::Shard;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::index::locate::LayoutSearch;
 use crate::stream::state::Stream;
 
@@ -14,18 +15,18 @@ impl Shard {
             Err(failure) => return self.groups.fail(to, failure, effects),
         };
         let stream = self.groups.stream(stream_ref).applied;
-        let layout = self.layout_of(stream_ref.0, stream);
+        let layout = self.layout_of(stream_ref.slot, stream);
         if !self.cx.config.has_tier || layout.group.is_class_group() || stream.is_empty() {
             let apply_point = self.groups.creation_apply_point(stream_ref);
             return self.groups.reply_after(apply_point, to, Reply::Layout(Box::new(layout)), effects);
         }
-        let search = LayoutSearch::new(to, layout, (stream_ref.0, stream), self.tier.uploaded_through());
+        let search = LayoutSearch::new(to, layout, (stream_ref.slot, stream), self.tier.uploaded_through());
         self.indexer.start_layout_search(&mut self.cx, &mut self.log, &self.groups, search, effects);
     }
 
     /// Returns the layout with all records in the shard's log, which is in object storage for a storage class.
-    fn layout_of(&self, at: usize, stream: &Stream) -> StreamLayout {
-        let group = &self.groups[at];
+    fn layout_of(&self, slot: GroupSlot, stream: &Stream) -> StreamLayout {
+        let group = &self.groups[slot];
         let in_log = |start, end| {
             let boundary = if group.id.is_class_group() { end } else { start };
             StoredRange { start, end, disk_start: boundary, tier_end: boundary }

@@ -14,6 +14,7 @@ use crate::keyed_rows::KeyedRows;
 use crate::keyed_rows::pending::PendingRows;
 use crate::shard::Shard;
 use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::coordinator_host::{CoordinatorHost, HeldResponse};
 use crate::shard::groups::group::{ApplyPoint, Group};
 use crate::shard::groups::keyed_rows::publish_rows;
@@ -38,13 +39,13 @@ impl Shard {
             let read = |rows: &dyn RowStore| CoordinatorResponse::Transactions(transactions::read_replica(rows, list));
             return effects.reply(to, self.read_replica(group, read));
         }
-        let at = match self.admit_coordinator_request(group, &request) {
-            Ok(at) => at,
+        let slot = match self.admit_coordinator_request(group, &request) {
+            Ok(slot) => slot,
             Err(failure) => return self.groups.fail(to, failure, effects),
         };
-        let limits = self.groups.group_limits(&self.cx.config, at, request.basin());
-        let time = time_of(now, &self.groups[at]);
-        let (host, applied) = host_of(&mut self.groups[at]);
+        let limits = self.groups.group_limits(&self.cx.config, slot, request.basin());
+        let time = time_of(now, &self.groups[slot]);
+        let (host, applied) = host_of(&mut self.groups[slot]);
         let work = match request {
             CoordinatorRequest::Registry(request) => {
                 host.call_cluster(applied, time, limits.are_rows_full, to, request)
@@ -53,24 +54,24 @@ impl Shard {
                 host.call_groups(applied, time, limits, |groups, rows, out| groups.handle(rows, time, to, request, out))
             }
             CoordinatorRequest::Transactions(request) => {
-                self.call_transactions(at, time, limits.are_rows_full, to, request)
+                self.call_transactions(slot, time, limits.are_rows_full, to, request)
             }
         };
-        self.finish_coordinator_call(now, at, work, effects);
-        let deadline_ms = self.groups[at].coordinator_deadline_ms();
+        self.finish_coordinator_call(now, slot, work, effects);
+        let deadline_ms = self.groups[slot].coordinator_deadline_ms();
         self.groups.row_schedule.tick_by(deadline_ms);
     }
 
     /// Passes a request to the transaction coordinator, which decides what it may write to a full log.
     fn call_transactions(
         &mut self,
-        at: usize,
+        slot: GroupSlot,
         time: Time,
         are_rows_full: bool,
         to: ReplyTo,
         request: TransactionRequest,
     ) -> u64 {
-        let is_backlogged = self.groups[at].leader_state().coordinators.is_backlogged();
+        let is_backlogged = self.groups[slot].leader_state().coordinators.is_backlogged();
         let is_log_full = if request.may_start_work() {
             is_backlogged || self.check_space(WritePurpose::Control).is_err()
         } else {
@@ -79,7 +80,7 @@ impl Shard {
         let are_rows_full = are_rows_full
             || matches!(&request, TransactionRequest::Transaction(key, TransactionOp::Init { .. })
                 if self.groups.are_transactional_ids_full(&self.cx.config, key.basin()));
-        let (host, applied) = host_of(&mut self.groups[at]);
+        let (host, applied) = host_of(&mut self.groups[slot]);
         host.call_transactions(applied, time, self.cx.config.transactions, are_rows_full, |coordinator, rows, out| {
             coordinator.set_log_full(is_log_full);
             coordinator.handle(rows, time, to, request, out);
@@ -89,25 +90,25 @@ impl Shard {
     /// Reads from the applied rows, on a leader or a follower.
     fn read_replica(&mut self, group: GroupId, read: impl FnOnce(&dyn RowStore) -> CoordinatorResponse) -> Reply {
         // During a snapshot install, a missing row does not mean that there is no offset.
-        let Some(at) = self.groups.group_index(group).filter(|at| self.groups[*at].is_exact()) else {
+        let Some(slot) = self.groups.slot(group).filter(|slot| self.groups[*slot].is_exact()) else {
             return Reply::Failed(Unavailable::NotLeader.into());
         };
         let no_pending_rows = PendingRows::default();
-        let rows = no_pending_rows.begin(&self.groups[at].applied.keyed_rows, false);
+        let rows = no_pending_rows.begin(&self.groups[slot].applied.keyed_rows, false);
         let response = read(&rows);
         self.cx.work.add(rows.accessed_count() * ROW_COST);
         Reply::Coordinator(Box::new(response))
     }
 
-    /// Returns the index of the group whose coordinator may handle the request.
+    /// Returns the slot of the group whose coordinator may handle the request.
     fn admit_coordinator_request(
         &mut self,
         group: GroupId,
         request: &CoordinatorRequest,
-    ) -> Result<usize, PendingFailure> {
-        let invalid = |reason: &str| (Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::IMMEDIATE);
+    ) -> Result<GroupSlot, PendingFailure> {
+        let invalid = |reason: &str| (Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate);
         if self.cx.is_draining {
-            return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
+            return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
         let has_coordinator = match request {
             CoordinatorRequest::Registry(_) => group == GroupId::METADATA,
@@ -115,34 +116,34 @@ impl Shard {
                 group != GroupId::METADATA && !group.is_class_group()
             }
         };
-        let at = self.groups.group_index(group).filter(|_| has_coordinator);
-        let at =
-            at.ok_or_else(|| invalid("the request was sent to a Raft group that does not host its coordinator"))?;
-        request.basin().map_or(Ok(()), |basin| self.groups.check_basin_accepts_rows(at, basin))?;
+        let slot = self.groups.slot(group).filter(|_| has_coordinator);
+        let slot =
+            slot.ok_or_else(|| invalid("the request was sent to a Raft group that does not host its coordinator"))?;
+        request.basin().map_or(Ok(()), |basin| self.groups.check_basin_accepts_rows(slot, basin))?;
         if let CoordinatorRequest::Registry(RegistryRequest::DeletePolicy { id }) = request {
             self.check_policy_unused(id)?;
         }
         if !request.needs_log_space() {
-            return Ok(at);
+            return Ok(slot);
         }
-        if self.groups[at].leader_state().coordinators.is_backlogged() {
-            return Err((Unavailable::Busy { retry_after_ms: BACKLOG_RETRY_MS }.into(), ApplyPoint::IMMEDIATE));
+        if self.groups[slot].leader_state().coordinators.is_backlogged() {
+            return Err((Unavailable::Busy { retry_after_ms: BACKLOG_RETRY_MS }.into(), ApplyPoint::Immediate));
         }
-        if request.needs_memory() && self.groups.are_rows_full(&self.cx.config, at, request.basin()) {
+        if request.needs_memory() && self.groups.are_rows_full(&self.cx.config, slot, request.basin()) {
             self.cx.stats.rejected_full_total += 1;
             return Err(invalid(ROWS_FULL));
         }
-        let purpose = self.write_purpose(at, request);
-        self.check_space(purpose).map(|()| at)
+        let purpose = self.write_purpose(slot, request);
+        self.check_space(purpose).map(|()| slot)
     }
 
     /// Returns the part of a full log that a request may use.
-    fn write_purpose(&self, at: usize, request: &CoordinatorRequest) -> WritePurpose {
+    fn write_purpose(&self, slot: GroupSlot, request: &CoordinatorRequest) -> WritePurpose {
         let no_pending_rows = PendingRows::default();
         if request.changes_membership() {
             WritePurpose::Membership
         } else if let CoordinatorRequest::Registry(RegistryRequest::Topic(request)) = request
-            && shortens_retention(&no_pending_rows.begin(&self.groups[at].applied.keyed_rows, false), request)
+            && shortens_retention(&no_pending_rows.begin(&self.groups[slot].applied.keyed_rows, false), request)
         {
             WritePurpose::Retention
         } else {
@@ -157,23 +158,23 @@ impl Shard {
             return;
         }
         let work_max = self.cx.work.units() + TICK_WORK_MAX;
-        for at in 0..self.groups.len() {
-            let Some(deadline_ms) = self.groups[at].coordinator_deadline_ms() else { continue };
-            let time = time_of(now, &self.groups[at]);
-            let is_backlogged = self.groups[at].leader_state().coordinators.is_backlogged();
+        for slot in self.groups.slots() {
+            let Some(deadline_ms) = self.groups[slot].coordinator_deadline_ms() else { continue };
+            let time = time_of(now, &self.groups[slot]);
+            let is_backlogged = self.groups[slot].leader_state().coordinators.is_backlogged();
             if deadline_ms <= time.mono_ms && self.cx.work.units() < work_max && !is_backlogged {
-                let work = self.tick_host(at, time);
-                self.finish_coordinator_call(now, at, work, effects);
+                let work = self.tick_host(slot, time);
+                self.finish_coordinator_call(now, slot, work, effects);
             }
-            let deadline_ms = self.groups[at].coordinator_deadline_ms();
+            let deadline_ms = self.groups[slot].coordinator_deadline_ms();
             self.groups.row_schedule.tick_by(deadline_ms.map(|ms| ms.max(time.mono_ms + TICK_PAUSE_MS)));
         }
     }
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
-    fn tick_host(&mut self, at: usize, time: Time) -> u64 {
-        let (limits, config) = (self.groups.group_limits(&self.cx.config, at, None), self.cx.config.transactions);
-        let (host, applied) = host_of(&mut self.groups[at]);
+    fn tick_host(&mut self, slot: GroupSlot, time: Time) -> u64 {
+        let (limits, config) = (self.groups.group_limits(&self.cx.config, slot, None), self.cx.config.transactions);
+        let (host, applied) = host_of(&mut self.groups[slot]);
         let is_due = |deadline_ms: Option<u64>| deadline_ms.is_some_and(|ms| ms <= time.mono_ms);
         let mut work = 0;
         if is_due(host.groups_deadline_ms(applied)) {
@@ -187,59 +188,59 @@ impl Shard {
         work
     }
 
-    fn finish_coordinator_call(&mut self, now: Now, at: usize, accessed_count: u64, effects: &mut Effects) {
+    fn finish_coordinator_call(&mut self, now: Now, slot: GroupSlot, accessed_count: u64, effects: &mut Effects) {
         self.cx.work.add(accessed_count * ROW_COST);
-        self.groups.row_schedule.queued.insert(at);
+        self.groups.row_schedule.queued.insert(slot);
         self.stage_row_writes(now, effects);
-        self.send_ready_responses(at, effects);
+        self.send_ready_responses(slot, effects);
     }
 
     /// Stages the queued writes of all groups, as far as space allows. Returns false if space ran out. The writes
     /// of a group whose leadership is being transferred stay queued.
     pub(super) fn stage_row_writes(&mut self, now: Now, effects: &mut Effects) -> bool {
-        while let Some(at) = self.next_group_with_row_writes() {
-            let queued = self.groups[at].leader_state.as_ref().and_then(|it| it.coordinators.rows.next_queued());
+        while let Some(slot) = self.next_group_with_row_writes() {
+            let queued = self.groups[slot].leader_state.as_ref().and_then(|it| it.coordinators.rows.next_queued());
             let Some(bytes) = queued.map(encoded_bytes_max) else {
-                self.groups.row_schedule.queued.remove(&at);
+                self.groups.row_schedule.queued.remove(&slot);
                 continue;
             };
             if !self.ensure_extent_space(now, CONTROL_BYTES_MAX + bytes, effects) {
                 return false;
             }
-            let changes = self.groups[at].leader_state().coordinators.rows.pop_queued().expect("a write is queued");
+            let changes = self.groups[slot].leader_state().coordinators.rows.pop_queued().expect("a write is queued");
             self.cx.work.add((bytes / COPIED_BYTES_PER_UNIT) as u64);
             self.log.count_ops(changes.len() / ROWS_PER_OP);
-            self.groups.stage_control(&mut self.cx, &mut self.log, at, ControlOp::ChangeRows(changes), None);
+            self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::ChangeRows(changes), None);
         }
         true
     }
 
-    fn next_group_with_row_writes(&self) -> Option<usize> {
+    fn next_group_with_row_writes(&self) -> Option<GroupSlot> {
         let transfer = self.replicator.leader_transfer();
-        self.groups.row_schedule.queued.iter().copied().find(|at| transfer.transferee_of(*at).is_none())
+        self.groups.row_schedule.queued.iter().copied().find(|slot| transfer.transferee_of(*slot).is_none())
     }
 
     /// Stages the removal of a basin's rows if the next background task removes that basin. Both operations are then in
     /// one entry. A basin without rows gets no operation.
     pub(super) fn stage_rows_drop(&mut self, effects: &mut Effects) {
-        let Some((at, basin)) = self.groups.next_removed_basin() else { return };
-        let (host, applied) = host_of(&mut self.groups[at]);
+        let Some((slot, basin)) = self.groups.next_removed_basin() else { return };
+        let (host, applied) = host_of(&mut self.groups[slot]);
         if host.drop_basin(applied, basin) {
-            self.groups.stage_control(&mut self.cx, &mut self.log, at, ControlOp::DropRows { basin }, None);
+            self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::DropRows { basin }, None);
         }
-        self.send_ready_responses(at, effects);
+        self.send_ready_responses(slot, effects);
     }
 
     /// Publishes an applied operation if it changed rows, and sends the responses that were waiting for it.
-    pub(super) fn on_rows_changed(&mut self, at: usize, op: &ControlOp, effects: &mut Effects) {
+    pub(super) fn on_rows_changed(&mut self, slot: GroupSlot, op: &ControlOp, effects: &mut Effects) {
         let ControlOp::ChangeRows(changes) = op else { return };
         self.cx.work.add(changes.len() as u64 * ROW_COST);
-        publish_rows(self.groups[at].id, changes.iter().cloned(), effects);
-        self.send_ready_responses(at, effects);
+        publish_rows(self.groups[slot].id, changes.iter().cloned(), effects);
+        self.send_ready_responses(slot, effects);
     }
 
-    fn send_ready_responses(&mut self, at: usize, effects: &mut Effects) {
-        let Some(leader_state) = &mut self.groups[at].leader_state else { return };
+    fn send_ready_responses(&mut self, slot: GroupSlot, effects: &mut Effects) {
+        let Some(leader_state) = &mut self.groups[slot].leader_state else { return };
         while let Some(HeldResponse { to, response, own_write, .. }) = leader_state.coordinators.pop_ready() {
             let reply = Reply::Coordinator(Box::new(response));
             // A write that was made after the request arrived, and has committed, confirms the leadership.

@@ -14,14 +14,14 @@ impl Shard {
 
     /// Writes an extent of only moved frames if nothing else has been written for a while.
     pub(super) fn write_cleaner_extent(&mut self, now: Now, effects: &mut Effects) {
-        if self.indexer.next_move_us(&self.cx, &self.log, &self.groups, now).is_none_or(|at| at > now.mono_us) {
+        if self.indexer.next_move_us(&self.cx, &self.log, &self.groups, now).is_none_or(|at_us| at_us > now.mono_us) {
             return;
         }
         self.relocate_frames(now, effects);
         let is_due = self
             .indexer
             .close_segment_at_us(&self.cx.config, &self.log, &self.groups)
-            .is_some_and(|at| at <= now.mono_us)
+            .is_some_and(|at_us| at_us <= now.mono_us)
             && self.log.writer().may_seal();
         if is_due && self.log.roll_segment() {
             self.seal(now, effects);

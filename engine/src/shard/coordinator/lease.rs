@@ -56,7 +56,7 @@ impl Shard {
             }
         };
         if let Some(reply) = immediate_reply {
-            self.groups.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::IMMEDIATE), to, reply, effects);
+            self.groups.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::Immediate), to, reply, effects);
             return Ok(());
         }
         self.check_space(WritePurpose::Control)?;

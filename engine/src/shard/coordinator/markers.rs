@@ -36,9 +36,9 @@ impl Shard {
     }
 
     fn decide_producers(&self, request: &ProducersRequest) -> Result<(StreamRef, Decision), PendingFailure> {
-        let group = self.groups.group_index(request.target.group);
-        if group.is_none_or(|at| self.groups[at].leader_state.is_none()) {
-            return Err((Unavailable::NotLeader.into(), ApplyPoint::IMMEDIATE));
+        let group = self.groups.slot(request.target.group);
+        if group.is_none_or(|slot| self.groups[slot].leader_state.is_none()) {
+            return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
         }
         let stream_ref = self.groups.require_stream(&self.cx, &request.target)?;
         let (stream, apply_point) = (self.groups.stream(stream_ref), self.groups.apply_point(stream_ref));
@@ -59,7 +59,7 @@ impl Shard {
                 }
             }
             ProducersAction::Check { producer, guard } => self.check_guard(stream_ref, producer, guard),
-            ProducersAction::Describe => Decision::Reply(Reply::Producers(producers.describe()), ApplyPoint::IMMEDIATE),
+            ProducersAction::Describe => Decision::Reply(Reply::Producers(producers.describe()), ApplyPoint::Immediate),
         };
         Ok((stream_ref, decision))
     }
@@ -68,12 +68,12 @@ impl Shard {
         let stream = self.groups.stream(stream_ref);
         let needs_guard = stream.applied.producers().needs_guard(stream.pending_events(), producer, guard);
         // The pending tail could be lost in an election, and a marker could then be written below it.
-        Decision::Reply(if needs_guard { Reply::Tail(stream.applied.tail) } else { Reply::Done }, ApplyPoint::IMMEDIATE)
+        Decision::Reply(if needs_guard { Reply::Tail(stream.applied.tail) } else { Reply::Done }, ApplyPoint::Immediate)
     }
 
     /// Returns the attachment with which the next marker of a stream spills aborted ranges.
     fn marker_attachment(&self, stream_ref: StreamRef) -> Vec<u8> {
-        let (group, stream) = (&self.groups[stream_ref.0], self.groups.stream(stream_ref));
+        let (group, stream) = (&self.groups[stream_ref.slot], self.groups.stream(stream_ref));
         let context = SpillContext {
             entry_index: group.next_index(),
             restorable_index: if self.cx.config.has_tier { group.applied.tiered.up_to } else { u64::MAX },

@@ -9,8 +9,8 @@ use model::{AccessToken, Failure, Rejected, Unavailable};
 
 use crate::keyed_rows::pending::PendingRows;
 use crate::shard::Shard;
-use crate::shard::groups::group::METADATA;
-use crate::shard::groups::lookup::{PendingFailure, metadata_apply_point};
+
+use crate::shard::groups::lookup::PendingFailure;
 
 impl Shard {
     /// Checks that a new token keeps the policy of its issuer, and that its policy exists.
@@ -21,7 +21,7 @@ impl Shard {
             return Err(Rejected::Invalid(reason.to_owned()).into());
         }
         let Some(id) = &token.network_policy else { return Ok(()) };
-        let group = &self.groups[METADATA];
+        let group = self.groups.metadata();
         let pending = &group.leader_state.as_ref().expect("only a leader issues tokens").coordinators.rows;
         let exists_in = |rows: &PendingRows| has_policy(&rows.begin(&group.applied.keyed_rows, false), id);
         match (exists_in(&PendingRows::default()), exists_in(pending)) {
@@ -34,10 +34,10 @@ impl Shard {
 
     /// Checks that no token is bound to a policy that is about to be deleted.
     pub(super) fn check_policy_unused(&mut self, id: &PolicyId) -> Result<(), PendingFailure> {
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         if pending.tokens.all(&applied.tokens).any(|token| token.network_policy.as_ref() == Some(id)) {
             let (_, index) = pending.tokens.count(&applied.tokens);
-            return Err((Rejected::PolicyInUse(id.clone().into()).into(), metadata_apply_point(index)));
+            return Err((Rejected::PolicyInUse(id.clone().into()).into(), self.groups.metadata_apply_point(index)));
         }
         Ok(())
     }

@@ -62,8 +62,8 @@ impl Shard {
             Reply::Trimmed(trim_point)
         } else {
             if self.may_use_space(WritePurpose::Reclaim, to, effects) {
-                let (op, reply) = (ControlOp::TrimStream { id: stream_ref.1, up_to }, (to, Reply::Trimmed(up_to)));
-                self.groups.stage_control(&mut self.cx, &mut self.log, stream_ref.0, op, Some(reply));
+                let (op, reply) = (ControlOp::TrimStream { id: stream_ref.id, up_to }, (to, Reply::Trimmed(up_to)));
+                self.groups.stage_control(&mut self.cx, &mut self.log, stream_ref.slot, op, Some(reply));
             }
             return;
         };
@@ -80,7 +80,7 @@ impl Shard {
         may_adopt: bool,
     ) -> Result<StreamRef, PendingFailure> {
         let Some(stream_ref) = self.groups.find_live_stream(&self.cx, target)? else {
-            let mut config = create.ok_or_else(|| (not_found(target), ApplyPoint::IMMEDIATE))?;
+            let mut config = create.ok_or_else(|| (not_found(target), ApplyPoint::Immediate))?;
             Arc::make_mut(&mut config).partition = Some(binding);
             return self.stage_create(now, target, StreamSpec { config, cipher: None }, None, None);
         };

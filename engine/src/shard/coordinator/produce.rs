@@ -73,7 +73,7 @@ impl Shard {
             return Err(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber).into());
         }
         let pending_count = stream.pending_events().count();
-        if self.groups[stream_ref.0].applied.catalog.admit_new_producer(stream_ref.1, pending_count, now_s(now)) {
+        if self.groups[stream_ref.slot].applied.catalog.admit_new_producer(stream_ref.id, pending_count, now_s(now)) {
             Ok(())
         } else {
             Err(Unavailable::Busy { retry_after_ms: PRODUCER_RETRY_MS }.into())
@@ -95,7 +95,7 @@ impl Shard {
         let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
         let (tail, class) = (stream.next(), self.cx.config.class_of(&config));
         let trim_point = stream.applied.trim_point;
-        let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.1, class, times });
+        let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.id, class, times });
         if self.cx.config.writes_through(&config).is_some() {
             // The first attempt may not be in the tier yet. The reply to a configuration change waits until all earlier
             // records of the stream are.

@@ -10,7 +10,9 @@ use crate::format::entry::HARD_STATE_BYTES;
 use crate::shard::Shard;
 use crate::shard::coordinator::commit::WokenStreams;
 use crate::shard::coordinator::step::log_bytes_max;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::counts_as_load;
+use crate::shard::groups::group::LeaderState;
 use crate::shard::groups::group::not_leader_reply;
 use crate::shard::log::stage::StagedOp;
 use crate::shard::raft::replicate::{PersistRequest, finish_persist, split_received_entries, write_hard_state};
@@ -21,8 +23,8 @@ impl Shard {
         if self.cx.config.voters.is_single_node() {
             return;
         }
-        for at in 0..self.groups.len() {
-            while let Some(request) = self.groups.pop_early_ack_waiter(at) {
+        for slot in self.groups.slots() {
+            while let Some(request) = self.groups.pop_early_ack_waiter(slot) {
                 // A read needs no space, and must not be deferred, because a cancellation would not find it there.
                 let needed_bytes = log_bytes_max(&request.op);
                 if needed_bytes > 0 && self.must_pause(&request.op) {
@@ -46,12 +48,17 @@ impl Shard {
         effects: &mut Effects,
     ) {
         self.replicator.record_message(now, from);
-        let message = match (message, self.groups.group_index(group)) {
-            (PeerMessage::Snapshot(snapshot_message), Some(at)) if self.cx.config.voters.members.contains(&from) => {
-                return self.on_snapshot_message(now, from, at, (snapshot_message, &frames), effects);
+        let message = match (message, self.groups.slot(group)) {
+            (PeerMessage::Snapshot(snapshot_message), Some(slot)) if self.cx.config.voters.members.contains(&from) => {
+                return self.on_snapshot_message(now, from, slot, (snapshot_message, &frames), effects);
             }
-            (PeerMessage::Health(report), Some(at)) if self.cx.config.voters.members.contains(&from) => {
-                return self.replicator.record_health_report(now.mono_us, &self.cx.config.voters, (at, from), &report);
+            (PeerMessage::Health(report), Some(slot)) if self.cx.config.voters.members.contains(&from) => {
+                return self.replicator.record_health_report(
+                    now.mono_us,
+                    &self.cx.config.voters,
+                    (slot, from),
+                    &report,
+                );
             }
             (PeerMessage::Snapshot(_) | PeerMessage::Health(_), _) => {
                 self.cx.stats.invalid_peer_messages_total += 1;
@@ -60,40 +67,40 @@ impl Shard {
             // These messages extend a log that this replica does not have yet.
             (
                 PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. }),
-                Some(at),
-            ) if self.replicator.is_awaiting_snapshot(&self.groups, at) => {
+                Some(slot),
+            ) if self.replicator.is_awaiting_snapshot(&self.groups, slot) => {
                 return;
             }
             (PeerMessage::Raft(Message { kind: MessageKind::TimeoutNow, .. }), _) if self.cx.is_draining => return,
             (PeerMessage::Raft(message), _) => message,
         };
-        if let (MessageKind::TimeoutNow, Some(at)) = (message.kind, self.groups.group_index(group)) {
-            self.replicator.note_transfer_request(now, at, from, message.hint);
+        if let (MessageKind::TimeoutNow, Some(slot)) = (message.kind, self.groups.slot(group)) {
+            self.replicator.note_transfer_request(now, slot, from, message.hint);
             if self.replicator.decline_transfer(
                 &self.cx.config,
                 &mut self.log,
                 &mut self.groups,
                 now,
-                (at, from, message.hint),
+                (slot, from, message.hint),
                 effects,
             ) {
                 return;
             }
         }
         let received = split_received_entries(group, &message, frames);
-        let (Some(at), Some(mut received)) = (self.groups.group_index(group), received) else {
+        let (Some(slot), Some(mut received)) = (self.groups.slot(group), received) else {
             self.cx.stats.invalid_peer_messages_total += 1;
             return;
         };
-        if !self.replicator.step_replica(&mut self.cx, &self.log, &mut self.groups, now, (at, from), message) {
+        if !self.replicator.step_replica(&mut self.cx, &self.log, &mut self.groups, now, (slot, from), message) {
             return;
         }
-        self.on_role_change(now, at, effects);
-        self.replicator.handle_ready(&self.cx.config, &mut self.log, &mut self.groups, at, &mut received, effects);
-        self.apply_and_persist(now, [at], effects);
+        self.on_role_change(now, slot, effects);
+        self.replicator.handle_ready(&self.cx.config, &mut self.log, &mut self.groups, slot, &mut received, effects);
+        self.apply_and_persist(now, [slot], effects);
         if self.cx.is_draining {
             // A follower may have just caught up, and can now take over.
-            self.replicator.transfer_leadership(&self.cx.config, &mut self.log, &mut self.groups, at, effects);
+            self.replicator.transfer_leadership(&self.cx.config, &mut self.log, &mut self.groups, slot, effects);
         }
     }
 
@@ -105,20 +112,19 @@ impl Shard {
             return;
         }
         self.replicator.tick(&self.cx.config, &mut self.groups, now);
-        let groups = 0..self.groups.len();
-        for at in groups.clone() {
-            self.on_role_change(now, at, effects);
+        for slot in self.groups.slots() {
+            self.on_role_change(now, slot, effects);
             self.replicator.handle_ready(
                 &self.cx.config,
                 &mut self.log,
                 &mut self.groups,
-                at,
+                slot,
                 &mut Vec::new(),
                 effects,
             );
-            self.groups[at].time_out_awaited(now.mono_us, effects);
+            self.groups[slot].time_out_awaited(now.mono_us, effects);
         }
-        self.apply_and_persist(now, groups, effects);
+        self.apply_and_persist(now, self.groups.slots(), effects);
         self.poll_snapshot_install(now, effects);
         self.poll_repair_fetches(now, effects);
         self.replicator.poll_forwarded_appends(&mut self.groups, now, effects);
@@ -127,10 +133,10 @@ impl Shard {
         }
     }
 
-    fn apply_and_persist(&mut self, now: Now, groups: impl IntoIterator<Item = usize>, effects: &mut Effects) {
+    fn apply_and_persist(&mut self, now: Now, slots: impl IntoIterator<Item = GroupSlot>, effects: &mut Effects) {
         let mut woken = WokenStreams::new();
-        for at in groups {
-            self.apply_committed(now, at, &mut woken, effects);
+        for slot in slots {
+            self.apply_committed(now, slot, &mut woken, effects);
         }
         self.wake_all(now, woken, effects);
         self.write_persist_queue(now, effects);
@@ -163,25 +169,30 @@ impl Shard {
         true
     }
 
-    /// Handles a possible leader change. If this node has stepped down, discards its pending state and redirects the
-    /// waiting requests.
-    pub(super) fn on_role_change(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        let was_leader = self.groups[at].leader_state.is_some();
-        let lost = self.groups[at].sync_leader_state(now.mono_us);
-        if !was_leader && self.groups[at].leader_state.is_some() {
+    /// Handles a possible leader change.
+    pub(super) fn on_role_change(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+        let was_leader = self.groups[slot].leader_state.is_some();
+        let lost = self.groups[slot].sync_leader_state(now.mono_us);
+        if !was_leader && self.groups[slot].leader_state.is_some() {
             // The previous leader may have left data to upload, and no further write may come to trigger that.
             self.tier.request_check();
-            let deadline_ms = self.groups[at].coordinator_deadline_ms();
+            let deadline_ms = self.groups[slot].coordinator_deadline_ms();
             self.groups.row_schedule.tick_by(deadline_ms);
         }
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[slot];
         let (leader, term) = (group.replica.leader(), group.replica.term());
         let published = std::mem::replace(&mut group.published_leader, (leader, term));
         if published != (leader, term) {
             effects.push(Effect::PublishLeader { group: group.id, leader, term });
             self.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
         }
-        let Some(leader_state) = lost else { return };
+        if let Some(leader_state) = lost {
+            self.step_down(slot, leader_state, effects);
+        }
+    }
+
+    /// Discards the pending state of a group that this node no longer leads, and redirects the waiting requests.
+    pub(super) fn step_down(&mut self, slot: GroupSlot, leader_state: LeaderState, effects: &mut Effects) {
         for to in leader_state
             .held_replies
             .into_values()
@@ -192,12 +203,12 @@ impl Shard {
             effects.reply(to, not_leader_reply());
         }
         leader_state.coordinators.into_failures().for_each(|(to, reply)| effects.reply(to, reply));
-        self.replicator.abort_read_index(at, effects);
-        self.reader.redirect_readers(self.groups[at].id);
+        self.replicator.abort_read_index(slot, effects);
+        self.reader.redirect_readers(self.groups[slot].id);
         if !Mutation::SessionOutlivesLeader.is_on() {
             self.poisoned.extend(leader_state.sessions);
         }
-        let staged = self.log.withdraw_ops(at);
+        let staged = self.log.withdraw_ops(slot);
         staged.into_iter().filter_map(StagedOp::into_requester).for_each(|to| effects.reply(to, not_leader_reply()));
     }
 
@@ -207,8 +218,8 @@ impl Shard {
         if self.cx.config.voters.is_single_node() {
             return false;
         }
-        let Some(at) = request.op.group().and_then(|group| self.groups.group_index(group)) else { return false };
-        let group = &mut self.groups[at];
+        let Some(slot) = request.op.group().and_then(|group| self.groups.slot(group)) else { return false };
+        let group = &mut self.groups[slot];
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
         let (session, origin) =
             (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
@@ -223,7 +234,7 @@ impl Shard {
                     .client_locality
                     .record_request(request.forwarded_by.unwrap_or(self.cx.config.voters.local_id));
             }
-            self.replicator.register_request(at, request.reply_to);
+            self.replicator.register_request(slot, request.reply_to);
             return leader_state.early_acks.defer_if_ahead(request, group.applied_index);
         }
         // Later appends of the session must fail too, even if this node is the leader again by then.

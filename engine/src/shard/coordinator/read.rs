@@ -30,7 +30,7 @@ impl Shard {
                 let reply = Reply::Tail(planted!(stream.applied.tail, TailUncommitted => stream.next()));
                 // A stream whose creation is pending is empty, but must not be visible before it is durable.
                 let apply_point =
-                    if stream.is_visible() { ApplyPoint::IMMEDIATE } else { self.groups.apply_point(stream_ref) };
+                    if stream.is_visible() { ApplyPoint::Immediate } else { self.groups.apply_point(stream_ref) };
                 self.groups.reply_after(apply_point, to, reply, effects);
             }
         }
@@ -53,11 +53,11 @@ impl Shard {
                 // A snapshot includes the stream until it is purged. A group that needs the snapshot for its quorum
                 // could not purge it first.
                 PendingStatus::Deleting if is_peer_read(to) => Ok(stream_ref),
-                PendingStatus::Deleting => Err((stream_deleting(target), ApplyPoint::IMMEDIATE)),
+                PendingStatus::Deleting => Err((stream_deleting(target), ApplyPoint::Immediate)),
             },
             None => match create {
                 Some(spec) => self.stage_create(now, target, spec, None, None),
-                None => Err((not_found(target), ApplyPoint::IMMEDIATE)),
+                None => Err((not_found(target), ApplyPoint::Immediate)),
             },
         }
     }
@@ -160,8 +160,8 @@ impl Shard {
                 continue;
             }
             let Some(Waiter { to, follow }) = self.reader.pop_woken() else { continue };
-            let group = self.groups.group_index(follow.target.group);
-            if group.is_some_and(|at| self.groups[at].leader_state.is_some()) {
+            let group = self.groups.slot(follow.target.group);
+            if group.is_some_and(|slot| self.groups[slot].leader_state.is_some()) {
                 self.follow(now, to, follow, effects);
             } else {
                 self.cx.work.add(1);

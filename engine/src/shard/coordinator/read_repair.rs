@@ -1,13 +1,15 @@
 //! Starts read repairs, and delivers the fetched records to the reader, the log cleaner or the tier.
 
 use bytes::Bytes;
-use model::{Failure, StreamId};
+use model::Failure;
 use table::Row;
 
 use crate::event::{Effects, Now, Reply};
 use crate::format::extent::verify_frames_from;
 use crate::log::SegmentNo;
 use crate::shard::Shard;
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::raft::read_repair::WantedRecords;
 use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, other_voters_count};
 use crate::shard::read::{PendingRead, continue_read_with, is_peer_read};
 
@@ -26,14 +28,14 @@ impl Shard {
         }
         let stream_ref = self.groups.find_stream(&self.cx, read.target()).ok().flatten();
         // A read on behalf of another replica fails here. That replica then tries the next one itself.
-        let Some((group, _)) =
+        let Some(StreamRef { slot, .. }) =
             stream_ref.filter(|_| other_voters_count(&self.cx.config) > 0 && !is_peer_read(read.to()))
         else {
             return effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
         };
         segment.into_iter().for_each(|segment| self.indexer.mark_corrupt(segment));
-        let stream = read.stored_in();
-        self.replicator.fetch_for_read(&self.cx.config, &self.groups, read, problem, (group, stream), effects);
+        let stream = StreamRef { slot, id: read.stored_in() };
+        self.replicator.fetch_for_read(&self.cx.config, &self.groups, read, problem, stream, effects);
     }
 
     /// Fetches the records of a row that cannot be rewritten because they are corrupt locally.
@@ -67,7 +69,7 @@ impl Shard {
     }
 
     /// Handles a replica's response. `frames` is empty if that replica lacks the records too.
-    pub(super) fn on_repair_response(&mut self, wanted: (usize, StreamId, u64), frames: &Bytes, effects: &mut Effects) {
+    pub(super) fn on_repair_response(&mut self, wanted: WantedRecords, frames: &Bytes, effects: &mut Effects) {
         let matching = self.replicator.take_matching_fetches(wanted);
         if matching.is_empty() {
             return;

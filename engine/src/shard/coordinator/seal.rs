@@ -52,7 +52,7 @@ impl Shard {
         self.cx.work.add(self.groups.len() as u64);
         let (parts, mut persists) = self.log.take_staged();
         for part in &parts {
-            let proposed = self.groups[part.group].replica.propose(part.frames);
+            let proposed = self.groups[part.slot].replica.propose(part.frames);
             proposed.expect("only a leader stages");
         }
 
@@ -65,12 +65,12 @@ impl Shard {
         );
         if !self.cx.config.voters.is_single_node() {
             // Replicate in parallel with the local write.
-            proposed.iter().for_each(|(group, _)| {
+            proposed.iter().for_each(|persist| {
                 self.replicator.handle_ready(
                     &self.cx.config,
                     &mut self.log,
                     &mut self.groups,
-                    *group,
+                    persist.slot,
                     &mut Vec::new(),
                     effects,
                 )
@@ -78,8 +78,10 @@ impl Shard {
         }
         persists.extend(proposed);
         let bytes = self.log.seal_extent(now, lsn, persists);
-        for group in self.log.take_orphaned_groups() {
-            self.groups[group].overwritten_to = lsn.plus(bytes.len() as u64);
+        for slot in self.log.take_orphaned_groups() {
+            if let Some(group) = self.groups.get_mut(slot) {
+                group.overwritten_to = lsn.plus(bytes.len() as u64);
+            }
         }
 
         if Mutation::AckBeforeDurable.is_on() {

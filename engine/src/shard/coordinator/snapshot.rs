@@ -8,6 +8,9 @@ use crate::event::{Effects, Now};
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::log::Lsn;
 use crate::shard::Shard;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::lookup::StreamRef;
+use crate::shard::raft::read_repair::WantedRecords;
 use crate::shard::raft::snapshot::fetcher::MissingRecords;
 use crate::shard::raft::snapshot::response::RequestKind;
 use crate::shard::raft::snapshot::{InstallStep, SnapshotResponse};
@@ -40,28 +43,28 @@ impl Shard {
         self.write_snapshot_frames(now, effects);
         self.replicator.request_records(&self.groups, now, effects);
         loop {
-            let (group, as_of, row, is_fetched) =
+            let (slot, as_of, row, is_fetched) =
                 match self.replicator.next_install_step(&mut self.cx, &mut self.log, &mut self.groups, now, effects) {
                     InstallStep::Wait => return,
                     InstallStep::Suspended => return self.tier.request_check(),
-                    InstallStep::Row { group, as_of, row, is_fetched } => (group, as_of, row, is_fetched),
+                    InstallStep::Row { slot, as_of, row, is_fetched } => (slot, as_of, row, is_fetched),
                 };
-            match self.prepare_snapshot_row(now, group, as_of, &row, effects) {
+            match self.prepare_snapshot_row(now, slot, as_of, &row, effects) {
                 RowStatus::UpToDate => self.replicator.record_install_progress(),
                 RowStatus::Complete => {
-                    self.groups.install_snapshot_row(group, as_of, *row);
+                    self.groups.install_snapshot_row(slot, as_of, *row);
                     self.replicator.record_install_progress();
                 }
                 RowStatus::MissingFrom(_) if !self.replicator.has_space_for_snapshot(&self.log, now) => {
                     self.replicator.record_install_progress()
                 }
                 RowStatus::MissingFrom(_) if !is_fetched => {
-                    return self.fetch_records(now, group, (as_of, row), false, effects);
+                    return self.fetch_records(now, slot, (as_of, row), false, effects);
                 }
                 RowStatus::SourceBehind if self.replicator.snapshots().is_stuck() => {
                     // The replica that was further along is gone, and the leader may need this replica to make
                     // progress.
-                    return self.fetch_records(now, group, (as_of, row), true, effects);
+                    return self.fetch_records(now, slot, (as_of, row), true, effects);
                 }
                 // The row is outdated: the sender no longer has its stream, or is behind this replica.
                 RowStatus::MissingFrom(_) | RowStatus::SourceBehind => {
@@ -73,16 +76,23 @@ impl Shard {
 
     /// Requests the missing records of `first` and of all remaining rows of its page. With `purges`, streams that are
     /// newer here than their rows are copied again from the start.
-    fn fetch_records(&mut self, now: Now, at: usize, first: (u64, Box<Stream>), purges: bool, effects: &mut Effects) {
+    fn fetch_records(
+        &mut self,
+        now: Now,
+        slot: GroupSlot,
+        first: (u64, Box<Stream>),
+        purges: bool,
+        effects: &mut Effects,
+    ) {
         let Some(mut rows) = self.replicator.take_snapshot_rows() else { return };
         rows.push_front(first);
         let mut missing = Vec::new();
         for (as_of, row) in &rows {
-            let mut status = self.prepare_snapshot_row(now, at, *as_of, row, effects);
+            let mut status = self.prepare_snapshot_row(now, slot, *as_of, row, effects);
             if purges && matches!(status, RowStatus::SourceBehind) {
-                self.apply_snapshot_op(now, at, &ControlOp::PurgeStream { id: row.id }, effects);
-                self.indexer.discard_collected_rows((self.groups[at].id, row.id));
-                status = self.prepare_snapshot_row(now, at, *as_of, row, effects);
+                self.apply_snapshot_op(now, slot, &ControlOp::PurgeStream { id: row.id }, effects);
+                self.indexer.discard_collected_rows((self.groups[slot].id, row.id));
+                status = self.prepare_snapshot_row(now, slot, *as_of, row, effects);
             }
             if let RowStatus::MissingFrom(from) = status {
                 missing.push((row.id, MissingRecords { next: from, trim_point: row.trim_point, tail: row.tail }));
@@ -105,26 +115,26 @@ impl Shard {
         else {
             return;
         };
-        if let SnapshotResponse::Page { group, from, as_of, page } = response
+        if let SnapshotResponse::Page { slot, from, as_of, page } = response
             && let Some(ops) =
-                self.replicator.apply_snapshot_page(&mut self.log, &mut self.groups, group, &from, (as_of, page))
+                self.replicator.apply_snapshot_page(&mut self.log, &mut self.groups, slot, &from, (as_of, page))
         {
             if from == SnapshotCursor::Start {
-                self.groups.publish_chunks(&self.cx.config, group, effects);
+                self.groups.publish_chunks(&self.cx.config, slot, effects);
             }
             for op in ops {
-                self.apply_snapshot_op(now, group, &op, effects);
+                self.apply_snapshot_op(now, slot, &op, effects);
             }
         }
         self.advance_install(now, effects);
     }
 
     /// Applies a synthetic operation that brings the local state in line with the snapshot.
-    fn apply_snapshot_op(&mut self, now: Now, at: usize, op: &ControlOp, effects: &mut Effects) {
-        let (group, index) = (self.groups[at].id, self.groups[at].applied_index);
-        let change = self.groups.apply_control(at, index, op);
+    fn apply_snapshot_op(&mut self, now: Now, slot: GroupSlot, op: &ControlOp, effects: &mut Effects) {
+        let (group, index) = (self.groups[slot].id, self.groups[slot].applied_index);
+        let change = self.groups.apply_control(slot, index, op);
         self.replicator.pin_released(&mut self.log, &mut self.indexer, op, &change);
-        self.on_rows_changed(at, op, effects);
+        self.on_rows_changed(slot, op, effects);
         self.propagate_change(group, change, now.mono_us, effects);
     }
 
@@ -132,16 +142,16 @@ impl Shard {
     fn prepare_snapshot_row(
         &mut self,
         now: Now,
-        at: usize,
+        slot: GroupSlot,
         as_of: u64,
         row: &Stream,
         effects: &mut Effects,
     ) -> RowStatus {
-        let catalog = &self.groups[at].applied.catalog;
+        let catalog = &self.groups[slot].applied.catalog;
         let same_name = catalog.find(row.basin, &row.name).filter(|id| *id != row.id);
         // After a restart, a partly installed stream inherits its group's index, so that index does not show that the
         // stream is current.
-        let is_current = |stream: &Stream| stream.as_of >= as_of && stream.as_of > self.groups[at].applied_index;
+        let is_current = |stream: &Stream| stream.as_of >= as_of && stream.as_of > self.groups[slot].applied_index;
         if catalog.is_dropped(row.basin)
             || self.groups.is_basin_deleted(row.basin)
             || same_name.is_some_and(|id| generation_of(id) > generation_of(row.id))
@@ -151,15 +161,15 @@ impl Shard {
         }
         let same_slot = catalog.in_slot_of(row.id).map(|stream| stream.id).filter(|id| *id != row.id);
         for id in same_name.into_iter().chain(same_slot) {
-            self.apply_snapshot_op(now, at, &ControlOp::PurgeStream { id }, effects);
+            self.apply_snapshot_op(now, slot, &ControlOp::PurgeStream { id }, effects);
         }
-        if self.groups[at].applied.catalog.get(row.id).is_some() {
-            self.apply_snapshot_op(now, at, &ControlOp::TrimStream { id: row.id, up_to: row.trim_point }, effects);
+        if self.groups[slot].applied.catalog.get(row.id).is_some() {
+            self.apply_snapshot_op(now, slot, &ControlOp::TrimStream { id: row.id, up_to: row.trim_point }, effects);
         } else {
             let new = Stream::new(row.id, row.basin, row.name.clone(), row.config.clone(), row.created_ms);
-            self.groups[at].applied.catalog.insert(new);
+            self.groups[slot].applied.catalog.insert(new);
         }
-        let stream = self.groups[at].applied.catalog.get_mut(row.id).expect("the stream exists or was just inserted");
+        let stream = self.groups[slot].applied.catalog.get_mut(row.id).expect("the stream exists or was just inserted");
         // The stream is not current to any entry until it is complete. After a crash, the source may be a replica that
         // is less far along.
         stream.as_of = 0;
@@ -205,32 +215,34 @@ impl Shard {
         &mut self,
         now: Now,
         from: ReplicaId,
-        at: usize,
+        slot: GroupSlot,
         (message, frames): (SnapshotMessage, &Bytes),
         effects: &mut Effects,
     ) {
-        let is_exact = self.groups[at].is_exact();
+        let is_exact = self.groups[slot].is_exact();
         match message {
             SnapshotMessage::FetchRows(cursor) if is_exact => self.replicator.send_snapshot_rows(
                 &mut self.cx,
                 &mut self.log,
                 &mut self.groups,
                 &self.checkpointer,
-                (from, at, cursor),
+                (from, slot, cursor),
                 effects,
             ),
             SnapshotMessage::FetchRanges(ranges) if is_exact => {
-                self.replicator.begin_response(&self.groups, now, (from, at), RequestKind::Ranges, ranges)
+                self.replicator.begin_response(&self.groups, now, (from, slot), RequestKind::Ranges, ranges)
             }
             SnapshotMessage::FetchRecords(stream, first) if is_exact => {
                 let ranges = vec![RecordRange { stream, from: first, end: u64::MAX }];
-                self.replicator.begin_response(&self.groups, now, (from, at), RequestKind::Records, ranges);
+                self.replicator.begin_response(&self.groups, now, (from, slot), RequestKind::Records, ranges);
             }
             SnapshotMessage::FetchRows(_) | SnapshotMessage::FetchRanges(_) | SnapshotMessage::FetchRecords(..) => {}
-            SnapshotMessage::Records(stream, first) => self.on_repair_response((at, stream, first), frames, effects),
+            SnapshotMessage::Records(id, from_seq_num) => {
+                self.on_repair_response(WantedRecords { stream: StreamRef { slot, id }, from_seq_num }, frames, effects)
+            }
             SnapshotMessage::Rows { .. } | SnapshotMessage::Ranges { .. } => {
                 // Late and duplicate responses are ignored.
-                if self.replicator.snapshots().is_installing_group(at) {
+                if self.replicator.snapshots().is_installing_group(slot) {
                     self.on_snapshot_response(now, from, (message, frames), effects);
                 }
             }

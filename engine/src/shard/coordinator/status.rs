@@ -89,11 +89,12 @@ impl Shard {
     /// Returns the replication status of this shard's groups.
     #[must_use]
     pub fn replication_status(&self) -> ReplicationStatus {
-        let groups = || self.groups.iter().enumerate();
         ReplicationStatus {
-            led: groups()
-                .filter(|(_, group)| group.leader_state.is_some())
-                .map(|(at, _)| self.replicator.led_group_status(&self.cx.config, &self.groups, at))
+            led: self
+                .groups
+                .iter()
+                .filter(|group| group.leader_state.is_some())
+                .map(|group| self.replicator.led_group_status(&self.cx.config, &self.groups, group.slot))
                 .collect(),
             installing: self.snapshot_progress().group,
             latencies: self.replicator.latencies().clone(),
@@ -103,13 +104,9 @@ impl Shard {
     /// Returns the state of snapshot installs. Cheap enough to call after every burst.
     #[must_use]
     pub fn snapshot_progress(&self) -> SnapshotProgress {
-        let (snapshots, groups) = (self.replicator.snapshots(), &self.groups);
-        let at = snapshots
-            .is_installing()
-            .then(|| (0..groups.len()).find(|at| snapshots.is_installing_group(*at)))
-            .flatten();
+        let snapshots = self.replicator.snapshots();
         SnapshotProgress {
-            group: at.map(|at| groups[at].id),
+            group: snapshots.installing_group().map(|slot| self.groups[slot].id),
             installed_total: self.cx.stats.snapshots_installed_total,
             is_log_full: snapshots.is_out_of_space(),
         }

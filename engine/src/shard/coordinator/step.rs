@@ -147,7 +147,7 @@ impl Shard {
     /// as the end of a session, waits for any transfer.
     pub(super) fn must_pause(&self, op: &Op) -> bool {
         let transfer = self.replicator.leader_transfer();
-        let is_moving = |group| self.groups.group_index(group).is_some_and(|at| transfer.transferee_of(at).is_some());
+        let is_moving = |group| self.groups.slot(group).is_some_and(|slot| transfer.transferee_of(slot).is_some());
         transfer.is_in_progress() && op.group().is_none_or(is_moving)
     }
 

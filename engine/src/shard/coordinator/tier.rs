@@ -5,6 +5,7 @@ use crate::log::SegmentNo;
 use crate::log::tier_job::TierDone;
 use crate::shard::Shard;
 use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::raft::read_repair::RowRewriter;
 use crate::shard::tier::UploadStep;
 use crate::shard::tier::gc::Orphans;
@@ -30,7 +31,7 @@ impl Shard {
         self.tier.evict_uploaded_segments(&self.cx.config, &mut self.log);
         self.scrub_journal(now, effects);
         self.tier.retry_blocked_uploads(&self.cx, &self.log, &mut self.groups, &self.indexer, now, effects);
-        self.tier.uploaded_groups().into_iter().for_each(|at| self.commit_uploaded_chunks(now, at, effects));
+        self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(now, slot, effects));
         let idle_groups = self.tier.poll_idle_groups(&self.cx.config, &self.log, &self.groups, &self.indexer, now);
         self.mark_fully_tiered(now, idle_groups, effects);
         self.tier.start_uploads(&self.log, &mut self.groups, &self.indexer, now, effects);
@@ -64,10 +65,10 @@ impl Shard {
     pub(super) fn on_tier_done(&mut self, now: Now, done: TierDone, effects: &mut Effects) {
         match done {
             TierDone::Uploaded(group, result) => {
-                if let Some(at) =
+                if let Some(slot) =
                     self.tier.on_upload_done(&mut self.cx, &mut self.groups, &mut self.replicator, now, group, result)
                 {
-                    self.commit_uploaded_chunks(now, at, effects);
+                    self.commit_uploaded_chunks(now, slot, effects);
                 }
             }
             TierDone::Probed(access) => return self.replicator.record_probe(access),
@@ -85,11 +86,11 @@ impl Shard {
                 return;
             }
             TierDone::StreamsListed(result) => {
-                if let Some((at, chunk)) =
+                if let Some((slot, chunk)) =
                     self.tier.on_chunk_index_page(&mut self.cx, &self.groups, &self.indexer, now, result, effects)
                     && self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects)
                 {
-                    self.tier.stage_chunk_removal(&mut self.cx, &mut self.log, &self.groups, at, chunk);
+                    self.tier.stage_chunk_removal(&mut self.cx, &mut self.log, &self.groups, slot, chunk);
                 }
             }
             TierDone::GcCandidatesListed(result) => {
@@ -114,10 +115,10 @@ impl Shard {
     }
 
     /// Records a group's uploaded chunks in its log, one entry at a time.
-    fn commit_uploaded_chunks(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        match self.tier.advance_upload(&self.cx, &self.log, &mut self.groups, &self.indexer, at, effects) {
+    fn commit_uploaded_chunks(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+        match self.tier.advance_upload(&self.cx, &self.log, &mut self.groups, &self.indexer, slot, effects) {
             Some(UploadStep::Record(op)) if self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) => {
-                self.tier.stage_uploaded_chunk(&mut self.cx, &mut self.log, &self.groups, at, op);
+                self.tier.stage_uploaded_chunk(&mut self.cx, &mut self.log, &self.groups, slot, op);
                 self.flush(now, effects);
             }
             Some(UploadStep::Repair(row)) => self.fetch_row_from_peer(row, RowRewriter::Tier, effects),
@@ -136,25 +137,25 @@ impl Shard {
 
     /// Gives each group an entry stating that the tier is complete up to that same entry. No record may join the entry,
     /// so it is sealed immediately or withdrawn.
-    fn mark_fully_tiered(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
-        groups.retain(|at| {
+    fn mark_fully_tiered(&mut self, now: Now, mut slots: Vec<GroupSlot>, effects: &mut Effects) {
+        slots.retain(|slot| {
             let has_capacity = self.log.writer().has_slot()
                 && self.log.has_extent_capacity(|writer| writer.has_space_for(CONTROL_BYTES_MAX));
-            let (applied_index, up_to) = (self.groups[*at].applied_index, self.groups[*at].next_index());
-            let is_staged = has_capacity && up_to == applied_index + 1 && !self.log.stage().has_part(*at);
+            let (applied_index, up_to) = (self.groups[*slot].applied_index, self.groups[*slot].next_index());
+            let is_staged = has_capacity && up_to == applied_index + 1 && !self.log.stage().has_part(*slot);
             if is_staged {
                 self.groups.stage_control(
                     &mut self.cx,
                     &mut self.log,
-                    *at,
+                    *slot,
                     ControlOp::ChangeChunks { put: None, up_to, removed: Vec::new() },
                     None,
                 );
             }
             is_staged
         });
-        if !groups.is_empty() && !self.seal(now, effects) {
-            groups.into_iter().for_each(|at| drop(self.log.withdraw_ops(at)));
+        if !slots.is_empty() && !self.seal(now, effects) {
+            slots.into_iter().for_each(|slot| drop(self.log.withdraw_ops(slot)));
         }
     }
 

@@ -55,30 +55,35 @@ impl Shard {
         let (now_s, groups) = (now_s(now), self.groups.len());
         let (mut budget, mut idle_groups) = (DUE_MAX, 0);
         while idle_groups < groups && !self.replicator.leader_transfer().is_in_progress() {
-            let group = self.timer.due_group % groups;
-            let group_state = &self.groups[group];
+            let Some(slot) =
+                self.timer.due_group.and_then(|id| self.groups.first_from(id)).or_else(|| self.groups.slots().next())
+            else {
+                return;
+            };
+            let group_state = &self.groups[slot];
             if let Some(id) = group_state.leader_state.as_ref().and_then(|_| group_state.applied.catalog.due(now_s)) {
                 if budget == 0 || !self.ensure_extent_space(now, CONTROL_BYTES_MAX, effects) {
                     return;
                 }
                 (budget, idle_groups) = (budget - 1, 0);
                 self.cx.work.add(STAGE_COST);
-                self.process_due_stream(now, (group, id), effects);
+                self.process_due_stream(now, StreamRef { slot, id }, effects);
             } else {
                 idle_groups += 1;
             }
-            self.timer.due_group = group + 1;
+            self.timer.due_group = Some(self.groups[slot].next_id());
         }
     }
 
-    fn process_due_stream(&mut self, now: Now, (group, id): StreamRef, effects: &mut Effects) {
-        let index = self.groups[group].next_index();
-        let Some(stream) = self.groups[group].view(id) else {
+    fn process_due_stream(&mut self, now: Now, stream_ref: StreamRef, effects: &mut Effects) {
+        let StreamRef { slot, id } = stream_ref;
+        let index = self.groups[slot].next_index();
+        let Some(stream) = self.groups[slot].view(id) else {
             // The stream's basin is deleted, and the stream with it.
-            return self.groups[group].applied.catalog.set_deadline(id, 0);
+            return self.groups[slot].applied.catalog.set_deadline(id, 0);
         };
         if stream.applied.is_base {
-            return self.process_due_base(now, (group, id));
+            return self.process_due_base(now, stream_ref);
         }
         let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
         if stream.applied.retention_pace.is_paused(now_s(now))
@@ -86,7 +91,7 @@ impl Shard {
             && cutoff_s < Some(stream.applied.written_s)
             && !self.needs_prompt_retention()
         {
-            return self.groups[group].applied.catalog.set_deadline(id, now_s(now) + PAUSED_RECHECK_S);
+            return self.groups[slot].applied.catalog.set_deadline(id, now_s(now) + PAUSED_RECHECK_S);
         }
         // The records of a base are older than all others, and expire first.
         let cold = stream.applied.index.cold().filter(|_| stream.applied.base.is_none());
@@ -110,12 +115,12 @@ impl Shard {
             }
             PendingStatus::Active if searches_by_size && !is_expired => {
                 // The search may finish at once, and then sets the deadline itself.
-                self.groups[group].applied.catalog.set_deadline(id, recheck_s);
+                self.groups[slot].applied.catalog.set_deadline(id, recheck_s);
                 let (cx, log, groups) = (&mut self.cx, &mut self.log, &mut self.groups);
-                return self.indexer.start_size_search(cx, log, groups, now, (group, id), effects);
+                return self.indexer.start_size_search(cx, log, groups, now, stream_ref, effects);
             }
             PendingStatus::Active if may_have_expired.is_some() && !is_expired => {
-                let stream_key = (self.groups[group].id, id);
+                let stream_key = (self.groups[slot].id, id);
                 self.indexer.start_expiry_search(
                     &mut self.cx,
                     &mut self.log,
@@ -126,31 +131,31 @@ impl Shard {
                 );
             }
             PendingStatus::Deleting => {
-                self.groups.mark_deadline_pending((group, id), index);
-                self.groups.stage_control(&mut self.cx, &mut self.log, group, ControlOp::PurgeStream { id }, None);
+                self.groups.mark_deadline_pending(stream_ref, index);
+                self.groups.stage_control(&mut self.cx, &mut self.log, slot, ControlOp::PurgeStream { id }, None);
             }
             PendingStatus::Active if is_expired => {
-                if let Some(stream) = self.groups[group].applied.catalog.get_mut(id) {
+                if let Some(stream) = self.groups[slot].applied.catalog.get_mut(id) {
                     stream.record_retention(now_s(now));
                 }
-                self.groups.mark_deadline_pending((group, id), index);
+                self.groups.mark_deadline_pending(stream_ref, index);
                 self.groups.stage_control(
                     &mut self.cx,
                     &mut self.log,
-                    group,
+                    slot,
                     ControlOp::TrimStream { id, up_to: expired },
                     None,
                 );
             }
             PendingStatus::Active if stream.is_empty_too_long(now_s(now)) || Mutation::StaleDeadlineDeletes.is_on() => {
-                self.groups.stage_delete(&mut self.cx, &mut self.log, now, (group, id), None);
+                self.groups.stage_delete(&mut self.cx, &mut self.log, now, stream_ref, None);
             }
             PendingStatus::Active => {
                 let next = stream.applied.timed_deadline_s();
                 recheck_s = if next == 0 { 0 } else { next.max(recheck_s) };
             }
         }
-        self.groups[group].applied.catalog.set_deadline(id, recheck_s);
+        self.groups[slot].applied.catalog.set_deadline(id, recheck_s);
     }
 
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,

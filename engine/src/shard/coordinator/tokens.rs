@@ -11,8 +11,8 @@ use model::{AccessToken, Rejected, TokenId, Unavailable};
 
 use crate::event::{Effects, LastAdministrator, Now, Reply, ReplyTo, TokenChange};
 use crate::shard::Shard;
-use crate::shard::groups::group::{ApplyPoint, METADATA};
-use crate::shard::groups::lookup::metadata_apply_point;
+use crate::shard::groups::group::ApplyPoint;
+
 use crate::shard::log::space::WritePurpose;
 
 impl Shard {
@@ -25,37 +25,38 @@ impl Shard {
         effects: &mut Effects,
     ) {
         if self.cx.is_draining {
-            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
+            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::Immediate), effects);
         }
         if let Some(issuer) = issuer {
             // The worker may not have seen the issuer's revocation yet, and its ID may now belong to another token.
-            let (pending, applied) = self.groups[METADATA].pending_and_applied();
+            let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
             let (known, index) = pending.tokens.get(&applied.tokens, &issuer.id);
             let is_valid = known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(now.wall_ms));
             if !is_valid {
                 return self.groups.fail(
                     to,
-                    (Rejected::TokenNoLongerValid.into(), metadata_apply_point(index)),
+                    (Rejected::TokenNoLongerValid.into(), self.groups.metadata_apply_point(index)),
                     effects,
                 );
             }
         }
         if let Err(failure) = self.check_token_policy(&token, issuer) {
-            return self.groups.fail(to, (failure, ApplyPoint::IMMEDIATE), effects);
+            return self.groups.fail(to, (failure, ApplyPoint::Immediate), effects);
         }
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         let (existing, index) = pending.tokens.get(&applied.tokens, &token.id);
         // An expired token does not block its ID.
         let expires = |t: &AccessToken| planted!(t.is_expired(now.wall_ms), TokenOutlivesExpiry => false);
         if planted!(existing.is_some_and(|existing| !expires(existing)), TokenReplaced => false) {
-            let apply_point = planted!(metadata_apply_point(index), TokenConflictEarly => ApplyPoint::IMMEDIATE);
+            let apply_point =
+                planted!(self.groups.metadata_apply_point(index), TokenConflictEarly => ApplyPoint::Immediate);
             return self.groups.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point), effects);
         }
         let is_new = existing.is_none();
         if !self.may_use_space(WritePurpose::Data, to, effects) {
             return;
         }
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         let (count, index) = pending.tokens.count(&applied.tokens);
         if is_new && count >= TOKENS_MAX {
             match pending.tokens.expired(&applied.tokens, now.wall_ms) {
@@ -65,7 +66,7 @@ impl Shard {
                 None => {
                     return self.groups.fail(
                         to,
-                        (Rejected::TooManyTokens.into(), metadata_apply_point(index)),
+                        (Rejected::TooManyTokens.into(), self.groups.metadata_apply_point(index)),
                         effects,
                     );
                 }
@@ -83,13 +84,15 @@ impl Shard {
         effects: &mut Effects,
     ) {
         if self.cx.is_draining {
-            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::IMMEDIATE), effects);
+            return self.groups.fail(to, (Unavailable::Draining.into(), ApplyPoint::Immediate), effects);
         }
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let (pending, applied) = self.groups.metadata_mut().pending_and_applied();
         match pending.tokens.get(&applied.tokens, id) {
-            (None, index) => {
-                self.groups.fail(to, (Rejected::TokenNotFound(id.clone()).into(), metadata_apply_point(index)), effects)
-            }
+            (None, index) => self.groups.fail(
+                to,
+                (Rejected::TokenNotFound(id.clone()).into(), self.groups.metadata_apply_point(index)),
+                effects,
+            ),
             (Some(token), _)
                 if last_administrator == LastAdministrator::Protected
                     && token.is_administrator()
@@ -100,7 +103,7 @@ impl Shard {
                 let (_, index) = pending.tokens.count(&applied.tokens);
                 self.groups.fail(
                     to,
-                    (Rejected::LastAdministrator(id.clone()).into(), metadata_apply_point(index)),
+                    (Rejected::LastAdministrator(id.clone()).into(), self.groups.metadata_apply_point(index)),
                     effects,
                 );
             }

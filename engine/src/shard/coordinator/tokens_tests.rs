@@ -34,7 +34,7 @@ fn revoke(id: TokenId) -> Op {
 }
 
 fn ids(rig: &Rig) -> Vec<&str> {
-    rig.shard.groups[0].applied.tokens.iter().map(|t| t.id.as_str()).collect()
+    rig.shard.groups.metadata().applied.tokens.iter().map(|t| t.id.as_str()).collect()
 }
 
 fn rejected(reply: Reply) -> Rejected {
@@ -94,8 +94,8 @@ fn tokens_outlive_crashes_and_checkpoints() {
     rig.request(issue(token("d", Some(1))));
     let (rig, _) = Rig::recover(rig.disk).expect("intact");
     assert_eq!(ids(&rig), ["c", "d"]);
-    assert_eq!(rig.shard.groups[0].applied.tokens.get(&id("c")), Some(&token("c", None)));
-    assert_eq!(rig.shard.groups[0].applied.tokens.get(&id("d")), Some(&token("d", Some(1))));
+    assert_eq!(rig.shard.groups.metadata().applied.tokens.get(&id("c")), Some(&token("c", None)));
+    assert_eq!(rig.shard.groups.metadata().applied.tokens.get(&id("d")), Some(&token("d", Some(1))));
 }
 
 #[test]

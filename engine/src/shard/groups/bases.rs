@@ -34,10 +34,10 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        (at, id): StreamRef,
+        StreamRef { slot, id }: StreamRef,
         tier: TierProgress,
     ) -> bool {
-        let (group, index) = (&self.groups[at], self.groups[at].next_index());
+        let (group, index) = (&self.groups[slot], self.groups[slot].next_index());
         let Some((view, owner_id)) = group.view(id).and_then(|view| Some((view, owner_of(&view.applied.name)?))) else {
             return false;
         };
@@ -50,18 +50,18 @@ impl Groups {
             let lags = up_to > base.trim_point;
             // A catalog with the owner's old row must not get a base that starts later than that row's link.
             if lags && !tier.is_writing_catalog {
-                self.mark_deadline_pending((at, id), index);
-                self.stage_control(cx, log, at, ControlOp::TrimStream { id, up_to }, None);
+                self.mark_deadline_pending(StreamRef { slot, id }, index);
+                self.stage_control(cx, log, slot, ControlOp::TrimStream { id, up_to }, None);
             }
             return lags;
         }
-        if owner.is_some() && self.groups[at].is_base_of_pass(cx, now, (owner_id, id)) {
-            self.switch_if_ready(cx, log, now, (at, owner_id), tier);
+        if owner.is_some() && self.groups[slot].is_base_of_pass(cx, now, (owner_id, id)) {
+            self.switch_if_ready(cx, log, now, StreamRef { slot, id: owner_id }, tier);
         } else if !tier.is_writing_catalog {
             // Only this leader could still link the base, and it never will.
-            let (pending, applied) = self.groups[at].pending_and_applied();
+            let (pending, applied) = self.groups[slot].pending_and_applied();
             pending.streams.delete(&applied.catalog, id, index);
-            self.stage_control(cx, log, at, ControlOp::PurgeStream { id }, None);
+            self.stage_control(cx, log, slot, ControlOp::PurgeStream { id }, None);
         }
         true
     }
@@ -72,10 +72,10 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        (at, id): StreamRef,
+        StreamRef { slot, id }: StreamRef,
         tier: TierProgress,
     ) {
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[slot];
         let (index, config) = (group.next_index(), group.compaction_config(id).cloned());
         let progress = group.progress(id);
         progress
@@ -93,7 +93,7 @@ impl Groups {
         progress.dirty_since_s = Some(dirty_since_s);
         cx.stats.compaction_passes_total += 1;
         cx.stats.compaction_removed_records_total += removed_count;
-        self.stage_control(cx, log, at, ControlOp::SwitchBase { id, link: Box::new(link) }, None);
+        self.stage_control(cx, log, slot, ControlOp::SwitchBase { id, link: Box::new(link) }, None);
     }
 }
 

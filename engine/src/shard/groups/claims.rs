@@ -16,6 +16,7 @@ use model::{Rejected, Unavailable};
 use crate::event::{ClassRequest, Effects, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
@@ -34,13 +35,14 @@ impl Groups {
     /// Returns the result of a name lookup, or a redirect if another group is responsible for the stream.
     pub(super) fn redirect_if_claimed(
         &self,
+        slot: GroupSlot,
         target: &Target,
         found: Option<StreamRef>,
     ) -> Result<Option<StreamRef>, PendingFailure> {
         if target.group.is_class_group() {
-            if target.create_token.term() > self.groups[0].replica.term() {
+            if target.create_token.term() > self.groups[slot].replica.term() {
                 // Another node has taken over the storage-class shard.
-                return Err((Unavailable::NotLeader.into(), ApplyPoint::IMMEDIATE));
+                return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
             }
             let has_valid_token = || self.create_tokens.valid.contains(&target.create_token);
             return if found.is_some() || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
@@ -62,7 +64,7 @@ impl Groups {
     ) -> Result<(), PendingFailure> {
         if !target.group.is_class_group() {
             let home = config.class_group_for(&spec.config);
-            return home.map_or(Ok(()), |group| Err((Redirect::Unclaimed(group).into(), ApplyPoint::IMMEDIATE)));
+            return home.map_or(Ok(()), |group| Err((Redirect::Unclaimed(group).into(), ApplyPoint::Immediate)));
         }
         let is_its_class = config.class_of(&spec.config) == target.group.class();
         if self.consume_create_token(target) && is_its_class { Ok(()) } else { Err(vacant_failure()) }
@@ -98,7 +100,7 @@ impl Groups {
         request: ClassRequest,
         effects: &mut Effects,
     ) {
-        let group = &self.groups[0];
+        let group = self.groups.values().next().expect("a storage-class shard has one group");
         match request {
             ClassRequest::CreateToken => {
                 let CreateTokens { issued_count, valid } = &mut self.create_tokens;
@@ -122,7 +124,7 @@ impl Groups {
 }
 
 fn vacant_failure() -> PendingFailure {
-    (Redirect::Vacant.into(), ApplyPoint::IMMEDIATE)
+    (Redirect::Vacant.into(), ApplyPoint::Immediate)
 }
 
 /// The maximum number of valid create tokens. Beyond it the oldest is invalidated, and its holder requests another.

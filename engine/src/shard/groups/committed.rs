@@ -7,6 +7,7 @@ use model::{GroupId, StreamId};
 
 use crate::event::{AppendTimes, Appended, Now, Reply, ReplyTo, Request};
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::log::stage::{BatchReply, StagedOp};
@@ -18,8 +19,8 @@ impl Groups {
     /// Acknowledges the appends that are committed by the followers but not yet durable here.
     ///
     /// Returns the acknowledgements, which the caller must send.
-    pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, at: usize) -> Vec<EarlyAck> {
-        let Group { id, log, leader_state, applied, committed, applied_index, .. } = &mut self.groups[at];
+    pub(crate) fn take_early_acks(&mut self, config: &ShardConfig, now: Now, slot: GroupSlot) -> Vec<EarlyAck> {
+        let Group { id, log, leader_state, applied, committed, applied_index, .. } = &mut self.groups[slot];
         let Some(leader_state) = leader_state else { return Vec::new() };
         leader_state.early_acks.unapplied_streams.retain(|_, last| *last > *applied_index);
         let (mut acks, acked_up_to) = (Vec::new(), leader_state.early_acks.up_to);
@@ -51,8 +52,8 @@ impl Groups {
         acks
     }
 
-    pub(crate) fn pop_early_ack_waiter(&mut self, at: usize) -> Option<Request> {
-        let Group { leader_state, applied_index, .. } = &mut self.groups[at];
+    pub(crate) fn pop_early_ack_waiter(&mut self, slot: GroupSlot) -> Option<Request> {
+        let Group { leader_state, applied_index, .. } = &mut self.groups[slot];
         let waiting = &mut leader_state.as_mut()?.early_acks.waiting;
         waiting.front().filter(|(index, _)| *index <= *applied_index)?;
         waiting.pop_front().map(|(_, request)| request)
@@ -63,7 +64,7 @@ impl Groups {
         if config.voters.is_single_node() {
             return;
         }
-        for leader_state in self.groups.iter_mut().filter_map(|group| group.leader_state.as_mut()) {
+        for leader_state in self.groups.values_mut().filter_map(|group| group.leader_state.as_mut()) {
             leader_state.early_acks.waiting.retain(|(_, request)| request.reply_to != to);
         }
     }
@@ -72,6 +73,6 @@ impl Groups {
     /// in flight.
     pub(crate) fn are_all_entries_committed(&self, config: &ShardConfig) -> bool {
         let is_committed = |group: &Group| group.log.last().is_none_or(|(index, _)| index <= group.committed);
-        !config.voters.is_single_node() && self.groups.iter().all(is_committed)
+        !config.voters.is_single_node() && self.groups.values().all(is_committed)
     }
 }

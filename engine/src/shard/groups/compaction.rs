@@ -22,6 +22,7 @@ use crate::event::{
 use crate::format::frame::{FLAG_SPARSE, FrameHeader, FrameKind};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::passes::{CompleteBase, Pass, PassStage};
@@ -73,10 +74,11 @@ impl Groups {
         urgency: Urgency,
     ) -> ScanResult {
         let work_max = cx.work.units() + SCAN_WORK_MAX;
-        while let Some(group) = self.groups.get_mut(cursor.group_index) {
+        while let Some(slot) = self.first_from(cursor.group) {
+            let group = &mut self.groups[slot];
             let next = group.leader_state.as_ref().and_then(|_| group.applied.catalog.next_compacted(cursor.slot));
             let Some(stream) = next else {
-                cursor = ScanCursor { group_index: cursor.group_index + 1, slot: 0 };
+                cursor = ScanCursor { group: group.next_id(), slot: 0 };
                 continue;
             };
             let id = stream.id;
@@ -92,8 +94,8 @@ impl Groups {
 
     /// Returns the stream of a pass that is still writing, and the new base if it exists yet.
     pub(crate) fn resolve_pass(&mut self, now: Now, id: PassId) -> Result<(StreamRef, Option<StreamId>), Failure> {
-        let at = self.group_index(id.group).ok_or(Unavailable::NotLeader)?;
-        let group = &mut self.groups[at];
+        let slot = self.slot(id.group).ok_or(Unavailable::NotLeader)?;
+        let group = &mut self.groups[slot];
         let pass = group.leader_state.as_mut().and_then(|leader| leader.passes.writing(id, now.mono_us));
         let (config, base) =
             pass.map(|pass| (Arc::clone(&pass.plan.config), pass.base)).ok_or(Unavailable::NotLeader)?;
@@ -101,7 +103,7 @@ impl Groups {
             group.leader_state().passes.forget(id.stream);
             return Err(Unavailable::NotLeader.into());
         }
-        Ok(((at, id.stream), base))
+        Ok((StreamRef { slot, id: id.stream }, base))
     }
 
     /// Stages the creation of the base of a pass that [`Groups::resolve_pass`] has accepted.
@@ -112,9 +114,9 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        (at, pass): (usize, PassId),
+        (slot, pass): (GroupSlot, PassId),
     ) -> Result<StreamId, Failure> {
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[slot];
         let index = group.next_index();
         let (pending, applied) = group.pending_and_applied();
         let id = pending.streams.allocate(&applied.catalog).ok_or(Rejected::TooManyStreams)?;
@@ -123,7 +125,7 @@ impl Groups {
         let PassPlan { id: PassId { stream: owner, .. }, basin, first_seq_num, .. } = pass.plan;
         let new = NewBase { id, owner, basin, first_seq_num, created_ms: now.wall_ms };
         group.leader_state().pending.streams.create(Stream::new_base(&new), index);
-        self.stage_control(cx, log, at, ControlOp::CreateBase(new), None);
+        self.stage_control(cx, log, slot, ControlOp::CreateBase(new), None);
         Ok(id)
     }
 
@@ -133,13 +135,13 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        ((at, base), pass): (StreamRef, PassId),
+        (StreamRef { slot, id: base }, pass): (StreamRef, PassId),
         (frames, to): (&[(FrameHeader, Bytes)], ReplyTo),
     ) -> Result<(), Failure> {
-        if !are_contiguous_from(self.stream((at, base)).next(), frames) {
+        if !are_contiguous_from(self.stream(StreamRef { slot, id: base }).next(), frames) {
             return Err(invalid_pass("its frames do not continue the base"));
         }
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[slot];
         let (index, times) = (
             group.next_index(),
             AppendTimes { arrived_us: now.mono_us, admitted_us: now.mono_us, ..AppendTimes::default() },
@@ -161,7 +163,7 @@ impl Groups {
             let (pending, applied) = group.pending_and_applied();
             pending.streams.append(&applied.catalog, &op, index);
             let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
-            log.stage_op(at, &frame, StagedOp::Batch(op, reply, times));
+            log.stage_op(slot, &frame, StagedOp::Batch(op, reply, times));
         }
         Ok(())
     }
@@ -171,10 +173,10 @@ impl Groups {
         &mut self,
         cx: &mut Context,
         now: Now,
-        (at, id): (usize, PassId),
+        (slot, id): (GroupSlot, PassId),
         outcome: PassOutcome,
     ) -> Result<(), Failure> {
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[slot];
         let result = match outcome {
             PassOutcome::Rewritten(summary) => match group.complete_base(now, id, summary) {
                 Ok(complete) => {

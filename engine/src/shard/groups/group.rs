@@ -22,6 +22,7 @@ use crate::metadata::basin_deletion::BasinDeletions;
 use crate::metadata::pending::{PendingBasins, PendingTokens};
 use crate::metadata::tokens::AccessTokens;
 use crate::metadata::{Basin, Metadata};
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::client_locality::ClientLocality;
 use crate::shard::groups::coordinator_host::CoordinatorHost;
 use crate::shard::groups::early_ack::EarlyAcks;
@@ -39,6 +40,7 @@ use crate::stream::state::Stream;
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
+    pub(crate) slot: GroupSlot,
     /// The Raft replica, which determines the leader and the commit index.
     pub(crate) replica: Replica,
     /// The index of the last applied entry. `applied_term` is its term.
@@ -149,17 +151,13 @@ impl LeaderState {
     }
 }
 
-/// The point at which a reply may be sent: once this entry of this group is applied.
+/// The point at which a reply may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ApplyPoint {
-    /// The index of the group on this shard.
-    pub(crate) group: usize,
-    pub(crate) index: u64,
-}
-
-impl ApplyPoint {
-    /// The apply point of a reply that depends on no pending entry.
-    pub(crate) const IMMEDIATE: Self = Self { group: 0, index: 0 };
+pub(crate) enum ApplyPoint {
+    /// The reply depends on no pending entry.
+    Immediate,
+    /// Once this entry of this group is applied.
+    Entry { slot: GroupSlot, index: u64 },
 }
 
 /// The unapplied entries of a group, and the locations of recently applied entries that other replicas may still need.
@@ -225,6 +223,10 @@ impl GroupLog {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &LogEntry> {
         self.unapplied.iter()
+    }
+
+    pub(crate) fn into_unapplied(self) -> impl Iterator<Item = LogEntry> {
+        self.unapplied.into_iter()
     }
 
     /// Returns true if the entry with this index is present and durable.
@@ -331,9 +333,10 @@ impl LogEntry {
 
 impl Group {
     /// Creates an empty group with the given replica.
-    pub(crate) fn new(id: GroupId, replica: Replica) -> Self {
+    pub(super) fn new(id: GroupId, slot: GroupSlot, replica: Replica) -> Self {
         Self {
             id,
+            slot,
             replica,
             applied_index: 0,
             applied_term: 0,
@@ -352,6 +355,11 @@ impl Group {
             published_leader: (None, 0),
             awaited: BTreeMap::new(),
         }
+    }
+
+    /// Returns the ID from which a cursor over all groups continues after this one.
+    pub(crate) const fn next_id(&self) -> GroupId {
+        GroupId(self.id.0 + 1)
     }
 
     /// Replaces the group's Raft replica.
@@ -609,8 +617,6 @@ pub(crate) fn not_leader_reply() -> Reply {
     Reply::Failed(Unavailable::NotLeader.into())
 }
 
-/// The index of the metadata group on its shard. It comes first because it has the lowest group ID.
-pub(crate) const METADATA: usize = 0;
 /// The placeholder LSN of entries in the open extent.
 pub(crate) const UNPLACED: Lsn = Lsn(u64::MAX);
 /// The maximum lag of the written commit index. It bounds the entries that recovery holds back as possibly uncommitted.

@@ -13,21 +13,22 @@ use crate::keyed_rows::KeyedRows;
 use crate::keyed_rows::pending::PendingRows;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::coordinator_host::GroupLimits;
 use crate::shard::groups::group::{ApplyPoint, Group};
-use crate::shard::groups::lookup::{PendingFailure, metadata_apply_point};
+use crate::shard::groups::lookup::PendingFailure;
 use crate::shard::step_budget::ROW_COST;
 
 /// The groups that have work for their rows, so that a step need not visit every group to find out.
 #[derive(Debug, Default)]
 pub(crate) struct RowSchedule {
     /// The groups that may have queued writes.
-    pub(crate) queued: BTreeSet<usize>,
+    pub(crate) queued: BTreeSet<GroupSlot>,
     /// No coordinator has work before this time.
     pub(crate) tick_at_us: Option<u64>,
     /// The groups that have rows of dropped basins to free.
-    garbage: BTreeSet<usize>,
+    garbage: BTreeSet<GroupSlot>,
 }
 
 impl RowSchedule {
@@ -35,6 +36,11 @@ impl RowSchedule {
     pub(crate) fn tick_by(&mut self, deadline_ms: Option<u64>) {
         let deadline_us = deadline_ms.map(|ms| ms.saturating_mul(1000));
         self.tick_at_us = self.tick_at_us.into_iter().chain(deadline_us).min();
+    }
+
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) {
+        self.queued.remove(&slot);
+        self.garbage.remove(&slot);
     }
 
     /// Returns when the timer must fire for the rows.
@@ -57,40 +63,40 @@ impl Group {
 }
 
 impl Groups {
-    pub(super) fn change_rows(&mut self, at: usize, changes: &[RowChange]) {
-        let Group { applied, leader_state, .. } = &mut self.groups[at];
+    pub(super) fn change_rows(&mut self, slot: GroupSlot, changes: &[RowChange]) {
+        let Group { applied, leader_state, .. } = &mut self.groups[slot];
         applied.keyed_rows.apply(changes);
         if let Some(leader_state) = leader_state {
             leader_state.coordinators.rows.on_applied(changes);
         }
     }
 
-    pub(super) fn drop_rows(&mut self, at: usize, basin: BasinId) {
-        let Group { applied, leader_state, .. } = &mut self.groups[at];
+    pub(super) fn drop_rows(&mut self, slot: GroupSlot, basin: BasinId) {
+        let Group { applied, leader_state, .. } = &mut self.groups[slot];
         applied.keyed_rows.drop_basin(basin);
         if let Some(leader_state) = leader_state {
             leader_state.coordinators.rows.on_basin_dropped(basin);
         }
-        self.row_schedule.garbage.insert(at);
+        self.row_schedule.garbage.insert(slot);
     }
 
     /// Frees a slice of the rows of dropped basins, and publishes their removal.
     pub(crate) fn free_dropped_rows(&mut self, cx: &mut Context, effects: &mut Effects) {
-        let Some(at) = self.row_schedule.garbage.first().copied() else { return };
-        let Group { id, applied, .. } = &mut self.groups[at];
+        let Some(slot) = self.row_schedule.garbage.first().copied() else { return };
+        let Group { id, applied, .. } = &mut self.groups[slot];
         let keys = applied.keyed_rows.free_garbage(FREED_ROWS_MAX);
         cx.work.add(keys.len() as u64 * ROW_COST);
         // A snapshot from a replica that is less far along may have brought a row back.
         let current = keys.into_iter().map(|key| (key.clone(), applied.keyed_rows.get(&key).cloned()));
         publish_rows(*id, current, effects);
         if !applied.keyed_rows.has_garbage() {
-            self.row_schedule.garbage.remove(&at);
+            self.row_schedule.garbage.remove(&slot);
         }
     }
 
     /// Publishes the recovered rows, and starts the timers of the groups that this node leads.
     pub(crate) fn start_keyed_rows(&mut self, effects: &mut Effects) {
-        for group in &self.groups {
+        for group in self.groups.values() {
             let rows = group.applied.keyed_rows.after(None).map(|(key, value)| (key.clone(), Some(value.clone())));
             publish_rows(group.id, rows, effects);
             self.row_schedule.tick_by(group.coordinator_deadline_ms());
@@ -99,16 +105,16 @@ impl Groups {
 
     /// Returns the approximate memory of the keyed rows of all groups, in bytes.
     pub(crate) fn keyed_rows_bytes(&self) -> usize {
-        self.groups.iter().map(|group| group.applied.keyed_rows.memory_bytes()).sum()
+        self.groups.values().map(|group| group.applied.keyed_rows.memory_bytes()).sum()
     }
 
     /// Returns true if the rows of a group that this node leads must not grow, at all or for `basin`.
     ///
     /// The data groups of a shard share one limit. The metadata group has its own, so that consumers cannot prevent the
     /// administration of topics.
-    pub(crate) fn are_rows_full(&self, config: &ShardConfig, at: usize, basin: Option<BasinId>) -> bool {
+    pub(crate) fn are_rows_full(&self, config: &ShardConfig, slot: GroupSlot, basin: Option<BasinId>) -> bool {
         let is_metadata = |group: &Group| group.id == GroupId::METADATA;
-        let sharing = self.groups.iter().filter(|group| is_metadata(group) == is_metadata(&self.groups[at]));
+        let sharing = self.groups.values().filter(|group| is_metadata(group) == is_metadata(&self.groups[slot]));
         let applied = sharing.clone().map(|group| &group.applied.keyed_rows);
         let pending = sharing.filter_map(|group| Some(&group.leader_state.as_ref()?.coordinators.rows));
         let bytes = applied.clone().map(KeyedRows::memory_bytes).sum::<usize>()
@@ -125,32 +131,32 @@ impl Groups {
     /// Returns true if a basin has used up its share of the memory for transactional IDs. They get half of the memory
     /// for rows, so that they cannot lock out consumer groups.
     pub(crate) fn are_transactional_ids_full(&self, config: &ShardConfig, basin: BasinId) -> bool {
-        let ids = self.groups.iter().flat_map(|it| it.applied.keyed_rows.kind_memory_bytes(RowKind::TransactionalId));
+        let ids = self.groups.values().flat_map(|it| it.applied.keyed_rows.kind_memory_bytes(RowKind::TransactionalId));
         let held = ids.clone().filter(|(owner, _)| *owner == basin).map(|(_, bytes)| bytes).sum();
         share_left(held, (config.keyed_rows_bytes_max / 2).saturating_sub(ids.map(|(_, bytes)| bytes).sum())) == 0
     }
 
     /// Returns the limits for a call into a coordinator. The members of `basin` may grow to its share of the memory
     /// that the shard's coordinators have together.
-    pub(crate) fn group_limits(&self, config: &ShardConfig, at: usize, basin: Option<BasinId>) -> GroupLimits {
-        let usages = self.groups.iter().filter_map(Group::members_usage);
+    pub(crate) fn group_limits(&self, config: &ShardConfig, slot: GroupSlot, basin: Option<BasinId>) -> GroupLimits {
+        let usages = self.groups.values().filter_map(Group::members_usage);
         let free = config.consumer_groups.members_bytes_max.saturating_sub(usages.clone().map(BasinUsage::total).sum());
         let left = basin.map_or(free, |basin| share_left(usages.map(|usage| usage.held(basin)).sum(), free));
-        let members_bytes_max = self.groups[at].members_usage().map_or(0, BasinUsage::total) + left;
-        let are_rows_full = self.are_rows_full(config, at, basin);
+        let members_bytes_max = self.groups[slot].members_usage().map_or(0, BasinUsage::total) + left;
+        let are_rows_full = self.are_rows_full(config, slot, basin);
         GroupLimits { config: GroupConfig { members_bytes_max, ..config.consumer_groups }, are_rows_full }
     }
 
     /// Rejects a request for a deleted basin, because nothing would ever remove the rows that it writes.
-    pub(crate) fn check_basin_accepts_rows(&self, at: usize, basin: BasinId) -> Result<(), PendingFailure> {
-        let group = &self.groups[at];
+    pub(crate) fn check_basin_accepts_rows(&self, slot: GroupSlot, basin: BasinId) -> Result<(), PendingFailure> {
+        let group = &self.groups[slot];
         let (is_live, apply_point) = if group.id == GroupId::METADATA {
             let found = group.applied.metadata.name_of(basin).and_then(|name| group.basin(name));
-            found.map_or((false, ApplyPoint::IMMEDIATE), |(found, index)| {
-                (found.info.id == basin && found.info.deleted_at_ms.is_none(), metadata_apply_point(index))
+            found.map_or((false, ApplyPoint::Immediate), |(found, index)| {
+                (found.info.id == basin && found.info.deleted_at_ms.is_none(), self.metadata_apply_point(index))
             })
         } else {
-            (planted!(!self.rejects_basin(at, basin), RowsOutliveBasin => true), ApplyPoint::IMMEDIATE)
+            (planted!(!self.rejects_basin(slot, basin), RowsOutliveBasin => true), ApplyPoint::Immediate)
         };
         if is_live {
             Ok(())

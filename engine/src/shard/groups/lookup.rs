@@ -10,8 +10,9 @@ use crate::event::{Effects, LeaseInfo, Now, Reply, ReplyTo, StreamInfo, Target};
 use crate::metadata::Basin;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::{ApplyPoint, METADATA};
+use crate::shard::groups::group::ApplyPoint;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::pending::{PendingStatus, StreamView};
 use crate::stream::state::Stream;
@@ -19,21 +20,19 @@ use crate::stream::state::Stream;
 /// A failure, and the apply point at which the state that caused it is durable. The reply waits for that point.
 pub(crate) type PendingFailure = (Failure, ApplyPoint);
 
-/// A stream on this shard: the index of its group and the ID of its incarnation.
-pub(crate) type StreamRef = (usize, StreamId);
+/// A stream on this shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StreamRef {
+    pub(crate) slot: GroupSlot,
+    pub(crate) id: StreamId,
+}
 
 impl Groups {
     /// Sends `reply` once the given apply point has been reached.
-    pub(crate) fn reply_after(
-        &mut self,
-        ApplyPoint { group, index }: ApplyPoint,
-        to: ReplyTo,
-        reply: Reply,
-        effects: &mut Effects,
-    ) {
-        match index {
-            0 => effects.reply(to, reply),
-            _ => self.groups[group].reply_after(index, to, reply, effects),
+    pub(crate) fn reply_after(&mut self, apply_point: ApplyPoint, to: ReplyTo, reply: Reply, effects: &mut Effects) {
+        match apply_point {
+            ApplyPoint::Immediate => effects.reply(to, reply),
+            ApplyPoint::Entry { slot, index } => self.groups[slot].reply_after(index, to, reply, effects),
         }
     }
 
@@ -47,7 +46,7 @@ impl Groups {
             Ok(stream_ref) => {
                 let stream = self.stream(stream_ref);
                 let (config, apply_point) = (Arc::clone(stream.config()), self.apply_point(stream_ref));
-                let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::IMMEDIATE);
+                let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::Immediate);
                 self.reply_after(apply_point, to, Reply::StreamConfig(config), effects);
             }
         }
@@ -65,7 +64,7 @@ impl Groups {
     }
 
     pub(crate) fn require_stream(&self, cx: &Context, target: &Target) -> Result<StreamRef, PendingFailure> {
-        self.find_live_stream(cx, target)?.ok_or_else(|| (not_found(target), ApplyPoint::IMMEDIATE))
+        self.find_live_stream(cx, target)?.ok_or_else(|| (not_found(target), ApplyPoint::Immediate))
     }
 
     /// Returns the basin if it exists. Fails if it is being deleted.
@@ -75,33 +74,33 @@ impl Groups {
         name: &BasinName,
     ) -> Result<Option<(&Basin, ApplyPoint)>, PendingFailure> {
         if cx.is_draining {
-            return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
+            return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
-        match self.groups[METADATA].basin(name) {
+        match self.metadata().basin(name) {
             Some((basin, last_change_index)) if basin.info.deleted_at_ms.is_some() => {
-                Err((Rejected::BasinDeleting(name.clone()).into(), metadata_apply_point(last_change_index)))
+                Err((Rejected::BasinDeleting(name.clone()).into(), self.metadata_apply_point(last_change_index)))
             }
-            other => Ok(other.map(|(basin, last_change_index)| (basin, metadata_apply_point(last_change_index)))),
+            other => Ok(other.map(|(basin, last_change_index)| (basin, self.metadata_apply_point(last_change_index)))),
         }
     }
 
     pub(crate) fn lease_of(&self, now: Now, stream_ref: StreamRef) -> Option<LeaseInfo> {
         let lease = self.stream(stream_ref).lease()?;
-        self.groups[stream_ref.0].leader_state.as_ref()?.leases.active_lease(stream_ref.1, lease, now.mono_us)
+        self.groups[stream_ref.slot].leader_state.as_ref()?.leases.active_lease(stream_ref.id, lease, now.mono_us)
     }
 
     /// Marks a stream as actively read, so that trims give its readers a grace period.
-    pub(crate) fn mark_active_reader(&mut self, now: Now, (group, id): StreamRef) {
+    pub(crate) fn mark_active_reader(&mut self, now: Now, StreamRef { slot, id }: StreamRef) {
         // A stream whose creation is pending has no records. It is marked when the creation is applied.
-        if let Some(stream) = self.groups[group].applied.catalog.get_mut(id) {
+        if let Some(stream) = self.groups[slot].applied.catalog.get_mut(id) {
             stream.last_tailed_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
         }
     }
 
     /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
     /// such a stream.
-    pub(crate) fn is_write_through(&self, config: &ShardConfig, (at, stream): StreamRef) -> bool {
-        let stream = self.groups[at].applied.catalog.get(stream);
+    pub(crate) fn is_write_through(&self, config: &ShardConfig, StreamRef { slot, id }: StreamRef) -> bool {
+        let stream = self.groups[slot].applied.catalog.get(id);
         config.has_tier && stream.is_none_or(|stream| config.writes_through(&stream.config).is_some())
     }
 
@@ -129,30 +128,31 @@ impl Groups {
     /// Finds the stream with the target's name, and its incarnation if specified, in any lifecycle state.
     pub(crate) fn find_stream(&self, cx: &Context, target: &Target) -> Result<Option<StreamRef>, PendingFailure> {
         if cx.is_draining {
-            return Err((Unavailable::Draining.into(), ApplyPoint::IMMEDIATE));
+            return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
-        let group =
-            self.group_index(target.group).expect("the router sends requests to the shard that hosts their group");
+        let Some(slot) = self.slot(target.group) else {
+            return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
+        };
         if let Some(id) = target.incarnation {
             // The ID alone is not enough: if a leader's uncommitted creation is lost, its ID is assigned again.
             let matches_target = |stream: &Stream| stream.basin == target.basin_id && stream.name == target.stream;
-            return match self.groups[group].view(id) {
-                Some(view) if matches_target(view.applied) => Ok(Some((group, id))),
-                Some(_) | None => Err((not_found(target), ApplyPoint::IMMEDIATE)),
+            return match self.groups[slot].view(id) {
+                Some(view) if matches_target(view.applied) => Ok(Some(StreamRef { slot, id })),
+                Some(_) | None => Err((not_found(target), ApplyPoint::Immediate)),
             };
         }
-        let found = self.groups[group].find(target.basin_id, &target.stream);
-        self.redirect_if_claimed(target, found.map(|id| (group, id)))
+        let found = self.groups[slot].find(target.basin_id, &target.stream);
+        self.redirect_if_claimed(slot, target, found.map(|id| StreamRef { slot, id }))
     }
 
     /// Returns the leader's view of a stream, which includes pending changes.
-    pub(crate) fn stream(&self, (group, id): StreamRef) -> StreamView<'_> {
-        self.groups[group].view(id).expect("the stream was just resolved")
+    pub(crate) fn stream(&self, StreamRef { slot, id }: StreamRef) -> StreamView<'_> {
+        self.groups[slot].view(id).expect("the stream was just resolved")
     }
 
     /// Returns the apply point of all currently pending changes to a stream.
     pub(crate) fn apply_point(&self, stream_ref: StreamRef) -> ApplyPoint {
-        ApplyPoint { group: stream_ref.0, index: self.stream(stream_ref).last_index() }
+        ApplyPoint::Entry { slot: stream_ref.slot, index: self.stream(stream_ref).last_index() }
     }
 
     /// Returns the apply point after which the stream's ID may be sent to a client. Only a pending creation has to
@@ -164,14 +164,14 @@ impl Groups {
             | PendingStatus::Active
             | PendingStatus::DeletePending
             | PendingStatus::CreateAndDeletePending
-            | PendingStatus::Deleting => ApplyPoint::IMMEDIATE,
+            | PendingStatus::Deleting => ApplyPoint::Immediate,
         }
     }
-}
 
-/// Returns the apply point of an entry of the metadata group.
-pub(crate) const fn metadata_apply_point(index: u64) -> ApplyPoint {
-    ApplyPoint { group: METADATA, index }
+    /// Returns the apply point of an entry of the metadata group.
+    pub(crate) fn metadata_apply_point(&self, index: u64) -> ApplyPoint {
+        ApplyPoint::Entry { slot: self.metadata_slot(), index }
+    }
 }
 
 /// Merges the name-ordered stream lists of several groups into one page. Also returns whether more streams follow.

@@ -9,7 +9,7 @@ use model::kafka::{KafkaBatch, Marker, TransactionOutcome};
 use model::planted_bugs::{Mutation, planted};
 use model::record::{BatchBuilder, Span};
 use model::stored::PayloadKind;
-use model::{Batch, FencingToken, Position, StreamId};
+use model::{Batch, FencingToken, Position};
 use replication::{EntryHeader, Output, Persist, Replica};
 
 use crate::event::{
@@ -22,10 +22,12 @@ use crate::log::extent::StagedFrame;
 use crate::metadata::Basin;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
-use crate::shard::groups::group::{ApplyPoint, LogEntry, METADATA};
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::group::{ApplyPoint, LogEntry};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::Log;
+use crate::shard::log::stage::PersistId;
 use crate::shard::log::stage::{BatchReply, GroupPart, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
@@ -37,15 +39,15 @@ impl Groups {
         &mut self,
         cx: &mut Context,
         log: &mut Log,
-        (group, id): StreamRef,
+        StreamRef { slot, id }: StreamRef,
         config: Arc<ResolvedStreamConfig>,
         reply: Option<(ReplyTo, Reply)>,
     ) {
-        let index = self.groups[group].next_index();
+        let index = self.groups[slot].next_index();
         // New appends use the new configuration immediately.
-        let (pending, applied) = self.groups[group].pending_and_applied();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.configure(&applied.catalog, id, Arc::clone(&config), index);
-        self.stage_control(cx, log, group, ControlOp::ConfigureStream { id, config }, reply);
+        self.stage_control(cx, log, slot, ControlOp::ConfigureStream { id, config }, reply);
     }
 
     pub(crate) fn stage_delete(
@@ -53,13 +55,13 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        (group, id): StreamRef,
+        StreamRef { slot, id }: StreamRef,
         reply: Option<(ReplyTo, Reply)>,
     ) {
-        let index = self.groups[group].next_index();
-        let (pending, applied) = self.groups[group].pending_and_applied();
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.delete(&applied.catalog, id, index);
-        self.stage_control(cx, log, group, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
+        self.stage_control(cx, log, slot, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
     }
 
     pub(crate) fn stage_basin(
@@ -83,14 +85,15 @@ impl Groups {
         reply: Option<(ReplyTo, Reply)>,
     ) {
         let op = ControlOp::PutBasin { info: Arc::clone(&basin.info), request_key: basin.request_key };
-        let group = &mut self.groups[METADATA];
+        let slot = self.metadata_slot();
+        let group = &mut self.groups[slot];
         let index = group.next_index();
         if Mutation::DropBeforeDurable.is_on() {
             group.leader_state().basin_deletions.add(&basin);
         }
         let (pending, applied) = group.pending_and_applied();
         pending.basins.put(&applied.metadata, basin, index);
-        self.stage_control(cx, log, METADATA, op, reply);
+        self.stage_control(cx, log, slot, op, reply);
     }
 
     /// Stages a fence record. A token that differs from the current one ends the lease.
@@ -105,8 +108,8 @@ impl Groups {
     ) -> Result<(), PendingFailure> {
         let batch = fence_batch(token, now.wall_ms);
         let conditions = AppendConditions { match_seq_num: None, fencing_token: None };
-        let stream = self.groups[stream_ref.0].view(stream_ref.1).expect("the stream was just resolved");
-        let apply_point = ApplyPoint { group: stream_ref.0, index: stream.last_index() };
+        let stream = self.groups[stream_ref.slot].view(stream_ref.id).expect("the stream was just resolved");
+        let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
         let admitted = admit(stream, &batch, conditions, now.wall_ms, log.timestamps_mut());
         let admitted = admitted.map_err(|rejected| (rejected.into(), apply_point))?;
         self.stage_batch(cx, log, now, (stream_ref, &batch), admitted, (pending_reply, now.mono_us));
@@ -118,19 +121,19 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        ((group, id), held, generation): (StreamRef, LeaseGrant, u64),
+        (StreamRef { slot, id }, held, generation): (StreamRef, LeaseGrant, u64),
         to: ReplyTo,
         effects: &mut Effects,
     ) {
-        let index = self.groups[group].next_index();
-        let (pending, applied) = self.groups[group].pending_and_applied();
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.put_lease(&applied.catalog, id, held.clone(), generation, index);
-        self.groups[group].leader_state().leases.put(id, generation, held.duration, now.mono_us);
-        let mut reply = Some((to, Reply::Lease(self.lease_of(now, (group, id)))));
+        self.groups[slot].leader_state().leases.put(id, generation, held.duration, now.mono_us);
+        let mut reply = Some((to, Reply::Lease(self.lease_of(now, StreamRef { slot, id }))));
         if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
             effects.reply(to, reply);
         }
-        self.stage_control(cx, log, group, ControlOp::PutLease { id, held, generation }, reply);
+        self.stage_control(cx, log, slot, ControlOp::PutLease { id, held, generation }, reply);
     }
 
     pub(crate) fn stage_token(
@@ -141,8 +144,9 @@ impl Groups {
         mut reply: Option<(ReplyTo, Reply)>,
         effects: &mut Effects,
     ) {
-        let index = self.groups[METADATA].next_index();
-        let (pending, applied) = self.groups[METADATA].pending_and_applied();
+        let slot = self.metadata_slot();
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.tokens.stage(&applied.tokens, &change, index);
         if Mutation::TokenPublishedEarly.is_on() {
             effects.push(Effect::PublishToken(change.clone()));
@@ -150,14 +154,14 @@ impl Groups {
         if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
             effects.reply(to, reply);
         }
-        self.stage_control(cx, log, METADATA, ControlOp::ChangeToken(change), reply);
+        self.stage_control(cx, log, slot, ControlOp::ChangeToken(change), reply);
     }
 
     /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
     /// reach the tier before the metadata catalog does.
     pub(crate) fn remember_basin_name(&mut self, config: &ShardConfig, stream_ref: StreamRef, target: &Target) {
         if config.writes_through(self.stream(stream_ref).config()).is_some() {
-            let basins = &mut self.groups[stream_ref.0].leader_state().write_through.basins;
+            let basins = &mut self.groups[stream_ref.slot].leader_state().write_through.basins;
             basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
         }
     }
@@ -168,7 +172,7 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        ((group, stream), batch): ((usize, StreamId), &Batch),
+        (StreamRef { slot, id: stream }, batch): (StreamRef, &Batch),
         admitted: AdmittedBatch,
         (to, arrived_us): (BatchReply, u64),
     ) {
@@ -182,12 +186,12 @@ impl Groups {
             numbers_count: u32::try_from(batch.records().len()).expect("at most 1000"),
             metered_bytes: batch.metered_bytes(),
             arrived_s: now_s(now),
-            ..FrameHeader::new(FrameKind::Batch, self.groups[group].id)
+            ..FrameHeader::new(FrameKind::Batch, self.groups[slot].id)
         };
         let frame = log.put_batch(header, batch);
         let op = BatchOp { commands: admitted.commands, ..staged_batch_op(&frame) };
         let times = AppendTimes { arrived_us, admitted_us: now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(cx, log, group, &frame, op, (to, times));
+        self.stage_batch_frame(cx, log, slot, &frame, op, (to, times));
     }
 
     /// Writes an admitted Kafka batch to the open extent. This is the only copy of the records on the produce path.
@@ -196,16 +200,15 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        ((group, stream), Produce { batch, leader_epoch, .. }): (StreamRef, &Produce),
+        (stream_ref, Produce { batch, leader_epoch, .. }): (StreamRef, &Produce),
         (first, end): (Position, Position),
         (to, arrived_us): (ReplyTo, u64),
     ) {
-        let frame =
-            log.put_kafka_batch(self.kafka_frame(now, (group, stream), batch, (first, end)), batch, *leader_epoch);
+        let frame = log.put_kafka_batch(self.kafka_frame(now, stream_ref, batch, (first, end)), batch, *leader_epoch);
         let producer = ProducedBatch::of(&batch.header(), first.seq_num).map(ProducerEvent::Batch);
         let op = BatchOp { producer, ..staged_batch_op(&frame) };
         let times = AppendTimes { arrived_us, admitted_us: now.mono_us, ..AppendTimes::default() };
-        self.stage_batch_frame(cx, log, group, &frame, op, (BatchReply::Ack(to), times));
+        self.stage_batch_frame(cx, log, stream_ref.slot, &frame, op, (BatchReply::Ack(to), times));
     }
 
     /// Writes a transaction marker with its attachment to the open extent.
@@ -214,7 +217,7 @@ impl Groups {
         cx: &mut Context,
         log: &mut Log,
         now: Now,
-        stream_ref @ (group, _): StreamRef,
+        stream_ref: StreamRef,
         (marker, attachment): (Marker, &[u8]),
         to: ReplyTo,
     ) {
@@ -223,13 +226,13 @@ impl Groups {
         let first = self.stream(stream_ref).next();
         let (offset, end) = (first.seq_num, Position { seq_num: first.seq_num + 1, ..first });
         // The leader epoch of a storage class is not the term of its shard, and -1 stands for an unknown one.
-        let term = Some(self.groups[group].replica.term()).filter(|_| cx.config.class_group().is_none());
+        let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| cx.config.class_group().is_none());
         let leader_epoch = term.map_or(-1, |term| i32::try_from(term).unwrap_or(i32::MAX));
         let frame = log.put_kafka_batch(self.kafka_frame(now, stream_ref, &batch, (first, end)), &batch, leader_epoch);
         let written = WrittenMarker { marker, offset, index_change: IndexChange::decode(attachment, offset) };
         let op = BatchOp { producer: Some(ProducerEvent::Marker(written)), ..staged_batch_op(&frame) };
         let reply = BatchReply::With(to, Box::new(Reply::Done));
-        self.stage_batch_frame(cx, log, group, &frame, op, (reply, AppendTimes::default()));
+        self.stage_batch_frame(cx, log, stream_ref.slot, &frame, op, (reply, AppendTimes::default()));
         match marker.outcome {
             TransactionOutcome::Abort => cx.stats.abort_markers_total += 1,
             TransactionOutcome::Commit => cx.stats.commit_markers_total += 1,
@@ -240,7 +243,7 @@ impl Groups {
     fn kafka_frame(
         &self,
         now: Now,
-        (group, stream): StreamRef,
+        StreamRef { slot, id: stream }: StreamRef,
         batch: &KafkaBatch,
         (first, end): (Position, Position),
     ) -> FrameHeader {
@@ -253,7 +256,7 @@ impl Groups {
             numbers_count: u32::try_from(end.seq_num - first.seq_num).expect("a batch counts its records in 32 bits"),
             metered_bytes: batch.metered_bytes(),
             arrived_s: now_s(now),
-            ..FrameHeader::new(FrameKind::Batch, self.groups[group].id)
+            ..FrameHeader::new(FrameKind::Batch, self.groups[slot].id)
         }
     }
 
@@ -261,16 +264,16 @@ impl Groups {
         &mut self,
         cx: &mut Context,
         log: &mut Log,
-        group: usize,
+        slot: GroupSlot,
         frame: &StagedFrame,
         op: BatchOp,
         (to, times): (BatchReply, AppendTimes),
     ) {
         cx.work.add(STAGE_COST + (frame.header.frame_bytes() / COPIED_BYTES_PER_UNIT) as u64);
-        let index = self.groups[group].next_index();
-        let (pending, applied) = self.groups[group].pending_and_applied();
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.append(&applied.catalog, &op, index);
-        log.stage_op(group, frame, StagedOp::Batch(op, to, times));
+        log.stage_op(slot, frame, StagedOp::Batch(op, to, times));
     }
 
     /// Writes a control operation to the open extent.
@@ -278,14 +281,14 @@ impl Groups {
         &self,
         cx: &mut Context,
         log: &mut Log,
-        group: usize,
+        slot: GroupSlot,
         op: ControlOp,
         reply: Option<(ReplyTo, Reply)>,
     ) {
         cx.work.add(STAGE_COST);
-        let header = FrameHeader::new(FrameKind::Control, self.groups[group].id);
+        let header = FrameHeader::new(FrameKind::Control, self.groups[slot].id);
         let frame = log.put_frame(header, &op.encode());
-        log.stage_op(group, &frame, StagedOp::Control(op, reply));
+        log.stage_op(slot, &frame, StagedOp::Control(op, reply));
     }
 
     /// Writes the groups' new entries and hard states to the open extent, which will be sealed at `lsn`. This moves the
@@ -298,13 +301,13 @@ impl Groups {
         lsn: Lsn,
         mut parts: Vec<GroupPart>,
         now: Now,
-        installed_group: Option<usize>,
-    ) -> Vec<(usize, u64)> {
+        installed_group: Option<GroupSlot>,
+    ) -> Vec<PersistId> {
         let mut persists = Vec::new();
         let records_applied = log.take_records_applied();
-        for (at, group) in self.groups.iter_mut().enumerate() {
+        for (slot, group) in &mut self.groups {
             // Outputs caused by peers are handled on arrival, and a new leader forces an extent with `must_seal`.
-            if !log.must_seal() && !parts.iter().any(|part| part.group == at) {
+            if !log.must_seal() && !parts.iter().any(|part| part.slot == slot) {
                 continue;
             }
             group.on_extent_sealed(lsn);
@@ -315,7 +318,7 @@ impl Groups {
                 .filter(|hard_state| planted!(group.must_write(*hard_state), HardStateNotWritten => false));
             // Until a snapshot is checkpointed, recovery uses the entries from before it, and would treat overwritten
             // ones as committed.
-            let applied = || group.applied_hard_state().filter(|_| records_applied && installed_group != Some(at));
+            let applied = || group.applied_hard_state().filter(|_| records_applied && installed_group != Some(slot));
             if let Some(hard_state) = hard_state.or_else(applied) {
                 log.put_frame(FrameHeader::new(FrameKind::HardState, group.id), &encode_hard_state(hard_state));
                 group.written_hard_state = hard_state;
@@ -325,13 +328,13 @@ impl Groups {
                 let EntryHeader { index, term, descriptor } = *entry;
                 let payload = EntryPayload { term, index, descriptor }.encode();
                 log.put_frame(FrameHeader::new(FrameKind::Entry, group.id), &payload);
-                let part = parts.iter().position(|p| p.group == at).filter(|_| descriptor.is_some());
+                let part = parts.iter().position(|p| p.slot == slot).filter(|_| descriptor.is_some());
                 let part = part.map(|part| parts.swap_remove(part));
                 let (ops, spans) = part.map_or_else(Default::default, |part| (part.ops, part.spans));
                 let (is_durable, submitted_us) = (false, now.mono_us);
                 group.log.push(LogEntry { index, term, descriptor, lsn, spans, is_durable, submitted_us, ops });
             }
-            persists.push((at, persist.number));
+            persists.push(PersistId { slot, number: persist.number });
         }
         assert!(parts.is_empty(), "every staged operation must be covered by an entry");
         persists

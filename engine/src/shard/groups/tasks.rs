@@ -4,7 +4,8 @@ use model::{BasinId, BasinName, GroupId, StreamId};
 
 use crate::event::{Effect, Effects, GroupMessage, Now};
 use crate::shard::context::Context;
-use crate::shard::groups::group::METADATA;
+use crate::shard::group_slot::GroupSlot;
+
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::log::Log;
@@ -14,17 +15,27 @@ use crate::stream::pending::PendingStatus;
 /// An operation to stage once the open extent has space.
 #[derive(Debug, Clone)]
 pub(crate) enum BackgroundTask {
-    DropBasin(usize, BasinId),
+    DropBasin(GroupSlot, BasinId),
     PurgeBasin(BasinName),
     /// Trims a stream's expired records below this sequence number.
-    Expire(usize, StreamId, u64),
+    Expire(GroupSlot, StreamId, u64),
+}
+
+impl BackgroundTask {
+    /// Returns the group that stages the task, unless that is the metadata group.
+    pub(super) const fn data_group(&self) -> Option<GroupSlot> {
+        match self {
+            Self::DropBasin(slot, _) | Self::Expire(slot, ..) => Some(*slot),
+            Self::PurgeBasin(_) => None,
+        }
+    }
 }
 
 impl Groups {
     /// On the metadata leader, requests all data groups to drop the streams of basins whose deletion is durable and
     /// visible. Repeats the request to groups that have not confirmed it for a while.
     pub(crate) fn drop_basins(&mut self, cx: &mut Context, now: Now, effects: &mut Effects) {
-        let Some(metadata) = self.group_index(GroupId::METADATA) else { return };
+        let Some(metadata) = self.slot(GroupId::METADATA) else { return };
         let Some(leader_state) = &mut self.groups[metadata].leader_state else { return };
         let now_s = now_s(now);
         if leader_state.basin_deletions.next_s().is_none_or(|at_s| at_s > now_s) {
@@ -44,9 +55,9 @@ impl Groups {
     }
 
     /// Notifies the metadata group once a group has dropped a basin and removed all of its streams.
-    pub(crate) fn notify_basin_dropped(&self, group: usize, basin: BasinId, effects: &mut Effects) {
-        if self.has_dropped(group, basin) {
-            let message = GroupMessage::BasinDropped(basin, self.groups[group].id);
+    pub(crate) fn notify_basin_dropped(&self, slot: GroupSlot, basin: BasinId, effects: &mut Effects) {
+        if self.has_dropped(slot, basin) {
+            let message = GroupMessage::BasinDropped(basin, self.groups[slot].id);
             effects.push(Effect::SendGroup { to: GroupId::METADATA, message });
         }
     }
@@ -65,73 +76,73 @@ impl Groups {
     }
 
     /// Returns the group and the basin if the oldest queued task removes a basin from a group that this node leads.
-    pub(crate) fn next_removed_basin(&self) -> Option<(usize, BasinId)> {
+    pub(crate) fn next_removed_basin(&self) -> Option<(GroupSlot, BasinId)> {
         let removed = match self.background_tasks.front()? {
-            BackgroundTask::DropBasin(group, basin) => Some((*group, *basin)),
-            BackgroundTask::PurgeBasin(name) => Some((METADATA, self.groups[METADATA].basin(name)?.0.info.id)),
+            BackgroundTask::DropBasin(slot, basin) => Some((*slot, *basin)),
+            BackgroundTask::PurgeBasin(name) => {
+                let slot = self.metadata_slot();
+                Some((slot, self.groups[slot].basin(name)?.0.info.id))
+            }
             BackgroundTask::Expire(..) => None,
         };
-        removed.filter(|(group, _)| self.groups[*group].leader_state.is_some())
+        removed.filter(|(slot, _)| self.groups[*slot].leader_state.is_some())
     }
 
     /// Stages the oldest queued task, or drops it if this node no longer leads its group.
     pub(crate) fn stage_next_task(&mut self, cx: &mut Context, log: &mut Log) {
         let task = self.background_tasks.pop_front().expect("not empty");
-        let group = match &task {
-            BackgroundTask::DropBasin(group, _) | BackgroundTask::Expire(group, ..) => *group,
-            BackgroundTask::PurgeBasin(_) => METADATA,
-        };
+        let slot = task.data_group().unwrap_or_else(|| self.metadata_slot());
         // The current leader will find this work itself.
-        if self.groups[group].leader_state.is_none() {
+        if self.groups[slot].leader_state.is_none() {
             return;
         }
         match task {
             // A duplicate request. The drop in progress sends the confirmation when it ends.
-            BackgroundTask::DropBasin(group, basin) if self.is_dropping(group, basin) => {}
-            BackgroundTask::DropBasin(group, basin) => {
-                let index = self.groups[group].next_index();
-                self.groups[group].leader_state().pending.streams.drop_basin(basin, index);
-                self.stage_control(cx, log, group, ControlOp::DropBasin { basin }, None);
+            BackgroundTask::DropBasin(_, basin) if self.is_dropping(slot, basin) => {}
+            BackgroundTask::DropBasin(_, basin) => {
+                let index = self.groups[slot].next_index();
+                self.groups[slot].leader_state().pending.streams.drop_basin(basin, index);
+                self.stage_control(cx, log, slot, ControlOp::DropBasin { basin }, None);
             }
             BackgroundTask::PurgeBasin(name) => {
-                let index = self.groups[METADATA].next_index();
-                let (pending, applied) = self.groups[METADATA].pending_and_applied();
+                let index = self.groups[slot].next_index();
+                let (pending, applied) = self.groups[slot].pending_and_applied();
                 pending.basins.purge(&applied.metadata, &name, index);
-                self.stage_control(cx, log, METADATA, ControlOp::PurgeBasin { name }, None);
+                self.stage_control(cx, log, slot, ControlOp::PurgeBasin { name }, None);
             }
-            BackgroundTask::Expire(group, id, up_to) => self.stage_expiry(cx, log, group, id, up_to),
+            BackgroundTask::Expire(_, id, up_to) => self.stage_expiry(cx, log, slot, id, up_to),
         }
     }
 
     /// Stages a trim of expired records, if the stream still exists and still has them.
-    fn stage_expiry(&mut self, cx: &mut Context, log: &mut Log, group: usize, id: StreamId, up_to: u64) {
-        let index = self.groups[group].next_index();
-        let Some(stream) = self.groups[group].view(id) else { return };
+    fn stage_expiry(&mut self, cx: &mut Context, log: &mut Log, slot: GroupSlot, id: StreamId, up_to: u64) {
+        let index = self.groups[slot].next_index();
+        let Some(stream) = self.groups[slot].view(id) else { return };
         if stream.status() != PendingStatus::Active || stream.is_deadline_handled() {
             return;
         }
         if up_to > stream.applied.trim_point {
-            self.mark_deadline_pending((group, id), index);
-            self.stage_control(cx, log, group, ControlOp::TrimStream { id, up_to }, None);
+            self.mark_deadline_pending(StreamRef { slot, id }, index);
+            self.stage_control(cx, log, slot, ControlOp::TrimStream { id, up_to }, None);
         } else {
-            self.groups[group].applied.catalog.refresh_deadline(id);
+            self.groups[slot].applied.catalog.refresh_deadline(id);
         }
     }
 
     /// Records that the operation for a stream's deadline is pending.
-    pub(crate) fn mark_deadline_pending(&mut self, (group, id): StreamRef, index: u64) {
-        let (pending, applied) = self.groups[group].pending_and_applied();
+    pub(crate) fn mark_deadline_pending(&mut self, StreamRef { slot, id }: StreamRef, index: u64) {
+        let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.mark_deadline_handled(&applied.catalog, id, index);
     }
 
     fn next_drop_s(&self) -> Option<u32> {
-        let metadata = self.group_index(GroupId::METADATA)?;
+        let metadata = self.slot(GroupId::METADATA)?;
         self.groups[metadata].leader_state.as_ref()?.basin_deletions.next_s()
     }
 
     /// Returns the earliest deadline of a stream or of a basin drop.
     pub(crate) fn next_deadline_s(&self) -> Option<u32> {
-        let leading = self.groups.iter().filter(|group| group.leader_state.is_some());
+        let leading = self.groups.values().filter(|group| group.leader_state.is_some());
         leading.filter_map(|group| group.applied.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
     }
 }

@@ -11,6 +11,8 @@ use crate::log::SegmentNo;
 use crate::log::tier_job::TierJob;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::group_slot::PerGroup;
 use crate::shard::groups::Groups;
 
 /// The replicated state of a group's data in the tier.
@@ -21,65 +23,75 @@ pub(crate) struct TieredState {
     pub(crate) chunks: IndexedChunkList,
 }
 
-/// The last entry of each group in each segment, by group index.
+/// The last entry of each group in each segment.
 ///
 /// Invariant: the index never decreases from one segment to the next, except where it is [`UNKNOWN`]. If a segment's
 /// value is missing or unknown, the next known value is an upper bound for it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SegmentEnds {
-    /// The indexes before the first recorded segment. Empty if there is no tier, in which case nothing is recorded.
-    base: Box<[u64]>,
-    segments: BTreeMap<SegmentNo, Box<[u64]>>,
+    /// The indexes before the first recorded segment. `None` if there is no tier, in which case nothing is recorded.
+    base: Option<PerGroup<u64>>,
+    segments: BTreeMap<SegmentNo, PerGroup<u64>>,
     /// Upper bounds for groups with a suspended snapshot install: segments before this one have no data after this
     /// entry. They need not have all data up to it.
-    bounds: BTreeMap<usize, (SegmentNo, u64)>,
+    bounds: BTreeMap<GroupSlot, (SegmentNo, u64)>,
 }
 
 impl SegmentEnds {
     /// Creates the map for a log that has all entries up to the indexes in `base`.
-    pub(crate) fn new(base: Box<[u64]>, mut segments: BTreeMap<SegmentNo, Box<[u64]>>) -> Self {
-        // A checkpoint with different groups is rejected, but only after the log has been scanned.
-        segments.retain(|_, ends| ends.len() == base.len());
-        Self { base, segments, bounds: BTreeMap::new() }
+    pub(super) const fn new(base: PerGroup<u64>, segments: BTreeMap<SegmentNo, PerGroup<u64>>) -> Self {
+        Self { base: Some(base), segments, bounds: BTreeMap::new() }
+    }
+
+    /// Adds a group that has no entry in any segment yet.
+    pub(super) fn add_group(&mut self, slot: GroupSlot) {
+        for ends in self.base.iter_mut().chain(self.segments.values_mut()) {
+            ends.insert(slot, 0);
+        }
+    }
+
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) {
+        for ends in self.base.iter_mut().chain(self.segments.values_mut()) {
+            ends.remove(slot);
+        }
+        self.bounds.remove(&slot);
     }
 
     /// Records that a group's entry in this segment was applied. `None` means that the group's data there cannot be
     /// attributed to an entry.
-    pub(crate) fn record(&mut self, segment: SegmentNo, group: usize, index: Option<u64>) {
-        if self.base.is_empty() {
-            return;
-        }
+    pub(crate) fn record(&mut self, segment: SegmentNo, slot: GroupSlot, index: Option<u64>) {
+        let Some(base) = &self.base else { return };
         if self.segments.last_key_value().is_none_or(|(last, _)| *last != segment)
             && !self.segments.contains_key(&segment)
         {
-            let before = self.segments.range(..segment).next_back().map_or(&self.base, |(_, ends)| ends);
+            let before = self.segments.range(..segment).next_back().map_or(base, |(_, ends)| ends);
             self.segments.insert(segment, before.clone());
         }
         for ends in self.segments.range_mut(segment..).map(|(_, ends)| ends) {
-            ends[group] = index.unwrap_or(UNKNOWN);
+            ends[slot] = index.unwrap_or(UNKNOWN);
         }
     }
 
     /// Records that segments before this one have no data of a group after entry `index`. An earlier bound is kept
     /// until the tier reaches it, or the tier might never catch up.
-    pub(crate) fn set_bound(&mut self, segment: SegmentNo, group: usize, index: u64) {
-        self.bounds.entry(group).or_insert((segment, index));
+    pub(crate) fn set_bound(&mut self, segment: SegmentNo, slot: GroupSlot, index: u64) {
+        self.bounds.entry(slot).or_insert((segment, index));
     }
 
     /// Returns an upper bound on a group's last entry in a segment, or `None` if none is known yet.
-    pub(crate) fn upper_bound(&self, segment: SegmentNo, group: usize) -> Option<u64> {
-        let bound = || self.bounds.get(&group).filter(|(before, _)| segment < *before).map(|(_, index)| *index);
-        self.segments.range(segment..).map(|(_, ends)| ends[group]).find(|end| *end != UNKNOWN).or_else(bound)
+    pub(crate) fn upper_bound(&self, segment: SegmentNo, slot: GroupSlot) -> Option<u64> {
+        let bound = || self.bounds.get(&slot).filter(|(before, _)| segment < *before).map(|(_, index)| *index);
+        self.segments.range(segment..).map(|(_, ends)| ends[slot]).find(|end| *end != UNKNOWN).or_else(bound)
     }
 
     /// Returns the entry up to which all of a group's data is in this segment or earlier ones, or `None` if that is
     /// unknown.
-    pub(crate) fn exact_end(&self, segment: SegmentNo, group: usize) -> Option<u64> {
-        self.segments.get(&segment).map(|ends| ends[group]).filter(|end| *end != UNKNOWN)
+    pub(crate) fn exact_end(&self, segment: SegmentNo, slot: GroupSlot) -> Option<u64> {
+        self.segments.get(&segment).map(|ends| ends[slot]).filter(|end| *end != UNKNOWN)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&SegmentNo, &[u64])> {
-        self.segments.iter().map(|(segment, ends)| (segment, &**ends))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&SegmentNo, &PerGroup<u64>)> {
+        self.segments.iter()
     }
 
     /// Forgets the segments that are completely in the tier.
@@ -109,13 +121,13 @@ impl WriteThroughStreams {
 impl Groups {
     /// Publishes the chunk lists of all groups to the tier's I/O threads.
     pub(crate) fn publish_all_chunks(&self, config: &ShardConfig, effects: &mut Effects) {
-        (0..self.groups.len()).for_each(|at| self.publish_chunks(config, at, effects));
+        self.slots().for_each(|slot| self.publish_chunks(config, slot, effects));
     }
 
     /// Publishes the chunk list of one group.
-    pub(crate) fn publish_chunks(&self, config: &ShardConfig, at: usize, effects: &mut Effects) {
+    pub(crate) fn publish_chunks(&self, config: &ShardConfig, slot: GroupSlot, effects: &mut Effects) {
         if config.has_tier {
-            let (id, applied) = (self.groups[at].id, &self.groups[at].applied);
+            let (id, applied) = (self.groups[slot].id, &self.groups[slot].applied);
             effects.push(Effect::Tier(TierJob::UpdateChunks(
                 id,
                 ChunkListUpdate::Replace(applied.tiered.chunks.iter().copied().collect()),
@@ -123,10 +135,10 @@ impl Groups {
         }
     }
 
-    /// Returns true if this node still leads a group in the given term and is not draining.
-    pub(crate) fn leads_in(&self, cx: &Context, at: usize, term: u64) -> bool {
-        let group = &self.groups[at];
-        group.leader_state.is_some() && group.replica.term() == term && !cx.is_draining
+    /// Returns true if a group still exists, this node still leads it in the given term, and is not draining.
+    pub(crate) fn leads_in(&self, cx: &Context, slot: GroupSlot, term: u64) -> bool {
+        self.get(slot).is_some_and(|group| group.leader_state.is_some() && group.replica.term() == term)
+            && !cx.is_draining
     }
 }
 

@@ -11,7 +11,7 @@ use crate::shard::groups::Groups;
 impl Groups {
     /// Replies with the stored metered bytes. Only applied records count.
     pub(crate) fn meter_storage(&mut self, cx: &mut Context, to: ReplyTo, scope: UsageScope, effects: &mut Effects) {
-        let groups = self.groups.iter();
+        let groups = self.groups.values();
         let stored = match scope {
             UsageScope::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
@@ -28,7 +28,7 @@ impl Groups {
                 Err(failure) => return self.fail(to, failure, effects),
                 Ok(stream_ref) => {
                     let stream = self.stream(stream_ref);
-                    let stored_bytes = self.groups[stream_ref.0].applied.catalog.stored_bytes(stream.applied);
+                    let stored_bytes = self.groups[stream_ref.slot].applied.catalog.stored_bytes(stream.applied);
                     let stored = vec![(stream.applied.basin, stored_bytes)];
                     // The stream's creation may not be durable yet.
                     return self.reply_after(self.apply_point(stream_ref), to, Reply::StorageUsage(stored), effects);

@@ -490,7 +490,7 @@ impl Indexer {
     /// Returns true if the records of a row are still live.
     fn is_row_live(&self, log: &Log, groups: &Groups, row: &Row) -> bool {
         let stream_key = (row.key.group, row.key.stream);
-        let stream = groups.group_index(stream_key.0).and_then(|at| groups[at].applied.catalog.get(stream_key.1));
+        let stream = groups.applied_stream(stream_key.0, stream_key.1);
         let retained_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
         log.segments().contains(SegmentNo(row.location.file.0))
             && retained_from.is_some_and(|retained_from| row.end_seq_num > retained_from)

@@ -14,6 +14,7 @@ use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StoredRange, StreamLayo
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::log::SegmentNo;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::index::{IndexRead, Indexer};
@@ -26,8 +27,8 @@ use crate::stream::state::Stream;
 pub(crate) struct LayoutSearch {
     to: ReplyTo,
     layout: StreamLayout,
-    /// The index of the stream's group.
-    group: usize,
+    /// The stream's group.
+    slot: GroupSlot,
     /// The last segment that was completely in the tier when the search started.
     uploaded_through: SegmentNo,
     /// The stream itself, and then its base if it has one.
@@ -59,14 +60,14 @@ impl LayoutSearch {
     pub(crate) fn new(
         to: ReplyTo,
         layout: StreamLayout,
-        (group, stream): (usize, &Stream),
+        (slot, stream): (GroupSlot, &Stream),
         uploaded_through: SegmentNo,
     ) -> Box<Self> {
         let base = stream.base.as_ref().map(|link| link.id).zip(layout.base);
         let unknown =
             |(stream, StoredRange { start, end, .. })| Boundaries { stream, evicted: start..end, uploaded: start..end };
         let parts = [(stream.id, layout.own)].into_iter().chain(base).map(unknown).collect();
-        Box::new(Self { to, layout, group, uploaded_through, parts, lookup: None })
+        Box::new(Self { to, layout, slot, uploaded_through, parts, lookup: None })
     }
 
     /// Returns whether the records of an index entry are absent from the disk, and whether they are in the tier.
@@ -76,8 +77,8 @@ impl LayoutSearch {
         let is_placeholder =
             entry.metered_bytes > 0 && entry.frames_bytes as usize == entry.frames_count as usize * FRAME_HEADER_BYTES;
         let is_evicted = is_placeholder || !log.segments().contains(segment);
-        let last_entry = groups.segment_ends().upper_bound(segment, self.group);
-        let is_group_uploaded = last_entry.is_some_and(|last| last <= groups[self.group].applied.tiered.up_to);
+        let last_entry = groups.segment_ends().upper_bound(segment, self.slot);
+        let is_group_uploaded = last_entry.is_some_and(|last| last <= groups[self.slot].applied.tiered.up_to);
         (is_evicted, is_evicted || segment <= self.uploaded_through || is_group_uploaded)
     }
 
@@ -158,8 +159,10 @@ impl Indexer {
         while let Some((part, seq_num)) =
             search.parts.iter().enumerate().find_map(|(at, part)| Some((at, part.next_probe()?)))
         {
-            // A deletion or a compaction may have removed the stream while a block was read.
-            let Some(stream) = groups[search.group].applied.catalog.get(search.parts[part].stream) else {
+            // The stream or its group may have been removed while a block was read.
+            let Some(stream) =
+                groups.get(search.slot).and_then(|group| group.applied.catalog.get(search.parts[part].stream))
+            else {
                 return effects.reply(search.to, retry_reply());
             };
             cx.work.add(PROBE_COST);

@@ -45,8 +45,7 @@ impl Indexer {
         if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&stream_key) {
             return;
         }
-        let group_index = groups.group_index(stream_key.0).expect("the due stream belongs to a group of this shard");
-        let stream = groups[group_index].applied.catalog.get(stream_key.1).expect("a due stream exists");
+        let stream = groups.applied_stream(stream_key.0, stream_key.1).expect("a due stream exists");
         let Some(cold) = stream.index.cold() else { return };
         if Mutation::ExpiredFromTier.is_on() && cx.config.has_tier {
             return;
@@ -102,11 +101,11 @@ impl Indexer {
     fn finish_expiry_search(&mut self, groups: &mut Groups, now: Now, expiry: &ExpirySearch, row: Option<&Row>) {
         let ExpirySearch { stream_key, end_seq_num, .. } = *expiry;
         self.tables.expiries.remove(&stream_key);
-        let Some(group_index) = groups.group_index(stream_key.0) else { return };
-        let Some(config) = groups[group_index].view(stream_key.1).map(|view| Arc::clone(view.config())) else {
+        let Some(slot) = groups.slot(stream_key.0) else { return };
+        let Some(config) = groups[slot].view(stream_key.1).map(|view| Arc::clone(view.config())) else {
             return;
         };
-        let Some(stream) = groups[group_index].applied.catalog.get_mut(stream_key.1) else { return };
+        let Some(stream) = groups[slot].applied.catalog.get_mut(stream_key.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
             // The retention period was extended during the search. Retry at the stream's next deadline.
             return;
@@ -124,7 +123,7 @@ impl Indexer {
         if up_to > stream.trim_point {
             stream.record_retention(now_s(now));
         }
-        groups.queue_task(BackgroundTask::Expire(group_index, stream_key.1, up_to));
+        groups.queue_task(BackgroundTask::Expire(slot, stream_key.1, up_to));
     }
 }
 

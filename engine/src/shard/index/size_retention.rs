@@ -69,16 +69,17 @@ impl Indexer {
         log: &mut Log,
         groups: &mut Groups,
         now: Now,
-        (group, id): StreamRef,
+        stream_ref: StreamRef,
         effects: &mut Effects,
     ) {
-        let (stream_key, view) = ((groups[group].id, id), groups.stream((group, id)));
+        let (stream_key, view) = ((groups[stream_ref.slot].id, stream_ref.id), groups.stream(stream_ref));
         let stream = view.applied;
         let (Some(cold), Some(limit_bytes)) = (stream.index.cold(), view.config().retention_bytes) else { return };
         if self.tables.expiries.len() >= EXPIRIES_MAX || !self.tables.expiries.insert(stream_key) {
             return;
         }
-        let seek = Seek { group: stream_key.0, stream: id, from_seq_num: stream.trim_point, goal: SeekGoal::Any };
+        let seek =
+            Seek { group: stream_key.0, stream: stream_ref.id, from_seq_num: stream.trim_point, goal: SeekGoal::Any };
         let measure = SizeMeasure::of(view.config());
         let search = SizeSearch {
             stream_key,
@@ -131,11 +132,11 @@ impl Indexer {
     fn finish_size_search(&mut self, groups: &mut Groups, now: Now, search: &SizeSearch) {
         let (group, id) = search.stream_key;
         self.tables.expiries.remove(&search.stream_key);
-        let Some(group) = groups.group_index(group) else { return };
-        if groups[group].view(id).is_none_or(|view| view.config().retention_bytes != Some(search.limit_bytes)) {
+        let Some(slot) = groups.slot(group) else { return };
+        if groups[slot].view(id).is_none_or(|view| view.config().retention_bytes != Some(search.limit_bytes)) {
             return;
         }
-        let catalog = &mut groups[group].applied.catalog;
+        let catalog = &mut groups[slot].applied.catalog;
         let Some(stream) = catalog.get_mut(id) else { return };
         let is_complete = search.relocation_epoch == self.tables.relocation_epoch()
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
@@ -145,7 +146,7 @@ impl Indexer {
         let has_grown = !is_complete || stream.tail.seq_num > search.tail_seq_num;
         catalog.usage.subtract(basin, removed_bytes);
         match search.trim_point() {
-            Some(up_to) => groups.queue_task(BackgroundTask::Expire(group, id, up_to)),
+            Some(up_to) => groups.queue_task(BackgroundTask::Expire(slot, id, up_to)),
             // Another search would find nothing either, until the next append.
             None if !has_grown => catalog.set_deadline(id, if timed_s == 0 { 0 } else { timed_s.max(now_s(now) + 1) }),
             None => {}

@@ -421,8 +421,8 @@ impl Indexer {
                 break;
             }
             next += 1;
-            let group_index = groups.group_index(*group).expect("listed streams belong to a group of this shard");
-            if let Some(stream) = groups[group_index].applied.catalog.get(*id) {
+
+            if let Some(stream) = groups.applied_stream(*group, *id) {
                 rows.extend(stream.index.rows((*group, *id), segment, stream.tail, log.geometry()));
             }
         }
@@ -610,8 +610,8 @@ impl Indexer {
         let mut evicted_count = 0;
         for (group, id) in streams.iter_from(at).take(ROWS_MAX) {
             next += 1;
-            let group_index = groups.group_index(*group).expect("listed streams belong to a group of this shard");
-            let Some(stream) = groups[group_index].applied.catalog.get_mut(*id) else { continue };
+
+            let Some(stream) = groups.applied_stream_mut(*group, *id) else { continue };
             if let Some(scan) = self.tables.scan.as_mut().filter(|_| !cx.config.voters.is_single_node()) {
                 scan.on_entries_flushed((*group, *id), stream.index.first_hot(stream.tail.seq_num));
             }

@@ -15,6 +15,7 @@ use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
 use crate::log::writer::LogWriter;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::log::Log;
 use crate::stream::op::{BatchOp, ControlOp};
 
@@ -83,7 +84,7 @@ pub(crate) enum BatchReply {
 /// The operations of one group in the open extent.
 #[derive(Debug)]
 pub(crate) struct GroupPart {
-    pub(crate) group: usize,
+    pub(crate) slot: GroupSlot,
     pub(crate) ops: Vec<StagedOp>,
     pub(crate) frames: Descriptor,
     pub(crate) spans: Spans,
@@ -95,14 +96,22 @@ pub(crate) struct StagingArea {
     parts: Vec<GroupPart>,
     /// The number of operations, both staged and replicated.
     ops_count: usize,
-    /// The persist requests written for replicas, as group index and request number.
-    replicated_persists: Vec<(usize, u64)>,
+    /// The persist requests written for followers.
+    replicated_persists: Vec<PersistId>,
     /// The groups with frames in this extent that no entry will cover, or with overwritten entries.
-    orphaned_groups: BTreeSet<usize>,
+    orphaned_groups: BTreeSet<GroupSlot>,
     /// True if some group has state to persist even though nothing was staged.
     must_seal: bool,
     /// True if the extent must record each group's applied index as its commit index.
     records_applied: bool,
+}
+
+/// A request of a Raft replica to persist entries or a hard state.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PersistId {
+    pub(crate) slot: GroupSlot,
+    /// The number that is reported back to the replica once the request is durable.
+    pub(crate) number: u64,
 }
 
 /// A sealed extent that is not yet durable.
@@ -110,8 +119,8 @@ pub(crate) struct StagingArea {
 pub(crate) struct InFlightExtent {
     pub(crate) lsn: Lsn,
     pub(crate) bytes: u64,
-    /// The persist requests that this extent completes, as group index and request number.
-    pub(crate) persists: Vec<(usize, u64)>,
+    /// The persist requests that this extent completes.
+    pub(crate) persists: Vec<PersistId>,
 }
 
 impl StagingArea {
@@ -132,13 +141,13 @@ impl StagingArea {
         self.ops_count < OPS_MAX
     }
 
-    fn add(&mut self, group: usize, frame: &StagedFrame, op: StagedOp) {
+    fn add(&mut self, slot: GroupSlot, frame: &StagedFrame, op: StagedOp) {
         self.ops_count += 1;
-        let part = match self.parts.iter().position(|p| p.group == group) {
-            Some(at) => &mut self.parts[at],
+        let part = match self.parts.iter().position(|p| p.slot == slot) {
+            Some(position) => &mut self.parts[position],
             None => {
                 let frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0 };
-                self.parts.push(GroupPart { group, ops: Vec::new(), frames, spans: Spans::default() });
+                self.parts.push(GroupPart { slot, ops: Vec::new(), frames, spans: Spans::default() });
                 self.parts.last_mut().expect("just added")
             }
         };
@@ -148,16 +157,16 @@ impl StagingArea {
     }
 
     /// Returns true if a group has staged operations that are not yet proposed.
-    pub(crate) fn has_part(&self, group: usize) -> bool {
-        self.parts.iter().any(|part| part.group == group)
+    pub(crate) fn has_part(&self, slot: GroupSlot) -> bool {
+        self.parts.iter().any(|part| part.slot == slot)
     }
 
     /// Removes and returns a group's staged operations. Their frames stay in the extent, uncovered by any entry.
-    pub(crate) fn withdraw(&mut self, group: usize) -> Vec<StagedOp> {
-        let at = self.parts.iter().position(|part| part.group == group);
-        at.map_or_else(Vec::new, |at| {
-            self.orphaned_groups.insert(group);
-            self.parts.swap_remove(at).ops
+    pub(crate) fn withdraw(&mut self, slot: GroupSlot) -> Vec<StagedOp> {
+        let position = self.parts.iter().position(|part| part.slot == slot);
+        position.map_or_else(Vec::new, |position| {
+            self.orphaned_groups.insert(slot);
+            self.parts.swap_remove(position).ops
         })
     }
 
@@ -165,7 +174,7 @@ impl StagingArea {
         for (at, part) in self.parts.iter().enumerate() {
             assert!(!part.ops.is_empty(), "a group without staged operations must have no part");
             assert_eq!(part.ops.len(), part.frames.frames_count as usize, "every staged operation must have one frame");
-            assert!(self.parts[..at].iter().all(|other| other.group != part.group), "a group must have one part");
+            assert!(self.parts[..at].iter().all(|other| other.slot != part.slot), "a group must have one part");
         }
         let staged_count: usize = self.parts.iter().map(|part| part.ops.len()).sum();
         assert!(staged_count <= self.ops_count, "every staged operation must be counted");
@@ -208,17 +217,17 @@ impl Log {
     }
 
     /// Records that the open extent may hold frames of a group that no entry covers.
-    pub(crate) fn mark_orphaned(&mut self, group: usize) {
-        self.stage.orphaned_groups.insert(group);
+    pub(crate) fn mark_orphaned(&mut self, slot: GroupSlot) {
+        self.stage.orphaned_groups.insert(slot);
     }
 
-    pub(crate) fn take_orphaned_groups(&mut self) -> BTreeSet<usize> {
+    pub(crate) fn take_orphaned_groups(&mut self) -> BTreeSet<GroupSlot> {
         std::mem::take(&mut self.stage.orphaned_groups)
     }
 
     /// Records that the open extent completes a follower's persist request.
-    pub(crate) fn add_replicated_persist(&mut self, group: usize, number: u64) {
-        self.stage.replicated_persists.push((group, number));
+    pub(crate) fn add_replicated_persist(&mut self, slot: GroupSlot, number: u64) {
+        self.stage.replicated_persists.push(PersistId { slot, number });
     }
 
     /// Returns true if the open extent can take another operation, and `fits` accepts its size.
@@ -231,8 +240,8 @@ impl Log {
     }
 
     /// Returns true if the open extent or an extent in flight completes a persist request of a group.
-    pub(crate) fn has_pending_persist(&self, at: usize) -> bool {
-        let of_group = |(group, _): &(usize, u64)| *group == at;
+    pub(crate) fn has_pending_persist(&self, slot: GroupSlot) -> bool {
+        let of_group = |persist: &PersistId| persist.slot == slot;
         self.stage.replicated_persists.iter().any(of_group)
             || self.sealed.iter().any(|extent| extent.persists.iter().any(of_group))
     }
@@ -264,13 +273,13 @@ impl Log {
     }
 
     /// Takes the staged operations of all groups, and the followers' persist requests that the open extent completes.
-    pub(crate) fn take_staged(&mut self) -> (Vec<GroupPart>, Vec<(usize, u64)>) {
+    pub(crate) fn take_staged(&mut self) -> (Vec<GroupPart>, Vec<PersistId>) {
         self.stage.ops_count = 0;
         (std::mem::take(&mut self.stage.parts), std::mem::take(&mut self.stage.replicated_persists))
     }
 
     /// Seals the open extent at `lsn`, caches it and returns its bytes.
-    pub(crate) fn seal_extent(&mut self, now: Now, lsn: Lsn, persists: Vec<(usize, u64)>) -> Bytes {
+    pub(crate) fn seal_extent(&mut self, now: Now, lsn: Lsn, persists: Vec<PersistId>) -> Bytes {
         let sealed = self.writer.seal(now.wall_ms);
         assert_eq!(sealed.lsn, lsn, "an extent must be sealed at its assigned LSN");
         self.cache.push(lsn, sealed.bytes.clone());
@@ -290,12 +299,12 @@ impl Log {
     }
 
     /// Removes and returns a group's staged operations. Their frames stay in the extent, uncovered by any entry.
-    pub(crate) fn withdraw_ops(&mut self, group: usize) -> Vec<StagedOp> {
-        self.stage.withdraw(group)
+    pub(crate) fn withdraw_ops(&mut self, slot: GroupSlot) -> Vec<StagedOp> {
+        self.stage.withdraw(slot)
     }
 
-    pub(crate) fn stage_op(&mut self, group: usize, frame: &StagedFrame, op: StagedOp) {
-        self.stage.add(group, frame, op);
+    pub(crate) fn stage_op(&mut self, slot: GroupSlot, frame: &StagedFrame, op: StagedOp) {
+        self.stage.add(slot, frame, op);
     }
 }
 

@@ -13,6 +13,7 @@ use replication::{Message, MessageKind, ReplicaId};
 
 use crate::event::{Now, ReadFailure};
 use crate::log::Lsn;
+use crate::shard::group_slot::GroupSlot;
 
 /// The catch-up state of each lagging follower.
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(crate) struct CatchUp(BTreeMap<ReplicaId, FollowerCatchUp>);
 #[derive(Debug, Default)]
 struct FollowerCatchUp {
     /// Messages waiting to be sent, in order, by group.
-    held: BTreeMap<usize, VecDeque<Message>>,
+    held: BTreeMap<GroupSlot, VecDeque<Message>>,
     /// Messages that were sent but are not yet known to be durable on the follower.
     in_flight: Vec<InFlightMessage>,
     /// The number of messages, beyond the first, that may be in flight. Also the number of log ranges read ahead.
@@ -47,14 +48,14 @@ struct LogRange {
 
 #[derive(Debug, Clone, Copy)]
 struct InFlightMessage {
-    group: usize,
+    slot: GroupSlot,
     last: u64,
     sent_us: u64,
 }
 
 impl CatchUp {
     /// Queues a message that must wait, or returns the message if it can be sent immediately.
-    pub(crate) fn hold(&mut self, to: ReplicaId, group: usize, message: Message, committed: u64) -> Option<Message> {
+    pub(crate) fn hold(&mut self, to: ReplicaId, slot: GroupSlot, message: Message, committed: u64) -> Option<Message> {
         if message.kind != MessageKind::AppendEntries {
             return Some(message);
         }
@@ -63,10 +64,10 @@ impl CatchUp {
             return Some(message);
         }
         let follower = self.0.entry(to).or_default();
-        let held = follower.held.entry(group).or_default();
+        let held = follower.held.entry(slot).or_default();
         // Raft rewinds after a loss, which supersedes everything that it sent from that index on.
         held.retain(|other| other.index < message.index);
-        follower.in_flight.retain(|sent| sent.group != group || sent.last <= message.index);
+        follower.in_flight.retain(|sent| sent.slot != slot || sent.last <= message.index);
         if !is_committed && held.is_empty() {
             return Some(message);
         }
@@ -75,8 +76,16 @@ impl CatchUp {
     }
 
     /// Puts a message, or its unsent remainder, back at the head of its group's queue.
-    pub(crate) fn requeue(&mut self, to: ReplicaId, group: usize, message: Message) {
-        self.0.entry(to).or_default().held.entry(group).or_default().push_front(message);
+    pub(crate) fn requeue(&mut self, to: ReplicaId, slot: GroupSlot, message: Message) {
+        self.0.entry(to).or_default().held.entry(slot).or_default().push_front(message);
+    }
+
+    /// Forgets the messages of a group.
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) {
+        for follower in self.0.values_mut() {
+            follower.held.remove(&slot);
+            follower.in_flight.retain(|sent| sent.slot != slot);
+        }
     }
 
     /// Returns true if no catch-up message is queued or in flight.
@@ -89,41 +98,41 @@ impl CatchUp {
         &mut self,
         now: Now,
         end: Lsn,
-        lsn_of: impl Fn(usize, &Message) -> Option<Lsn>,
-    ) -> Option<(ReplicaId, usize, Message)> {
+        lsn_of: impl Fn(GroupSlot, &Message) -> Option<Lsn>,
+    ) -> Option<(ReplicaId, GroupSlot, Message)> {
         for follower in self.0.values_mut() {
             follower.held.retain(|_, held| !held.is_empty());
             follower.in_flight.retain(|sent| now.mono_us < sent.sent_us + IN_FLIGHT_TIMEOUT_US);
         }
         self.0.retain(|_, follower| !follower.in_flight.is_empty() || !follower.held.is_empty());
         for (to, follower) in &mut self.0 {
-            let first = |(group, held): (&usize, &VecDeque<Message>)| Some((lsn_of(*group, held.front()?), *group));
+            let first = |(slot, held): (&GroupSlot, &VecDeque<Message>)| Some((lsn_of(*slot, held.front()?), *slot));
             let next = follower.held.iter().filter_map(first).min();
             let lsn = next.and_then(|(lsn, _)| lsn);
             follower.adjust_window(now, lsn.map_or(0, |lsn| end.0.saturating_sub(lsn.0)));
             if follower.is_waiting() || follower.in_flight.len() > follower.extra_window {
                 continue;
             }
-            if let Some((_, group)) = next {
-                return Some((*to, group, pop_merged(follower.held.get_mut(&group)?)?));
+            if let Some((_, slot)) = next {
+                return Some((*to, slot, pop_merged(follower.held.get_mut(&slot)?)?));
             }
         }
         None
     }
 
     /// Records that a message with entries up to `last` was sent.
-    pub(crate) fn record_sent(&mut self, now: Now, to: ReplicaId, group: usize, last: u64) {
-        self.0.entry(to).or_default().in_flight.push(InFlightMessage { group, last, sent_us: now.mono_us });
+    pub(crate) fn record_sent(&mut self, now: Now, to: ReplicaId, slot: GroupSlot, last: u64) {
+        self.0.entry(to).or_default().in_flight.push(InFlightMessage { slot, last, sent_us: now.mono_us });
     }
 
     /// Handles a follower's acknowledgement or rejection of entries.
-    pub(crate) fn on_response(&mut self, from: ReplicaId, group: usize, message: &Message) {
+    pub(crate) fn on_response(&mut self, from: ReplicaId, slot: GroupSlot, message: &Message) {
         let Some(follower) = self.0.get_mut(&from).filter(|_| message.kind == MessageKind::AppendEntriesResponse)
         else {
             return;
         };
         follower.has_responded = true;
-        follower.in_flight.retain(|sent| sent.group != group || !message.is_rejected && message.index < sent.last);
+        follower.in_flight.retain(|sent| sent.slot != slot || !message.is_rejected && message.index < sent.last);
     }
 
     /// Appends the given part of the log to `frames`. Returns false if it has not been read completely for this
@@ -322,7 +331,10 @@ mod tests {
         };
         let mut catch_up = CatchUp::default();
         for (index, bytes) in [(4, 100), (5, 100), (6, 1 << 20), (7, 100), (9, 100)] {
-            assert!(catch_up.hold(TO, 0, message(index, bytes), 100).is_none(), "all entries are committed");
+            assert!(
+                catch_up.hold(TO, GroupSlot::default(), message(index, bytes), 100).is_none(),
+                "all entries are committed"
+            );
         }
         let mut next = || {
             let (.., message) = catch_up.next(Now { mono_us: 1, wall_ms: 0 }, Lsn(0), |_, _| None)?;

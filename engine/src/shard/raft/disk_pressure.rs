@@ -18,6 +18,7 @@ use replication::{Message, MessageKind, ReplicaId};
 
 use crate::event::Now;
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::log::Log;
@@ -39,14 +40,33 @@ pub(crate) enum DiskPressure {
     Frames = 3,
 }
 
-/// A leader's view of its followers' disk pressure.
+/// A leader's view of the disk pressure of one group's followers.
+#[derive(Debug, Default)]
+pub(super) struct GroupDiskPressure {
+    /// The pressure that each follower has reported, and the time of the change. Omits followers without pressure.
+    reported: BTreeMap<ReplicaId, (DiskPressure, u64)>,
+    /// While any follower reports pressure, the time since which each lagging replica has been far behind.
+    lagging: BTreeMap<ReplicaId, u64>,
+}
+
+impl GroupDiskPressure {
+    fn of(&self, replica: ReplicaId) -> DiskPressure {
+        self.reported.get(&replica).map_or(DiskPressure::None, |(pressure, _)| *pressure)
+    }
+
+    /// Drops obsolete reports, and finds the lagging replicas.
+    fn refresh(&mut self, config: &ShardConfig, now: Now, group: &Group) {
+        self.reported.retain(|from, (pressure, _)| {
+            *pressure != DiskPressure::None && group.replica.is_leader() && config.voters.members.contains(from)
+        });
+        let lagging = config.voters.voter_ids().filter(|id| !self.reported.is_empty() && is_lagging(now, group, *id));
+        self.lagging = lagging.map(|id| (id, self.lagging.get(&id).copied().unwrap_or(now.mono_us))).collect();
+    }
+}
+
+/// The disk pressure that limits the writes of this shard.
 #[derive(Debug, Default)]
 pub(crate) struct DiskPressureTracker {
-    /// The pressure that each follower has reported and the time of the change, by group index and follower. Omits
-    /// followers without pressure.
-    reported: BTreeMap<(usize, ReplicaId), (DiskPressure, u64)>,
-    /// For the same groups, the time since which each lagging replica has been far behind.
-    lagging: BTreeMap<(usize, ReplicaId), u64>,
     /// The highest quorum pressure among the groups that this node leads.
     quorum_pressure: DiskPressure,
 }
@@ -62,10 +82,6 @@ impl DiskPressureTracker {
                 true
             }
         }
-    }
-
-    fn pressure_of(&self, group: usize, replica: ReplicaId) -> DiskPressure {
-        self.reported.get(&(group, replica)).map_or(DiskPressure::None, |(pressure, _)| *pressure)
     }
 }
 
@@ -94,18 +110,18 @@ impl Replicator {
         log: &Log,
         groups: &Groups,
         now: Now,
-        (group, to): (usize, ReplicaId),
+        (slot, to): (GroupSlot, ReplicaId),
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {
             message.commit_term = self.local_disk_pressure(log) as u64;
-        } else if self.disk_pressure.pressure_of(group, to) == DiskPressure::Frames
+        } else if self.per_group[slot].disk_pressure.of(to) == DiskPressure::Frames
             && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
         {
             // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
             // any amount.
-            if message.index >= groups[group].committed
-                && self.quorum_disk_pressure(config, now, group) == DiskPressure::Frames
+            if message.index >= groups[slot].committed
+                && self.quorum_disk_pressure(config, now, slot) == DiskPressure::Frames
             {
                 return Some(Message { commit_term: QUORUM_CRITICAL, ..message });
             }
@@ -134,7 +150,7 @@ impl Replicator {
         config: &ShardConfig,
         groups: &Groups,
         now: Now,
-        group: usize,
+        slot: GroupSlot,
         from: ReplicaId,
         message: &Message,
     ) {
@@ -144,8 +160,8 @@ impl Replicator {
             2 => DiskPressure::Changes,
             _ => DiskPressure::Frames,
         };
-        if is_response(message) && pressure != self.disk_pressure.pressure_of(group, from) {
-            self.disk_pressure.reported.insert((group, from), (pressure, now.mono_us));
+        if is_response(message) && pressure != self.per_group[slot].disk_pressure.of(from) {
+            self.per_group[slot].disk_pressure.reported.insert(from, (pressure, now.mono_us));
             self.update_quorum_pressure(config, groups, now);
         }
     }
@@ -153,26 +169,22 @@ impl Replicator {
     /// Switches followers that have had no space for a while to a snapshot.
     pub(super) fn poll_disk_pressure(&mut self, config: &ShardConfig, groups: &mut Groups, now: Now) {
         self.update_quorum_pressure(config, groups, now);
-        for ((group, from), (pressure, since_us)) in &self.disk_pressure.reported {
-            if *pressure == DiskPressure::Frames && now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
-                groups[*group].replica.force_snapshot(*from);
+        for (slot, state) in &self.per_group {
+            for (from, (pressure, since_us)) in &state.disk_pressure.reported {
+                if *pressure == DiskPressure::Frames && now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
+                    groups[slot].replica.force_snapshot(*from);
+                }
             }
         }
     }
 
     /// Recomputes the quorum pressure of the groups that this node leads.
     fn update_quorum_pressure(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
-        self.disk_pressure.reported.retain(|(group, from), (pressure, _)| {
-            *pressure != DiskPressure::None
-                && groups[*group].replica.is_leader()
-                && config.voters.members.contains(from)
-        });
-        let DiskPressureTracker { reported, lagging, .. } = &mut self.disk_pressure;
-        let replicas = reported.keys().flat_map(|(group, _)| config.voters.voter_ids().map(|id| (*group, id)));
-        let now_lagging = replicas.filter(|(group, id)| is_lagging(now, &groups[*group], *id));
-        *lagging = now_lagging.map(|key| (key, lagging.get(&key).copied().unwrap_or(now.mono_us))).collect();
-        let of_groups =
-            self.disk_pressure.reported.keys().map(|(group, _)| self.quorum_disk_pressure(config, now, *group));
+        for (slot, state) in self.per_group.iter_mut().filter(|(_, state)| !state.disk_pressure.reported.is_empty()) {
+            state.disk_pressure.refresh(config, now, &groups[slot]);
+        }
+        let pressed = self.per_group.iter().filter(|(_, state)| !state.disk_pressure.reported.is_empty());
+        let of_groups = pressed.map(|(slot, _)| self.quorum_disk_pressure(config, now, slot));
         self.disk_pressure.quorum_pressure = of_groups.max().unwrap_or_default();
     }
 
@@ -180,16 +192,16 @@ impl Replicator {
     ///
     /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
     /// therefore counts as the highest pressure that any replica has reported.
-    fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, group: usize) -> DiskPressure {
-        let (voters, lagging) = (&config.voters, &self.disk_pressure.lagging);
+    fn quorum_disk_pressure(&self, config: &ShardConfig, now: Now, slot: GroupSlot) -> DiskPressure {
+        let (voters, pressure) = (&config.voters, &self.per_group[slot].disk_pressure);
         let is_responsive = |id: &ReplicaId| self.health.links.is_responsive(now.mono_us, *id);
-        let reported = |id| self.disk_pressure.pressure_of(group, id);
+        let reported = |id| pressure.of(id);
         let worst = voters.voter_ids().map(reported).max().unwrap_or_default();
         // Writes accepted during the grace period add up over successive leaders, so there is none once the reserve for
         // trims is in use.
         let grace_us = if worst == DiskPressure::Changes { 0 } else { LAG_GRACE_US };
         let keeps_up = |id| {
-            is_responsive(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + grace_us)
+            is_responsive(&id) && pressure.lagging.get(&id).is_none_or(|since_us| now.mono_us < since_us + grace_us)
         };
         let effective = |id| if id == voters.local_id || keeps_up(id) { reported(id) } else { worst };
         let mut all: Vec<_> = voters.voter_ids().map(effective).collect();

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use model::planted_bugs::planted;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, LogEntry, not_leader_reply, outcome_unknown};
 use crate::shard::log::stage::StagedOp;
@@ -22,11 +23,10 @@ use crate::shard::raft::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
 /// The outcomes of appends that a shard knows or is waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedAppends {
-    outcomes: OutcomeCache,
-    /// Queries whose outcome is not known yet, by group index and origin number.
-    queries: BTreeMap<(usize, u64), OutcomeQuery>,
-    /// For each group, the applied term at which its queries were last examined.
-    checked_terms: BTreeMap<usize, u64>,
+    pub(super) outcomes: OutcomeCache,
+    /// Queries whose outcome is not known yet, by group and origin number.
+    queries: BTreeMap<(GroupSlot, u64), OutcomeQuery>,
+
     /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
     /// another node, which may become the next leader.
     overwritten: Vec<OverwrittenRequest>,
@@ -34,7 +34,7 @@ pub(crate) struct ForwardedAppends {
 
 #[derive(Debug)]
 struct OverwrittenRequest {
-    group: usize,
+    slot: GroupSlot,
     index: u64,
     term: u64,
     to: ReplyTo,
@@ -56,19 +56,18 @@ impl ForwardedAppends {
         !self.queries.is_empty() || !self.overwritten.is_empty()
     }
 
-    pub(crate) fn record_overwritten(&mut self, group: usize, entries: impl IntoIterator<Item = LogEntry>) {
+    pub(crate) fn record_overwritten(&mut self, slot: GroupSlot, entries: impl IntoIterator<Item = LogEntry>) {
         for LogEntry { index, term, ops, .. } in entries {
             let requesters = ops.into_iter().filter_map(StagedOp::into_requester);
-            self.overwritten.extend(requesters.map(|to| OverwrittenRequest { group, index, term, to, until_us: None }));
+            self.overwritten.extend(requesters.map(|to| OverwrittenRequest { slot, index, term, to, until_us: None }));
         }
     }
 
     /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
     /// earlier term can follow it.
-    pub(crate) fn on_entry_applied(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
-        let is_settled = |request: &mut OverwrittenRequest| {
-            request.group == group && (request.index == index || request.term < term)
-        };
+    pub(crate) fn on_entry_applied(&mut self, (slot, index): (GroupSlot, u64), term: u64, effects: &mut Effects) {
+        let is_settled =
+            |request: &mut OverwrittenRequest| request.slot == slot && (request.index == index || request.term < term);
         for request in self.overwritten.extract_if(.., is_settled) {
             effects.reply(request.to, if request.term == term { outcome_unknown() } else { not_leader_reply() });
         }
@@ -89,19 +88,17 @@ impl Replicator {
         if let Some(outcome) = forwarded.outcomes.get(origin.number) {
             return effects.reply(to, outcome_reply(*outcome, requested_us));
         }
-        let Some(group) =
-            groups.group_index(origin.group).filter(|at| forwarded.outcomes.is_complete_since(*at, requested_us))
+        let Some(slot) =
+            groups.slot(origin.group).filter(|slot| self.per_group[*slot].outcomes.is_complete_since(requested_us))
         else {
             return effects.reply(to, outcome_unknown());
         };
-        let applied_term = groups[group].applied_term;
+        let applied_term = groups[slot].applied_term;
         if planted!(origin.term < applied_term, ForwardedAppendFailedEarly => true) {
             return effects.reply(to, not_leader_reply());
         }
         let until_us = now.mono_us + QUERY_TIMEOUT_US;
-        forwarded
-            .queries
-            .insert((group, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
+        forwarded.queries.insert((slot, origin.number), OutcomeQuery { term: origin.term, to, requested_us, until_us });
     }
 
     /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
@@ -109,38 +106,39 @@ impl Replicator {
     pub(crate) fn on_forwarded_append_applied(
         &mut self,
         now: Now,
-        (at, number): (usize, u64),
+        (slot, number): (GroupSlot, u64),
         appended: Option<Appended>,
         effects: &mut Effects,
     ) {
         let forwarded = &mut self.forwarded;
-        if let Some(query) = forwarded.queries.remove(&(at, number)) {
+        if let Some(query) = forwarded.queries.remove(&(slot, number)) {
             return effects.reply(query.to, outcome_reply(appended, query.requested_us));
         }
-        forwarded.outcomes.insert(now.mono_us, at, number, appended);
+        forwarded.outcomes.make_room(self.per_group.values_mut().map(|state| &mut state.outcomes));
+        forwarded.outcomes.insert(now.mono_us, &mut self.per_group[slot].outcomes, number, appended);
     }
 
     /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
     /// never will be.
-    pub(crate) fn fail_stale_outcome_queries(&mut self, groups: &Groups, at: usize, effects: &mut Effects) {
-        let applied_term = groups[at].applied_term;
+    pub(crate) fn fail_stale_outcome_queries(&mut self, groups: &Groups, slot: GroupSlot, effects: &mut Effects) {
+        let applied_term = groups[slot].applied_term;
         // Only a new term resolves anything. This check avoids scanning all queries on every message.
-        if self.forwarded.checked_terms.insert(at, applied_term) == Some(applied_term) {
+        if self.per_group[slot].queries_checked_term.replace(applied_term) == Some(applied_term) {
             return;
         }
-        for (_, query) in self.forwarded.queries.extract_if(of_group(at), |_, query| query.term < applied_term) {
+        for (_, query) in self.forwarded.queries.extract_if(of_group(slot), |_, query| query.term < applied_term) {
             effects.reply(query.to, not_leader_reply());
         }
     }
 
-    /// Fails a group's queries with "outcome unknown", because a snapshot has replaced the entries that might contain
-    /// the appends.
-    pub(super) fn abandon_outcome_queries(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        self.forwarded.outcomes.mark_gap(now.mono_us, at);
-        for (_, query) in self.forwarded.queries.extract_if(of_group(at), |_, _| true) {
+    /// Fails a group's queries with "outcome unknown", because the entries that might contain the appends have been
+    /// discarded.
+    pub(super) fn abandon_outcome_queries(&mut self, now: Now, slot: GroupSlot, effects: &mut Effects) {
+        self.per_group[slot].outcomes.mark_gap(now.mono_us);
+        for (_, query) in self.forwarded.queries.extract_if(of_group(slot), |_, _| true) {
             effects.reply(query.to, outcome_unknown());
         }
-        for request in self.forwarded.overwritten.extract_if(.., |request| request.group == at) {
+        for request in self.forwarded.overwritten.extract_if(.., |request| request.slot == slot) {
             effects.reply(request.to, outcome_unknown());
         }
     }
@@ -174,8 +172,8 @@ fn time_out_uncommitted(now: Now, Group { log, leader_state, committed, .. }: &m
     }
 }
 
-fn of_group(at: usize) -> RangeInclusive<(usize, u64)> {
-    (at, 0)..=(at, u64::MAX)
+fn of_group(slot: GroupSlot) -> RangeInclusive<(GroupSlot, u64)> {
+    (slot, 0)..=(slot, u64::MAX)
 }
 
 fn outcome_reply(outcome: Option<Appended>, arrived_us: u64) -> Reply {

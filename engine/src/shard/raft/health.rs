@@ -43,15 +43,20 @@ pub(crate) struct Health {
     own: HealthStatus,
     /// Indexed by [`Condition`].
     probations: [Probation; Condition::ALL.len()],
-    /// By group index and voter. Nodes may have different shard counts, so each group has its own reports.
-    replicas: BTreeMap<(usize, ReplicaId), ReplicaHealth>,
+
     next_poll_us: u64,
+}
+
+/// The health of the other replicas of one group. Nodes may have different shard counts, so each group has its own
+/// reports.
+#[derive(Debug, Default)]
+pub(crate) struct GroupHealth {
+    replicas: BTreeMap<ReplicaId, ReplicaHealth>,
 }
 
 /// The inputs of a poll that the shard measures.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Readings {
-    pub(crate) groups_count: usize,
     pub(crate) has_tier: bool,
     pub(crate) is_stopping: bool,
     pub(crate) is_log_full: bool,
@@ -142,7 +147,8 @@ impl Health {
         &mut self,
         now_us: u64,
         voters: &ReplicaConfig,
-        (group, peer): (usize, ReplicaId),
+        group: &mut GroupHealth,
+        peer: ReplicaId,
         report: &HealthReport,
     ) {
         self.links.record_echo(now_us, peer, report.is_receiving);
@@ -152,16 +158,22 @@ impl Health {
             unreachable: unreachable_bits(voters, peer, |voter| report.connected.contains(&voter)),
             probed_us: report.probe_age_ms.map(|age_ms| now_us.saturating_sub(u64::from(age_ms) * 1000)),
         };
-        self.replicas.entry((group, peer)).or_default().report = Some((status, now_us));
+        group.replicas.entry(peer).or_default().report = Some((status, now_us));
     }
 
     /// Returns whether `peer` has reported its health recently.
-    pub(crate) fn has_report(&self, now_us: u64, group: usize, peer: ReplicaId) -> bool {
-        self.reported(now_us, group, peer).is_some()
+    pub(crate) fn has_report(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> bool {
+        group.reported(now_us, peer).is_some()
     }
 
     /// Updates the conditions of this shard and compares them with those of its peers.
-    pub(crate) fn poll(&mut self, now_us: u64, voters: &ReplicaConfig, readings: Readings) {
+    pub(crate) fn poll<'a>(
+        &mut self,
+        now_us: u64,
+        voters: &ReplicaConfig,
+        readings: Readings,
+        groups: impl Iterator<Item = &'a mut GroupHealth>,
+    ) {
         // Multiples of the interval coincide with heartbeats, so an idle node wakes once for both.
         self.next_poll_us = (now_us / POLL_US + 1) * POLL_US;
         self.links.start(now_us);
@@ -169,11 +181,11 @@ impl Health {
         self.full_since_us = readings.is_log_full.then(|| self.full_since_us.unwrap_or(now_us));
         self.leaderless_since_us = readings.lacks_leader.then(|| self.leaderless_since_us.unwrap_or(now_us));
         self.own = self.assess(now_us, voters, readings);
-        for group in 0..readings.groups_count {
+        for group in groups {
             for peer in voters.voter_ids().filter(|peer| *peer != voters.local_id) {
                 let cause = deciding_condition(self.own.rank(), self.status(now_us, group, peer).rank());
                 let cause = cause.filter(|_| self.links.is_connected(now_us, peer));
-                let advantage = &mut self.replicas.entry((group, peer)).or_default().advantage;
+                let advantage = &mut group.replicas.entry(peer).or_default().advantage;
                 if advantage.map(|(condition, _)| condition) != cause {
                     *advantage = cause.map(|condition| (condition, now_us));
                 }
@@ -182,8 +194,9 @@ impl Health {
     }
 
     /// Returns whether the shard must start a bucket probe now.
-    pub(crate) fn start_probe(&mut self, now_us: u64) -> bool {
-        let mut reports = self.replicas.values().filter_map(|replica| replica.current(now_us));
+    pub(crate) fn start_probe<'a>(&mut self, now_us: u64, groups: impl Iterator<Item = &'a GroupHealth>) -> bool {
+        let mut reports =
+            groups.flat_map(|group| group.replicas.values()).filter_map(|replica| replica.current(now_us));
         let is_peer_failing = reports.any(|peer| {
             peer.conditions.contains(Condition::BucketUnavailable)
                 || peer.conditions.contains(Condition::ExpressUnavailable)
@@ -204,16 +217,16 @@ impl Health {
     }
 
     /// Decides whether a group led here moves. `candidates` are the other voters whose logs are nearly up to date.
+    /// Among equally healthy candidates, the first is chosen.
     pub(crate) fn choose_transfer(
         &self,
         now_us: u64,
-        group: usize,
+        group: &GroupHealth,
         candidates: &[ReplicaId],
         preferred: Option<ReplicaId>,
     ) -> Option<Transfer> {
-        // Starting at a different candidate for each group spreads the groups over equally healthy nodes.
-        let rotated = candidates.iter().copied().cycle().skip(group % candidates.len().max(1)).take(candidates.len());
-        let evacuations = rotated.filter_map(|to| Some((to, self.confirmed_advantage(now_us, group, to)?)));
+        let evacuations =
+            candidates.iter().copied().filter_map(|to| Some((to, self.confirmed_advantage(now_us, group, to)?)));
         if let Some((to, cause)) =
             evacuations.min_by_key(|(to, _)| (self.fitness(now_us, group, *to), Some(*to) != preferred))
         {
@@ -232,7 +245,7 @@ impl Health {
     pub(crate) fn choose_successor(
         &self,
         now_us: u64,
-        group: usize,
+        group: &GroupHealth,
         candidates: impl Iterator<Item = ReplicaId>,
     ) -> Option<ReplicaId> {
         let responsive = candidates.filter(|peer| self.links.is_responsive(now_us, *peer));
@@ -242,7 +255,7 @@ impl Health {
     /// Returns whether this shard would be a worse leader than `leader`, which decided on an outdated report or none.
     ///
     /// Links and lesser conditions are left out: two nodes may briefly see them differently.
-    pub(crate) fn is_worse_than(&self, now_us: u64, group: usize, leader: ReplicaId) -> bool {
+    pub(crate) fn is_worse_than(&self, now_us: u64, group: &GroupHealth, leader: ReplicaId) -> bool {
         let cause = deciding_condition(self.own.rank(), self.status(now_us, group, leader).rank());
         let is_worse =
             matches!(cause, Some(Condition::DiskStalled | Condition::BucketUnavailable | Condition::LogFull));
@@ -281,8 +294,8 @@ impl Health {
     }
 
     /// Returns the condition by which `peer` outranks this shard, if the difference justifies an evacuation now.
-    fn confirmed_advantage(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<Condition> {
-        let (cause, since_us) = self.replicas.get(&(group, peer))?.advantage?;
+    fn confirmed_advantage(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> Option<Condition> {
+        let (cause, since_us) = group.replicas.get(&peer)?.advantage?;
         let status = self.status(now_us, group, peer);
         let has_lasted = |duration_us: u64| now_us >= since_us + duration_us;
         let is_relapsing = status.recent.contains(cause);
@@ -309,20 +322,23 @@ impl Health {
     }
 
     /// Returns a sort key by which the best leader comes first.
-    fn fitness(&self, now_us: u64, group: usize, peer: ReplicaId) -> (Rank, Option<u64>, bool) {
+    fn fitness(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> (Rank, Option<u64>, bool) {
         let status = self.status(now_us, group, peer);
         let unsteady_from_us = (!self.links.is_steady(now_us, peer)).then(|| self.links.steady_from_us(peer));
         (status.rank(), unsteady_from_us, !status.recent.is_empty())
     }
 
     /// Returns the health of a replica. Without a report, it counts as healthy and as connected as this shard.
-    fn status(&self, now_us: u64, group: usize, peer: ReplicaId) -> HealthStatus {
-        self.reported(now_us, group, peer)
+    fn status(&self, now_us: u64, group: &GroupHealth, peer: ReplicaId) -> HealthStatus {
+        group
+            .reported(now_us, peer)
             .unwrap_or(HealthStatus { unreachable: self.own.unreachable, ..HealthStatus::default() })
     }
+}
 
-    fn reported(&self, now_us: u64, group: usize, peer: ReplicaId) -> Option<HealthStatus> {
-        self.replicas.get(&(group, peer))?.current(now_us)
+impl GroupHealth {
+    fn reported(&self, now_us: u64, peer: ReplicaId) -> Option<HealthStatus> {
+        self.replicas.get(&peer)?.current(now_us)
     }
 }
 

@@ -22,6 +22,7 @@ use crate::event::{Condition, Effect, Effects, LeadershipCommand, Now, PeerMessa
 use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::index::Indexer;
@@ -36,8 +37,7 @@ pub(crate) struct LeaderTransfer {
     pending_transfer: Option<PendingTransfer>,
     /// A health poll or a transfer has ended, so another group may have to move.
     is_review_due: bool,
-    /// The groups that the operator has pinned to this node, and the time at which each pin expires.
-    pinned: BTreeMap<usize, u64>,
+
     /// The nodes to which the latest transfer timed out.
     backoffs: BTreeMap<ReplicaId, Backoff>,
 }
@@ -52,7 +52,7 @@ struct Backoff {
 /// A leadership transfer in progress.
 #[derive(Debug)]
 struct PendingTransfer {
-    group: usize,
+    slot: GroupSlot,
     to: ReplicaId,
     /// The deadline of the current phase.
     until_us: u64,
@@ -72,16 +72,11 @@ impl LeaderTransfer {
     }
 
     /// Returns the node to which a group is being transferred.
-    pub(crate) fn transferee_of(&self, group: usize) -> Option<ReplicaId> {
+    pub(crate) fn transferee_of(&self, slot: GroupSlot) -> Option<ReplicaId> {
         self.pending_transfer
             .as_ref()
-            .filter(|pending_transfer| pending_transfer.group == group)
+            .filter(|pending_transfer| pending_transfer.slot == slot)
             .map(|pending_transfer| pending_transfer.to)
-    }
-
-    /// Pins a group's leadership to this node at the operator's request.
-    fn pin(&mut self, now: Now, group: usize) {
-        self.pinned.insert(group, now.mono_us + PIN_US);
     }
 
     fn back_off(&mut self, now: Now, node: ReplicaId) {
@@ -96,8 +91,8 @@ impl LeaderTransfer {
 }
 
 impl PendingTransfer {
-    const fn new(until_us: u64, group: usize, to: ReplicaId, hint: u64) -> Self {
-        Self { group, to, until_us, is_requested: false, is_rejected: false, hint }
+    const fn new(until_us: u64, slot: GroupSlot, to: ReplicaId, hint: u64) -> Self {
+        Self { slot, to, until_us, is_requested: false, is_rejected: false, hint }
     }
 }
 
@@ -110,7 +105,7 @@ impl Replicator {
         groups: &mut Groups,
         effects: &mut Effects,
     ) {
-        (0..groups.len()).for_each(|at| self.transfer_leadership(config, log, groups, at, effects));
+        groups.slots().for_each(|slot| self.transfer_leadership(config, log, groups, slot, effects));
     }
 
     /// Transfers the leadership of one group for shutdown, if a follower is up to date.
@@ -119,11 +114,11 @@ impl Replicator {
         config: &ShardConfig,
         log: &mut Log,
         groups: &mut Groups,
-        at: usize,
+        slot: GroupSlot,
         effects: &mut Effects,
     ) {
-        if let Some(transferee) = self.choose_transferee(config, groups, at) {
-            self.send_timeout_now(config, log, groups, (at, transferee), HINT_STOPPING, effects);
+        if let Some(transferee) = self.choose_transferee(config, groups, slot) {
+            self.send_timeout_now(config, log, groups, (slot, transferee), HINT_STOPPING, effects);
         }
     }
 
@@ -133,17 +128,17 @@ impl Replicator {
         config: &ShardConfig,
         log: &mut Log,
         groups: &mut Groups,
-        (at, to): (usize, ReplicaId),
+        (slot, to): (GroupSlot, ReplicaId),
         hint: u64,
         effects: &mut Effects,
     ) {
-        groups[at].replica.transfer_leadership(to, hint);
-        self.handle_ready(config, log, groups, at, &mut Vec::new(), effects);
+        groups[slot].replica.transfer_leadership(to, hint);
+        self.handle_ready(config, log, groups, slot, &mut Vec::new(), effects);
     }
 
     /// Returns true if this node leads a group that another node could take over.
     pub(crate) fn has_transferable_groups(&self, config: &ShardConfig, groups: &Groups) -> bool {
-        (0..groups.len()).any(|at| self.choose_transferee(config, groups, at).is_some())
+        groups.slots().any(|slot| self.choose_transferee(config, groups, slot).is_some())
     }
 
     /// Returns a summary of the groups' replication state.
@@ -181,10 +176,10 @@ impl Replicator {
     }
 
     /// Returns the best follower that has all entries of a group that this node leads.
-    fn choose_transferee(&self, config: &ShardConfig, groups: &Groups, at: usize) -> Option<ReplicaId> {
+    fn choose_transferee(&self, config: &ShardConfig, groups: &Groups, slot: GroupSlot) -> Option<ReplicaId> {
         let others = config.voters.voter_ids().filter(|id| *id != config.voters.local_id);
-        let has_all = |id: &ReplicaId| groups[at].replica.lag(*id) == Some(0);
-        self.health.choose_successor(self.last_tick_us, at, others.filter(has_all))
+        let has_all = |id: &ReplicaId| groups[slot].replica.lag(*id) == Some(0);
+        self.health.choose_successor(self.last_tick_us, &self.per_group[slot].health, others.filter(has_all))
     }
 
     /// Handles an operator's command to drain this node or to move a group's leadership.
@@ -205,32 +200,41 @@ impl Replicator {
                 return effects.reply(to, not_leader_reply());
             }
             LeadershipCommand::Transfer(group, node) => {
-                let at = groups.group_index(group).filter(|at| groups[*at].leader_state.is_some());
-                if let (Some(at), true) = (at, node == config.voters.local_id) {
-                    self.leader_transfer.pin(now, at);
+                let slot = groups.slot(group).filter(|slot| groups[*slot].leader_state.is_some());
+                if let (Some(slot), true) = (slot, node == config.voters.local_id) {
+                    self.pin_leadership(now, slot);
                     return effects.reply(to, Reply::Done);
                 }
-                let is_eligible = |at: &usize| {
-                    let lag = groups[*at].replica.lag(node);
+                let is_eligible = |slot: &GroupSlot| {
+                    let lag = groups[*slot].replica.lag(node);
                     config.voters.voter_ids().any(|id| id == node)
                         && lag.is_some_and(|lag| lag <= LAG_MAX)
                         && self.health.links.is_responsive(now.mono_us, node)
                 };
-                let Some(at) = at.filter(is_eligible) else { return effects.reply(to, not_leader_reply()) };
+                let Some(slot) = slot.filter(is_eligible) else { return effects.reply(to, not_leader_reply()) };
                 self.leader_transfer.pending_transfer =
-                    Some(PendingTransfer::new(now.mono_us + CATCH_UP_US_MAX, at, node, HINT_PINNED));
+                    Some(PendingTransfer::new(now.mono_us + CATCH_UP_US_MAX, slot, node, HINT_PINNED));
             }
         }
         effects.reply(to, Reply::Done);
     }
 
+    /// Pins a group's leadership to this node at the operator's request.
+    fn pin_leadership(&mut self, now: Now, slot: GroupSlot) {
+        self.per_group[slot].pinned_until_us = now.mono_us + PIN_US;
+    }
+
     /// Records that `from` has requested this node to lead a group, or has refused such a request.
-    pub(crate) fn note_transfer_request(&mut self, now: Now, at: usize, from: ReplicaId, hint: u64) {
+    pub(crate) fn note_transfer_request(&mut self, now: Now, slot: GroupSlot, from: ReplicaId, hint: u64) {
         if hint == HINT_PINNED {
-            return self.leader_transfer.pin(now, at);
+            return self.pin_leadership(now, slot);
         }
         // The hint stands in for a missing health report.
-        let seconds = if self.health.has_report(now.mono_us, at, from) { 0 } else { hint.min(LONG_BACKOFF_SECONDS) };
+        let seconds = if self.health.has_report(now.mono_us, &self.per_group[slot].health, from) {
+            0
+        } else {
+            hint.min(LONG_BACKOFF_SECONDS)
+        };
         self.health.links.back_off(from, now.mono_us + seconds * 1_000_000);
         if let Some(pending_transfer) =
             self.leader_transfer.pending_transfer.as_mut().filter(|pending_transfer| pending_transfer.to == from)
@@ -246,21 +250,21 @@ impl Replicator {
         log: &mut Log,
         groups: &mut Groups,
         now: Now,
-        (at, from, hint): (usize, ReplicaId, u64),
+        (slot, from, hint): (GroupSlot, ReplicaId, u64),
         effects: &mut Effects,
     ) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better = !matches!(hint, HINT_PINNED | HINT_STOPPING | HINT_DRAINED)
-            && self.health.is_worse_than(now.mono_us, at, from);
+            && self.health.is_worse_than(now.mono_us, &self.per_group[slot].health, from);
         let is_drained = self.health.is_drained();
-        let declines = (is_drained || is_no_better) && groups[at].leader_state.is_none();
+        let declines = (is_drained || is_no_better) && groups[slot].leader_state.is_none();
         // A refusal uses the same message as the request, and must not be refused in turn.
-        if declines && groups[at].replica.leader() == Some(from) {
+        if declines && groups[slot].replica.leader() == Some(from) {
             self.send_timeout_now(
                 config,
                 log,
                 groups,
-                (at, from),
+                (slot, from),
                 if is_drained { LONG_BACKOFF_SECONDS } else { SHORT_BACKOFF_SECONDS },
                 effects,
             );
@@ -290,13 +294,13 @@ impl Replicator {
             self.start_next_transfer(cx, groups, now);
             return false;
         };
-        let (at, to, is_rejected) = (pending_transfer.group, pending_transfer.to, pending_transfer.is_rejected);
+        let (slot, to, is_rejected) = (pending_transfer.slot, pending_transfer.to, pending_transfer.is_rejected);
         let is_slow = self.health.conditions().contains(Condition::DiskSlow);
-        let group = &mut groups[at];
+        let is_leading = groups.get(slot).is_some_and(|group| group.leader_state.is_some());
         let is_timed_out = now.mono_us >= pending_transfer.until_us;
-        if group.leader_state.is_none() || is_rejected || is_timed_out {
+        if !is_leading || is_rejected || is_timed_out {
             self.leader_transfer.pending_transfer = None;
-            if is_timed_out && !is_rejected && group.leader_state.is_some() {
+            if is_timed_out && !is_rejected && is_leading {
                 // The transferee did not respond in time, so it must show again that it is reachable.
                 self.health.links.back_off(to, now.mono_us);
                 self.leader_transfer.back_off(now, to);
@@ -306,13 +310,13 @@ impl Replicator {
             }
             return true;
         } else if !pending_transfer.is_requested
-            && group.replica.lag(to) == Some(0)
-            && (is_slow || !log.stage().has_part(at))
+            && groups[slot].replica.lag(to) == Some(0)
+            && (is_slow || !log.stage().has_part(slot))
         {
             pending_transfer.is_requested = true;
             pending_transfer.until_us = now.mono_us + ELECTION_US_MAX;
             let hint = pending_transfer.hint;
-            self.send_timeout_now(&cx.config, log, groups, (at, to), hint, effects);
+            self.send_timeout_now(&cx.config, log, groups, (slot, to), hint, effects);
         }
         false
     }
@@ -342,7 +346,6 @@ impl Replicator {
             leader == cx.config.voters.local_id || self.health.links.is_connected(now.mono_us, leader)
         };
         let readings = Readings {
-            groups_count: groups.len(),
             has_tier: cx.config.has_tier,
             is_stopping: cx.is_draining,
             is_log_full: indexer.is_full(&cx.config, log),
@@ -350,8 +353,9 @@ impl Replicator {
             pending_write_us: pending.map(|entry| now.mono_us.saturating_sub(entry.submitted_us)).max().unwrap_or(0),
         };
         let (health, voters) = (&mut self.health, &cx.config.voters);
-        health.poll(now.mono_us, voters, readings);
-        if readings.has_tier && !readings.is_stopping && health.start_probe(now.mono_us) {
+        health.poll(now.mono_us, voters, readings, self.per_group.values_mut().map(|state| &mut state.health));
+        let of_groups = self.per_group.values().map(|state| &state.health);
+        if readings.has_tier && !readings.is_stopping && health.start_probe(now.mono_us, of_groups) {
             effects.push(Effect::Tier(TierJob::Probe));
         }
         for to in voters.members.iter().copied().filter(|to| *to != voters.local_id) {
@@ -369,8 +373,8 @@ impl Replicator {
             return;
         }
         let next_transfer =
-            (0..groups.len()).find_map(|at| Some((at, self.better_leader(&cx.config, groups, now, at)?)));
-        let Some((group, Transfer { to, cause })) = next_transfer else { return };
+            groups.slots().find_map(|slot| Some((slot, self.better_leader(&cx.config, groups, now, slot)?)));
+        let Some((slot, Transfer { to, cause })) = next_transfer else { return };
         let timeout_us = if cause.is_some() { CATCH_UP_US_MAX } else { BALANCING_CATCH_UP_US_MAX };
         let hint = match cause {
             None => 0,
@@ -385,14 +389,14 @@ impl Replicator {
                 | Condition::NoKafkaListener,
             ) => LONG_BACKOFF_SECONDS,
         };
-        self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, group, to, hint));
+        self.leader_transfer.pending_transfer = Some(PendingTransfer::new(now.mono_us + timeout_us, slot, to, hint));
     }
 
     /// Returns the transfer to make if another node should and can lead a group.
-    fn better_leader(&self, config: &ShardConfig, groups: &mut Groups, now: Now, at: usize) -> Option<Transfer> {
-        let home = home_node(config, groups[at].id);
-        let is_pinned = self.leader_transfer.pinned.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
-        let Group { id, replica, leader_state, .. } = &mut groups[at];
+    fn better_leader(&self, config: &ShardConfig, groups: &mut Groups, now: Now, slot: GroupSlot) -> Option<Transfer> {
+        let home = home_node(config, groups[slot].id);
+        let is_pinned = now.mono_us < self.per_group[slot].pinned_until_us;
+        let Group { id, replica, leader_state, .. } = &mut groups[slot];
         // Storage-class shards move with their host group, which takes seconds, so such a group does not follow its
         // clients.
         let routes = &config.routes;
@@ -408,11 +412,19 @@ impl Replicator {
         let preferred = wanted.filter(|_| !is_pinned).map(|wanted| if is_voter(wanted) { wanted } else { home });
         let preferred = preferred.filter(|node| !self.leader_transfer.is_backing_off(now, *node));
         let is_near = |id: &ReplicaId| *id != voters.local_id && replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
-        let candidates: Vec<_> = voters.voter_ids().filter(is_near).collect();
-        let prompt: Vec<_> = candidates.iter().copied().filter(|id| !is_slow_follower(now, &groups[at], *id)).collect();
+        let mut candidates: Vec<_> = voters.voter_ids().filter(is_near).collect();
+        let mut prompt: Vec<_> =
+            candidates.iter().copied().filter(|id| !is_slow_follower(now, &groups[slot], *id)).collect();
+        // Starting at a different candidate for each group spreads the groups over equally healthy nodes.
+        let position = groups.position(groups[slot].id).unwrap_or_default();
+        for nodes in [&mut candidates, &mut prompt] {
+            let first = position % nodes.len().max(1);
+            nodes.rotate_left(first);
+        }
+        let group_health = &self.per_group[slot].health;
         // A slow follower receives a group only if the leader must give it up and no other node can take it.
-        let transfer = self.health.choose_transfer(now.mono_us, at, &prompt, preferred);
-        transfer.or_else(|| self.health.choose_transfer(now.mono_us, at, &candidates, None))
+        let transfer = self.health.choose_transfer(now.mono_us, group_health, &prompt, preferred);
+        transfer.or_else(|| self.health.choose_transfer(now.mono_us, group_health, &candidates, None))
     }
 }
 

@@ -8,12 +8,13 @@
 //! segments at most half of the log; the segments are also released as soon as the log runs short. Beyond these bounds
 //! the follower may need another snapshot, which transfers only the records that it still lacks. See ADR 0040.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use replication::ReplicaId;
 
 use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
@@ -21,15 +22,16 @@ use crate::shard::raft::Replicator;
 /// The part of the log that this shard retains for followers.
 #[derive(Debug, Default)]
 pub(crate) struct LogRetention {
-    /// By the position of the group, and the follower.
-    followers: BTreeMap<(usize, ReplicaId), RetainedFollower>,
+    /// True if some group may have a [`RetainedFollower`], so that a step need not visit every group to find out.
+    has_followers: bool,
     /// Segments that are protected from recycling: all that exist within `range`, which is inclusive.
     segments: BTreeSet<SegmentNo>,
     range: Option<(SegmentNo, SegmentNo)>,
 }
 
+/// A follower for which the leader retains its log.
 #[derive(Debug)]
-struct RetainedFollower {
+pub(super) struct RetainedFollower {
     snapshot_index: u64,
     /// When the follower requested that snapshot.
     requested_us: u64,
@@ -40,7 +42,7 @@ struct RetainedFollower {
 impl LogRetention {
     /// Returns true if nothing is retained.
     pub(crate) fn is_empty(&self) -> bool {
-        self.followers.is_empty() && self.segments.is_empty()
+        !self.has_followers && self.segments.is_empty()
     }
 }
 
@@ -56,17 +58,17 @@ impl Replicator {
         config: &ShardConfig,
         log: &mut Log,
         groups: &mut Groups,
-        group: usize,
+        slot: GroupSlot,
         follower: ReplicaId,
     ) {
-        let (followers, now_us) = (&mut self.retention.followers, self.step_us);
+        let (followers, now_us) = (&mut self.per_group[slot].retained_followers, self.step_us);
         // A follower that repeats its request may still receive the first response, with the earlier index.
-        if followers.get(&(group, follower)).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
+        if followers.get(&follower).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
             return;
         }
-        let snapshot_index = groups[group].applied_index;
-        followers
-            .insert((group, follower), RetainedFollower { snapshot_index, requested_us: now_us, holds_segments: true });
+        let snapshot_index = groups[slot].applied_index;
+        followers.insert(follower, RetainedFollower { snapshot_index, requested_us: now_us, holds_segments: true });
+        self.retention.has_followers = true;
         self.poll_log_retention(config, log, groups);
     }
 
@@ -77,25 +79,29 @@ impl Replicator {
         }
         let (is_short, current) = (log.needs_trimmed_space(), log.segments().current());
         let mut entries_left = config.index_bytes_max as u64 / ENTRY_BYTES;
-        let (mut retained_after, mut first_segment) = (BTreeMap::<usize, Option<u64>>::new(), None::<SegmentNo>);
-        self.retention.followers.retain(|(at, id), follower| {
-            let (group, retained_after) = (&groups[*at], retained_after.entry(*at).or_default());
-            let Some(lag) = group.replica.lag(*id) else { return false };
-            let matched = group.replica.last_index() - lag;
-            let index = matched.max(follower.snapshot_index);
-            let entries_count = group.applied_index.saturating_sub(index);
-            if (matched == index && lag <= CAUGHT_UP_ENTRIES) || entries_count > entries_left {
-                return false;
-            }
-            entries_left -= entries_count;
-            *retained_after = Some(retained_after.map_or(index, |other| other.min(index)));
-            let needed = group.log.lsn_from(index + 1).map(|lsn| log.geometry().segment(lsn));
-            let span = needed.zip(current).map_or(0, |(first, last)| last.0.saturating_sub(first.0) + 1);
-            follower.holds_segments &= !is_short && span <= config.segments_max / 2;
-            first_segment = first_segment.into_iter().chain(needed.filter(|_| follower.holds_segments)).min();
-            true
-        });
-        retained_after.into_iter().for_each(|(at, index)| groups[at].replica.retain_after(index));
+        let mut first_segment = None::<SegmentNo>;
+        self.retention.has_followers = false;
+        for (slot, state) in self.per_group.iter_mut().filter(|(_, state)| !state.retained_followers.is_empty()) {
+            let (group, mut retained_after) = (&mut groups[slot], None::<u64>);
+            state.retained_followers.retain(|id, follower| {
+                let Some(lag) = group.replica.lag(*id) else { return false };
+                let matched = group.replica.last_index() - lag;
+                let index = matched.max(follower.snapshot_index);
+                let entries_count = group.applied_index.saturating_sub(index);
+                if (matched == index && lag <= CAUGHT_UP_ENTRIES) || entries_count > entries_left {
+                    return false;
+                }
+                entries_left -= entries_count;
+                retained_after = Some(retained_after.map_or(index, |other| other.min(index)));
+                let needed = group.log.lsn_from(index + 1).map(|lsn| log.geometry().segment(lsn));
+                let span = needed.zip(current).map_or(0, |(first, last)| last.0.saturating_sub(first.0) + 1);
+                follower.holds_segments &= !is_short && span <= config.segments_max / 2;
+                first_segment = first_segment.into_iter().chain(needed.filter(|_| follower.holds_segments)).min();
+                true
+            });
+            group.replica.retain_after(retained_after);
+            self.retention.has_followers |= retained_after.is_some();
+        }
         self.protect_segments(log, first_segment.zip(current));
     }
 

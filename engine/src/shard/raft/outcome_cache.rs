@@ -8,20 +8,32 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::event::Appended;
 
-/// The outcomes of all groups of one shard. Groups are identified by their position on the shard.
+/// The outcomes of all groups of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeCache {
     /// By forwarding number. `None` is an applied append that this node may not acknowledge.
     outcomes: BTreeMap<u64, Option<Appended>>,
-    groups: Vec<GroupHistory>,
 }
 
+/// One group's part of the cache.
 #[derive(Debug, Default)]
-struct GroupHistory {
+pub(super) struct GroupOutcomes {
     /// Forwarding number and apply time (microseconds) of each retained outcome, oldest first.
     applied: VecDeque<(u64, u64)>,
     /// Every append that was applied at or after this time is retained.
     complete_since_us: u64,
+}
+
+impl GroupOutcomes {
+    /// Returns true if a miss guarantees that an append sent at `sent_us` has not been applied on this node.
+    pub(super) const fn is_complete_since(&self, sent_us: u64) -> bool {
+        self.complete_since_us <= sent_us
+    }
+
+    /// Records that the group skipped entries by installing a snapshot, so appends sent before `now_us` may be missing.
+    pub(super) fn mark_gap(&mut self, now_us: u64) {
+        self.complete_since_us = self.complete_since_us.max(now_us);
+    }
 }
 
 impl OutcomeCache {
@@ -30,35 +42,24 @@ impl OutcomeCache {
         self.outcomes.get(&number)
     }
 
-    /// Returns true if a miss guarantees that an append sent to `group` at `sent_us` has not been applied on this node.
-    pub(crate) fn is_complete_since(&self, group: usize, sent_us: u64) -> bool {
-        self.groups.get(group).is_none_or(|history| history.complete_since_us <= sent_us)
-    }
-
-    /// Records the outcome of an append that was applied at `now_us`.
-    pub(crate) fn insert(&mut self, now_us: u64, group: usize, number: u64, outcome: Option<Appended>) {
-        if self.outcomes.len() >= OUTCOMES_MAX {
-            self.evict();
-        }
+    /// Records the outcome of an append that was applied at `now_us`, after [`Self::make_room`].
+    pub(super) fn insert(&mut self, now_us: u64, group: &mut GroupOutcomes, number: u64, outcome: Option<Appended>) {
         self.outcomes.insert(number, outcome);
-        self.history(group).applied.push_back((number, now_us));
+        group.applied.push_back((number, now_us));
     }
 
-    /// Records that `group` skipped entries by installing a snapshot, so appends sent before `now_us` may be missing.
-    pub(crate) fn mark_gap(&mut self, now_us: u64, group: usize) {
-        let history = self.history(group);
-        history.complete_since_us = history.complete_since_us.max(now_us);
-    }
-
-    fn history(&mut self, group: usize) -> &mut GroupHistory {
-        if self.groups.len() <= group {
-            self.groups.resize_with(group + 1, GroupHistory::default);
+    pub(super) fn remove_group(&mut self, group: GroupOutcomes) {
+        for (number, _) in group.applied {
+            self.outcomes.remove(&number);
         }
-        &mut self.groups[group]
     }
 
-    fn evict(&mut self) {
-        let Some(history) = self.groups.iter_mut().max_by_key(|history| history.applied.len()) else { return };
+    /// Evicts an outcome of one of `groups` if the cache is full.
+    pub(super) fn make_room<'a>(&mut self, groups: impl Iterator<Item = &'a mut GroupOutcomes>) {
+        if self.outcomes.len() < OUTCOMES_MAX {
+            return;
+        }
+        let Some(history) = groups.max_by_key(|history| history.applied.len()) else { return };
         let Some((number, applied_us)) = history.applied.pop_front() else { return };
         self.outcomes.remove(&number);
         history.complete_since_us = history.complete_since_us.max(applied_us + 1);
@@ -80,34 +81,37 @@ mod tests {
     const FULL: u64 = OUTCOMES_MAX as u64;
 
     /// Applies append `n` at time `n`.
-    fn apply(cache: &mut OutcomeCache, group: usize, numbers: std::ops::Range<u64>) {
-        numbers.for_each(|number| cache.insert(number, group, number, None));
+    fn apply(cache: &mut OutcomeCache, groups: &mut [GroupOutcomes; 2], group: usize, numbers: std::ops::Range<u64>) {
+        for number in numbers {
+            cache.make_room(groups.iter_mut());
+            cache.insert(number, &mut groups[group], number, None);
+        }
     }
 
     #[test]
     fn eviction_affects_only_appends_sent_before_the_evicted_one_was_applied() {
-        let mut cache = OutcomeCache::default();
-        apply(&mut cache, 0, 0..FULL + 100);
-        assert!(cache.get(99).is_none() && !cache.is_complete_since(0, 99));
-        assert!(cache.get(100).is_some() && cache.is_complete_since(0, 100));
+        let (mut cache, mut groups) = Default::default();
+        apply(&mut cache, &mut groups, 0, 0..FULL + 100);
+        assert!(cache.get(99).is_none() && !groups[0].is_complete_since(99));
+        assert!(cache.get(100).is_some() && groups[0].is_complete_since(100));
         assert_eq!(cache.outcomes.len(), OUTCOMES_MAX);
     }
 
     #[test]
     fn a_busy_group_does_not_evict_the_outcomes_of_a_stalled_group() {
-        let mut cache = OutcomeCache::default();
-        apply(&mut cache, 0, 0..1000);
-        apply(&mut cache, 1, 1000..3 * FULL);
-        assert!(cache.get(0).is_some() && cache.is_complete_since(0, 0));
+        let (mut cache, mut groups) = Default::default();
+        apply(&mut cache, &mut groups, 0, 0..1000);
+        apply(&mut cache, &mut groups, 1, 1000..3 * FULL);
+        assert!(cache.get(0).is_some() && groups[0].is_complete_since(0));
     }
 
     #[test]
     fn a_snapshot_leaves_a_gap_in_its_own_group_only() {
-        let mut cache = OutcomeCache::default();
-        apply(&mut cache, 0, 0..FULL);
-        cache.mark_gap(2 * FULL, 0);
-        apply(&mut cache, 1, 2 * FULL..2 * FULL + 1);
-        assert!(!cache.is_complete_since(0, 2 * FULL - 1), "an eviction does not close the gap");
-        assert!(cache.is_complete_since(0, 2 * FULL) && cache.is_complete_since(1, 0));
+        let (mut cache, mut groups) = Default::default();
+        apply(&mut cache, &mut groups, 0, 0..FULL);
+        groups[0].mark_gap(2 * FULL);
+        apply(&mut cache, &mut groups, 1, 2 * FULL..2 * FULL + 1);
+        assert!(!groups[0].is_complete_since(2 * FULL - 1), "an eviction does not close the gap");
+        assert!(groups[0].is_complete_since(2 * FULL) && groups[1].is_complete_since(0));
     }
 }

@@ -26,7 +26,7 @@ impl Replicator {
         if needs_all && !config.voters.members.iter().all(|id| self.is_reachable(config, now, *id)) {
             return not_leader_reply();
         }
-        let group = groups.group_index(group).map(|at| &groups[at]);
+        let group = groups.slot(group).map(|slot| &groups[slot]);
         let group = group.filter(|group| group.leader_state.is_some() && self.can_commit(config, now, group));
         group.map_or_else(not_leader_reply, |group| Reply::Applied(group.committed))
     }

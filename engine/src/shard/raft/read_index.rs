@@ -16,21 +16,36 @@ use model::planted_bugs::planted;
 
 use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::group_slot::PerGroup;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::not_leader_reply;
 use crate::shard::log::Log;
+use crate::shard::raft::GroupReplication;
 use crate::shard::raft::Replicator;
 
-/// The ReadIndex state of all groups that this node leads.
+/// The requests that may need a ReadIndex round.
 #[derive(Debug, Default)]
 pub(crate) struct ReadIndexTracker {
-    rounds: BTreeMap<usize, ReadIndexRounds>,
     /// Requests without a reply, each with its group and the round that must be confirmed first.
-    requests: BTreeMap<ReplyTo, (usize, u64)>,
+    requests: BTreeMap<ReplyTo, (GroupSlot, u64)>,
     /// Groups with replies that wait for a round that has not started.
-    needs_round: BTreeSet<usize>,
-    /// Replies that wait for their round, by group.
-    held: BTreeMap<usize, Vec<(ReplyTo, Reply)>>,
+    needs_round: BTreeSet<GroupSlot>,
+}
+
+/// The ReadIndex state of one group.
+#[derive(Debug, Default)]
+pub(super) struct GroupReadIndex {
+    rounds: Option<ReadIndexRounds>,
+    /// Replies that wait for their round.
+    held: Vec<(ReplyTo, Reply)>,
+}
+
+impl GroupReadIndex {
+    /// Releases the held replies. Those that must still wait are held again at the end of the step.
+    fn release(&mut self, effects: &mut Effects) {
+        std::mem::take(&mut self.held).into_iter().for_each(|(to, reply)| effects.reply(to, reply));
+    }
 }
 
 /// The round counters of one group, kept while this node leads the group.
@@ -42,12 +57,6 @@ struct ReadIndexRounds {
 }
 
 impl ReadIndexTracker {
-    /// Registers a request for a group that this node leads.
-    pub(crate) fn register_request(&mut self, group: usize, to: ReplyTo) {
-        let next = self.rounds.entry(group).or_default().started + 1;
-        self.requests.insert(to, (group, next));
-    }
-
     /// Lets the reply to a follow that has found records leave without a ReadIndex round.
     ///
     /// A follow continues a client read whose first reply was confirmed by a quorum, and starts at or after the tail
@@ -61,37 +70,15 @@ impl ReadIndexTracker {
         }
     }
 
-    /// Forgets a request whose client no longer waits for the reply.
-    pub(crate) fn forget(&mut self, to: ReplyTo) {
-        if let Some((group, _)) = self.requests.remove(&to)
-            && let Some(held) = self.held.get_mut(&group)
-        {
-            held.retain(|(held, _)| *held != to);
-        }
-    }
-
-    /// Handles the loss of leadership. Every outstanding request is redirected, even if its reply is produced later.
-    fn on_leadership_lost(&mut self, group: usize) {
-        self.rounds.remove(&group);
-        self.needs_round.remove(&group);
-        for (_, round) in self.requests.values_mut().filter(|(request_group, _)| *request_group == group) {
-            *round = DEPOSED_ROUND;
-        }
-    }
-
-    /// Releases the held replies of a group. Replies that must still wait are held again at the end of the step.
-    fn release(&mut self, group: usize, effects: &mut Effects) {
-        self.held.remove(&group).into_iter().flatten().for_each(|(to, reply)| effects.reply(to, reply));
-    }
-
     /// Returns true if the reply must wait for a round. Otherwise, unregisters the request.
-    fn must_hold(&mut self, to: ReplyTo, reply: &Reply) -> bool {
-        let Some((group, round)) = self.requests.get(&to) else { return false };
+    fn must_hold(&mut self, per_group: &PerGroup<GroupReplication>, to: ReplyTo, reply: &Reply) -> bool {
+        let Some((slot, round)) = self.requests.get(&to) else { return false };
         let needs_no_confirmation = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
-        let confirmed = self.rounds.get(group).map_or(0, |rounds| rounds.confirmed);
+        let rounds = per_group.get(*slot).and_then(|state| state.read_index.rounds.as_ref());
+        let confirmed = rounds.map_or(0, |rounds| rounds.confirmed);
         if planted!(!needs_no_confirmation && confirmed < *round, DeposedLeaderReads => false) {
-            if self.rounds.get(group).is_some_and(|rounds| rounds.started < *round) {
-                self.needs_round.insert(*group);
+            if rounds.is_some_and(|rounds| rounds.started < *round) {
+                self.needs_round.insert(*slot);
             }
             return true;
         }
@@ -101,6 +88,21 @@ impl ReadIndexTracker {
 }
 
 impl Replicator {
+    /// Registers a request for a group that this node leads.
+    pub(crate) fn register_request(&mut self, slot: GroupSlot, to: ReplyTo) {
+        let next = self.per_group[slot].read_index.rounds.get_or_insert_default().started + 1;
+        self.read_index.requests.insert(to, (slot, next));
+    }
+
+    /// Forgets a request whose client no longer waits for the reply.
+    pub(crate) fn forget_request(&mut self, to: ReplyTo) {
+        if let Some((slot, _)) = self.read_index.requests.remove(&to)
+            && let Some(state) = self.per_group.get_mut(slot)
+        {
+            state.read_index.held.retain(|(held, _)| *held != to);
+        }
+    }
+
     /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
     pub(crate) fn poll_read_index(
         &mut self,
@@ -113,41 +115,46 @@ impl Replicator {
             return;
         }
         let read_index = &mut self.read_index;
-        for (to, reply) in effects.extract_replies(|to, reply| read_index.must_hold(to, reply)) {
-            let (group, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
+        for (to, reply) in effects.extract_replies(|to, reply| read_index.must_hold(&self.per_group, to, reply)) {
+            let (slot, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
             if round == DEPOSED_ROUND {
                 read_index.requests.remove(&to);
                 effects.reply(to, not_leader_reply());
             } else {
-                read_index.held.entry(group).or_default().push((to, reply));
+                self.per_group[slot].read_index.held.push((to, reply));
             }
         }
         // Run one round per group at a time. Requests that arrive meanwhile share the next round.
-        let needs_round: Vec<usize> = read_index.needs_round.iter().copied().collect();
-        for group in needs_round {
-            let rounds = self.read_index.rounds.entry(group).or_default();
+        let needs_round: Vec<GroupSlot> = read_index.needs_round.iter().copied().collect();
+        for slot in needs_round {
+            let rounds = self.per_group[slot].read_index.rounds.get_or_insert_default();
             if rounds.started == rounds.confirmed {
                 (rounds.started, rounds.started_us) = (rounds.started + 1, self.step_us);
-                groups[group].replica.read_index(rounds.started);
-                self.read_index.needs_round.remove(&group);
-                self.handle_ready(config, log, groups, group, &mut Vec::new(), effects);
+                groups[slot].replica.read_index(rounds.started);
+                self.read_index.needs_round.remove(&slot);
+                self.handle_ready(config, log, groups, slot, &mut Vec::new(), effects);
             }
         }
     }
 
     /// Handles a quorum's confirmation that this node was the leader when `round` started.
-    pub(super) fn on_leadership_confirmed(&mut self, group: usize, round: u64, effects: &mut Effects) {
-        let read_index = &mut self.read_index;
-        let Some(rounds) = read_index.rounds.get_mut(&group) else { return };
+    pub(super) fn on_leadership_confirmed(&mut self, slot: GroupSlot, round: u64, effects: &mut Effects) {
+        let read_index = &mut self.per_group[slot].read_index;
+        let Some(rounds) = &mut read_index.rounds else { return };
         rounds.confirmed = rounds.confirmed.max(round);
         self.waits.read_index.record(self.step_us.saturating_sub(rounds.started_us));
-        read_index.release(group, effects);
+        read_index.release(effects);
     }
 
-    /// Fails the group's held replies with a redirect after this node has lost leadership.
-    pub(crate) fn abort_read_index(&mut self, group: usize, effects: &mut Effects) {
-        self.read_index.on_leadership_lost(group);
-        self.read_index.release(group, effects);
+    /// Handles the loss of leadership. Every outstanding request is redirected, even if its reply is produced later.
+    pub(crate) fn abort_read_index(&mut self, slot: GroupSlot, effects: &mut Effects) {
+        self.read_index.needs_round.remove(&slot);
+        for (_, round) in self.read_index.requests.values_mut().filter(|(other, _)| *other == slot) {
+            *round = DEPOSED_ROUND;
+        }
+        let read_index = &mut self.per_group[slot].read_index;
+        read_index.rounds = None;
+        read_index.release(effects);
     }
 
     /// Sends the reply for an applied entry. It is valid regardless of who leads, so it needs no ReadIndex round.

@@ -4,7 +4,7 @@
 //! locally.
 
 use bytes::{Bytes, BytesMut};
-use model::{Failure, Position, StreamId};
+use model::{Failure, Position};
 use replication::ReplicaId;
 use table::Row;
 
@@ -28,8 +28,8 @@ pub(crate) struct RepairFetches(Vec<RepairFetch>);
 #[derive(Debug)]
 pub(crate) struct RepairFetch {
     consumer: RepairConsumer,
-    /// The group index, the stream and the first sequence number to fetch.
-    wanted: (usize, StreamId, u64),
+
+    wanted: WantedRecords,
     peer: ReplicaId,
     /// The number of replicas that have not been tried yet.
     peers_left: usize,
@@ -37,6 +37,13 @@ pub(crate) struct RepairFetch {
     requested_us: Option<u64>,
     /// True if some replica did not respond, and so may still have the records.
     has_timed_out: bool,
+}
+
+/// The records that a fetch requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct WantedRecords {
+    pub(crate) stream: StreamRef,
+    pub(crate) from_seq_num: u64,
 }
 
 /// The consumer of fetched records.
@@ -87,13 +94,13 @@ impl Replicator {
         groups: &Groups,
         read: PendingRead,
         problem: String,
-        (group, stream): StreamRef,
+        stream: StreamRef,
         effects: &mut Effects,
     ) {
         if self.repair_fetches.0.len() >= REPAIR_FETCHES_MAX {
             return effects.reply(read.to(), busy_reply());
         }
-        let wanted = (group, stream, read.next_seq_num());
+        let wanted = WantedRecords { stream, from_seq_num: read.next_seq_num() };
         self.start_repair_fetch(config, groups, RepairConsumer::Read(read, problem), wanted, effects);
     }
 
@@ -106,10 +113,10 @@ impl Replicator {
         writer: RowRewriter,
         effects: &mut Effects,
     ) -> Option<FetchedRow> {
-        let (group, stream) = (row.key.group, row.key.stream);
-        let at = groups.group_index(group).expect("rows of other groups are dead");
-        let trim_point = groups[at].applied.catalog.get(stream).map_or(0, |stream| stream.trim_point);
-        let wanted = (at, stream, row.key.first_seq_num.max(trim_point));
+        let Some(slot) = groups.slot(row.key.group) else { return Some((writer, row, None)) };
+        let stream = StreamRef { slot, id: row.key.stream };
+        let trim_point = groups[slot].applied.catalog.get(stream.id).map_or(0, |stream| stream.trim_point);
+        let wanted = WantedRecords { stream, from_seq_num: row.key.first_seq_num.max(trim_point) };
         self.start_repair_fetch(config, groups, RepairConsumer::Rewrite(writer, row, Vec::new()), wanted, effects)
     }
 
@@ -118,7 +125,7 @@ impl Replicator {
         config: &ShardConfig,
         groups: &Groups,
         consumer: RepairConsumer,
-        wanted: (usize, StreamId, u64),
+        wanted: WantedRecords,
         effects: &mut Effects,
     ) -> Option<FetchedRow> {
         let (peer, peers_left) = (config.voters.local_id, other_voters_count(config));
@@ -130,7 +137,7 @@ impl Replicator {
         )
     }
 
-    /// Returns the result if the fetch was for a row and no peer is left.
+    /// Returns the result if the fetch was for a row, and no peer is left or the group has been removed.
     pub(crate) fn fetch_from_next_peer(
         &mut self,
         config: &ShardConfig,
@@ -138,7 +145,8 @@ impl Replicator {
         fetch: RepairFetch,
         effects: &mut Effects,
     ) -> Option<FetchedRow> {
-        let Some(peers_left) = fetch.peers_left.checked_sub(1) else {
+        let WantedRecords { stream, from_seq_num } = fetch.wanted;
+        let (Some(group), Some(peers_left)) = (groups.get(stream.slot), fetch.peers_left.checked_sub(1)) else {
             return match fetch.consumer {
                 RepairConsumer::Read(read, problem) => {
                     effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
@@ -147,9 +155,9 @@ impl Replicator {
                 RepairConsumer::Rewrite(writer, row, _) => Some((writer, row, (!fetch.has_timed_out).then(Vec::new))),
             };
         };
-        let (to, (group, stream, from)) = (config.voters.next_voter(fetch.peer), fetch.wanted);
-        let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(stream, from));
-        effects.push(Effect::SendPeer { to, group: groups[group].id, message, frames: Vec::new() });
+        let to = config.voters.next_voter(fetch.peer);
+        let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(stream.id, from_seq_num));
+        effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
         self.repair_fetches.0.push(RepairFetch { peer: to, peers_left, requested_us: None, ..fetch });
         None
     }
@@ -167,7 +175,7 @@ impl Replicator {
     }
 
     /// Takes the fetches that a response to `wanted` serves.
-    pub(crate) fn take_matching_fetches(&mut self, wanted: (usize, StreamId, u64)) -> Vec<RepairFetch> {
+    pub(crate) fn take_matching_fetches(&mut self, wanted: WantedRecords) -> Vec<RepairFetch> {
         self.repair_fetches.0.extract_if(.., |fetch| fetch.wanted == wanted).collect()
     }
 
@@ -180,7 +188,7 @@ impl Replicator {
         found: &[(FrameHeader, Bytes)],
         effects: &mut Effects,
     ) -> Option<RepairOutcome> {
-        let (group, stream, from) = fetch.wanted;
+        let WantedRecords { stream, from_seq_num: from } = fetch.wanted;
         let fetched = match fetch.consumer {
             _ if found.is_empty() => self.fetch_from_next_peer(&cx.config, groups, fetch, effects),
             RepairConsumer::Read(read, problem) => {
@@ -193,7 +201,7 @@ impl Replicator {
                         &cx.config,
                         groups,
                         RepairConsumer::Rewrite(writer, row, frames),
-                        (group, stream, next),
+                        WantedRecords { stream, from_seq_num: next },
                         effects,
                     ),
                     Some(_) => Some((writer, row, Some(frames))),

@@ -29,6 +29,7 @@ use crate::shard::checkpoint::Checkpointer;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{LogEntry, UNPLACED};
 use crate::shard::log::Log;
@@ -39,7 +40,7 @@ use crate::shard::raft::Replicator;
 /// A persist request from a replica that does not originate from locally staged operations.
 #[derive(Debug)]
 pub(crate) struct PersistRequest {
-    pub(super) group: usize,
+    pub(super) slot: GroupSlot,
     /// The request's number, which is reported back to the replica once it is durable.
     pub(super) number: u64,
     pub(super) hard_state: HardState,
@@ -72,13 +73,13 @@ impl Replicator {
         log: &Log,
         groups: &mut Groups,
         now: Now,
-        (at, from): (usize, ReplicaId),
+        (slot, from): (GroupSlot, ReplicaId),
         mut message: Message,
     ) -> bool {
         self.truncate_to_free_space(log, &mut message);
-        self.record_peer_pressure(&cx.config, groups, now, at, from, &message);
-        self.catch_up.on_response(from, at, &message);
-        let replica = &mut groups[at].replica;
+        self.record_peer_pressure(&cx.config, groups, now, slot, from, &message);
+        self.catch_up.on_response(from, slot, &message);
+        let replica = &mut groups[slot].replica;
         if replica.step(now.mono_us, from, message).is_err() {
             cx.stats.invalid_peer_messages_total += 1;
             return false;
@@ -94,8 +95,8 @@ impl Replicator {
     }
 
     /// Returns true if a group is installing a snapshot, or is incomplete and waiting to install one.
-    pub(crate) fn is_awaiting_snapshot(&self, groups: &Groups, at: usize) -> bool {
-        self.snapshots.is_installing_group(at) || groups[at].is_partial
+    pub(crate) fn is_awaiting_snapshot(&self, groups: &Groups, slot: GroupSlot) -> bool {
+        self.snapshots.is_installing_group(slot) || groups[slot].is_partial
     }
 
     /// Advances the clocks of all replicas.
@@ -123,33 +124,33 @@ impl Replicator {
         config: &ShardConfig,
         log: &mut Log,
         groups: &mut Groups,
-        at: usize,
+        slot: GroupSlot,
         received: &mut Vec<ReceivedEntry>,
         effects: &mut Effects,
     ) {
-        while let Some(output) = groups[at].replica.poll() {
+        while let Some(output) = groups[slot].replica.poll() {
             match output {
                 Output::Persist(Persist { number, entries, hard_state }) => {
                     let take = |head: EntryHeader| {
                         let found = received
                             .iter()
                             .position(|received| received.head == head)
-                            .map(|at| received.swap_remove(at));
+                            .map(|position| received.swap_remove(position));
                         assert!(found.is_some() || head.descriptor.is_none(), "an entry must arrive with its frames");
                         found.unwrap_or_else(|| ReceivedEntry { head, frames: Bytes::new(), ops: Vec::new() })
                     };
                     let entries: VecDeque<ReceivedEntry> = entries.into_iter().map(take).collect();
                     if let Some(first) = entries.front() {
-                        self.truncate_group_log(log, groups, at, first.head.index);
+                        self.truncate_group_log(log, groups, slot, first.head.index);
                     }
                     self.persist_queue_bytes +=
                         entries.iter().map(|received| received.frames.len() as u64).sum::<u64>();
-                    self.persist_queue.push_back(PersistRequest { group: at, number, hard_state, entries });
+                    self.persist_queue.push_back(PersistRequest { slot, number, hard_state, entries });
                 }
-                Output::Send(to, message) => self.outbox.push_back((at, to, message)),
-                Output::Committed(index) => self.on_committed(config, groups, at, index),
-                Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(at, round, effects),
-                Output::SnapshotNeeded(leader) => self.start_snapshot_install(at, leader),
+                Output::Send(to, message) => self.outbox.push_back((slot, to, message)),
+                Output::Committed(index) => self.on_committed(config, groups, slot, index),
+                Output::LeadershipConfirmed(round) => self.on_leadership_confirmed(slot, round, effects),
+                Output::SnapshotNeeded(leader) => self.start_snapshot_install(slot, leader),
             }
         }
     }
@@ -158,16 +159,16 @@ impl Replicator {
     ///
     /// This must happen immediately, since the new entry may be committed before it is written here. Requests that wait
     /// for a truncated entry get their reply once its outcome is certain.
-    pub(super) fn truncate_group_log(&mut self, log: &mut Log, groups: &mut Groups, at: usize, index: u64) {
-        for waiting in self.persist_queue.iter_mut().filter(|waiting| waiting.group == at) {
+    pub(super) fn truncate_group_log(&mut self, log: &mut Log, groups: &mut Groups, slot: GroupSlot, index: u64) {
+        for waiting in self.persist_queue.iter_mut().filter(|waiting| waiting.slot == slot) {
             let kept_count = waiting.entries.partition_point(|received| received.head.index < index);
             self.persist_queue_bytes -=
                 waiting.entries.drain(kept_count..).map(|received| received.frames.len() as u64).sum::<u64>();
         }
-        if index <= groups[at].last().0 {
-            let overwritten = groups[at].overwrite(index, UNPLACED);
-            log.mark_orphaned(at);
-            self.forwarded.record_overwritten(at, overwritten);
+        if index <= groups[slot].last().0 {
+            let overwritten = groups[slot].overwrite(index, UNPLACED);
+            log.mark_orphaned(slot);
+            self.forwarded.record_overwritten(slot, overwritten);
         }
     }
 
@@ -183,20 +184,20 @@ impl Replicator {
 
     /// Returns true if the hard state of a request must be written.
     pub(crate) fn needs_hard_state(&self, groups: &Groups, next: &mut PersistRequest) -> bool {
-        let at = next.group;
-        if self.is_awaiting_snapshot(groups, at) {
+        let slot = next.slot;
+        if self.is_awaiting_snapshot(groups, slot) {
             // Do not advance the commit index: the entries meant to replace overwritten ones may have been discarded
             // unwritten.
-            next.hard_state.commit = groups[at].written_hard_state.commit;
+            next.hard_state.commit = groups[slot].written_hard_state.commit;
         }
-        planted!(groups[at].must_write(next.hard_state), VoteNotPersisted => false)
+        planted!(groups[slot].must_write(next.hard_state), VoteNotPersisted => false)
     }
 
     pub(crate) fn write_next_entry(&mut self, log: &mut Log, groups: &mut Groups, now: Now, next: &mut PersistRequest) {
-        let at = next.group;
+        let slot = next.slot;
         let received = next.entries.pop_front().expect("the queue has a first entry");
         self.persist_queue_bytes -= received.frames.len() as u64;
-        write_replicated_entry(log, groups, now, at, received);
+        write_replicated_entry(log, groups, now, slot, received);
     }
 
     /// Returns the replay start for a new checkpoint. Replay covers all unapplied entries, and some more for lagging
@@ -253,25 +254,25 @@ impl Replicator {
 }
 
 pub(crate) fn write_hard_state(log: &mut Log, groups: &mut Groups, next: &PersistRequest) {
-    let at = next.group;
+    let slot = next.slot;
     let payload = encode_hard_state(next.hard_state);
-    let header = FrameHeader::new(FrameKind::HardState, groups[at].id);
+    let header = FrameHeader::new(FrameKind::HardState, groups[slot].id);
     log.put_frame(header, &payload);
-    groups[at].written_hard_state = next.hard_state;
+    groups[slot].written_hard_state = next.hard_state;
 }
 
 /// Makes the open extent complete a request whose entries are all written.
 pub(crate) fn finish_persist(log: &mut Log, groups: &mut Groups, next: &PersistRequest) {
-    let at = next.group;
+    let slot = next.slot;
     if Mutation::FollowerAcksEarly.is_on() {
-        groups[at].replica.on_persisted(next.number);
+        groups[slot].replica.on_persisted(next.number);
     }
-    log.add_replicated_persist(at, next.number);
+    log.add_replicated_persist(slot, next.number);
     log.request_seal();
 }
 
 /// Copies a replicated entry's frames into the open extent byte for byte, followed by the entry itself.
-fn write_replicated_entry(log: &mut Log, groups: &mut Groups, now: Now, at: usize, received: ReceivedEntry) {
+fn write_replicated_entry(log: &mut Log, groups: &mut Groups, now: Now, slot: GroupSlot, received: ReceivedEntry) {
     let ReceivedEntry { head: EntryHeader { term, index, descriptor }, frames, mut ops } = received;
     let mut spans = Spans::default();
     if !frames.is_empty() {
@@ -284,11 +285,11 @@ fn write_replicated_entry(log: &mut Log, groups: &mut Groups, now: Now, at: usiz
         }
     }
     let payload = EntryPayload { term, index, descriptor }.encode();
-    log.put_frame(FrameHeader::new(FrameKind::Entry, groups[at].id), &payload);
+    log.put_frame(FrameHeader::new(FrameKind::Entry, groups[slot].id), &payload);
     log.count_ops(ops.len());
     let (lsn, is_durable, submitted_us) = (UNPLACED, false, now.mono_us);
     let entry = LogEntry { index, term, descriptor, lsn, spans, is_durable, submitted_us, ops };
-    groups[at].log.push(entry);
+    groups[slot].log.push(entry);
     log.request_seal();
 }
 

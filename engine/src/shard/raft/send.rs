@@ -10,6 +10,7 @@ use crate::format::extent::verify_frames_from;
 use crate::format::lsn::round_up;
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::retained_entries::extract_entry_frames;
 use crate::shard::log::Log;
@@ -38,26 +39,26 @@ impl Replicator {
         if self.outbox.is_empty() && self.catch_up.is_empty() {
             return;
         }
-        while let Some((group, to, message)) = self.outbox.pop_front() {
-            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (group, to), message) else {
+        while let Some((slot, to, message)) = self.outbox.pop_front() {
+            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (slot, to), message) else {
                 continue;
             };
-            let committed = groups[group].committed;
-            if let Some(message) = self.catch_up.hold(to, group, message, committed) {
-                self.send_raft_message(log, groups, to, group, message, effects);
+            let committed = groups[slot].committed;
+            if let Some(message) = self.catch_up.hold(to, slot, message, committed) {
+                self.send_raft_message(log, groups, to, slot, message, effects);
             }
         }
         loop {
-            let locate = |group: usize, next: &Message| Some(groups[group].log.locate(next.entries.first()?)?.0);
-            let Some((to, group, message)) = self.catch_up.next(now, log.applied_end(), locate) else { return };
-            if groups[group].replica.term() != message.term {
+            let locate = |slot: GroupSlot, next: &Message| Some(groups[slot].log.locate(next.entries.first()?)?.0);
+            let Some((to, slot, message)) = self.catch_up.next(now, log.applied_end(), locate) else { return };
+            if groups[slot].replica.term() != message.term {
                 continue;
             }
-            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (group, to), message) else {
+            let Some(message) = self.adjust_for_disk_pressure(config, log, groups, now, (slot, to), message) else {
                 continue;
             };
-            if let Some(last) = self.send_raft_message(log, groups, to, group, message, effects) {
-                self.catch_up.record_sent(now, to, group, last);
+            if let Some(last) = self.send_raft_message(log, groups, to, slot, message, effects) {
+                self.catch_up.record_sent(now, to, slot, last);
             }
         }
     }
@@ -69,22 +70,22 @@ impl Replicator {
         log: &mut Log,
         groups: &mut Groups,
         to: ReplicaId,
-        group: usize,
+        slot: GroupSlot,
         mut message: Message,
         effects: &mut Effects,
     ) -> Option<u64> {
-        let (frames, count, stopped) = self.collect_entry_frames(log, groups, to, group, &message.entries);
+        let (frames, count, stopped) = self.collect_entry_frames(log, groups, to, slot, &message.entries);
         let rest = message.entries.split_off(count);
         let last = message.entries.last().map_or((message.index, message.index_term), |last| (last.index, last.term));
         if let Some(first) = rest.first().map(|first| first.index) {
             if let StopReason::Unavailable = stopped {
                 if count == 0 {
-                    groups[group].replica.on_entry_unavailable(first, to);
+                    groups[slot].replica.on_entry_unavailable(first, to);
                     return None;
                 }
             } else {
                 let rest = Message { index: last.0, index_term: last.1, entries: rest, ..message };
-                self.catch_up.requeue(to, group, rest);
+                self.catch_up.requeue(to, slot, rest);
                 if let StopReason::NeedsRead(from, end) = stopped {
                     self.fetch_frames(log, to, from, end, effects);
                 }
@@ -93,8 +94,8 @@ impl Replicator {
                 }
             }
         }
-        let (group, message) = (groups[group].id, PeerMessage::Raft(message));
-        effects.push(Effect::SendPeer { to, group, message, frames });
+        let message = PeerMessage::Raft(message);
+        effects.push(Effect::SendPeer { to, group: groups[slot].id, message, frames });
         Some(last.0)
     }
 
@@ -104,7 +105,7 @@ impl Replicator {
         log: &Log,
         groups: &Groups,
         to: ReplicaId,
-        group: usize,
+        slot: GroupSlot,
         entries: &[EntryHeader],
     ) -> (Vec<Bytes>, usize, StopReason) {
         let (mut frames, mut bytes_left) = (Vec::new(), MESSAGE_BYTES_MAX);
@@ -115,7 +116,7 @@ impl Replicator {
                 None if count == 0 => 0,
                 None => return (frames, count, StopReason::Full),
             };
-            match self.frames_of_entry(log, groups, to, group, head, descriptor) {
+            match self.frames_of_entry(log, groups, to, slot, head, descriptor) {
                 Ok(own_frames) => frames.extend(own_frames),
                 Err(stopped) => return (frames, count, stopped),
             }
@@ -129,11 +130,11 @@ impl Replicator {
         log: &Log,
         groups: &Groups,
         to: ReplicaId,
-        group: usize,
+        slot: GroupSlot,
         head: &EntryHeader,
         descriptor: Descriptor,
     ) -> Result<Vec<Bytes>, StopReason> {
-        let group = &groups[group];
+        let group = &groups[slot];
         let (lsn, spans) = group.log.locate(head).ok_or(StopReason::Unavailable)?;
         let own_frames = |pieces| extract_entry_frames(pieces, group.id, descriptor).ok_or(StopReason::Unavailable);
         if let Some(found) = log.cache().at(lsn, 0) {

@@ -22,7 +22,7 @@
 
 pub(crate) mod fetcher;
 pub(crate) mod response;
-mod source;
+pub(super) mod source;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -43,6 +43,7 @@ use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::PAGE_SLOTS;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, GroupLog, UNPLACED};
 use crate::shard::groups::tiered::TieredState;
 use crate::shard::groups::{ApplyEffects, Groups, IndexingParams};
@@ -72,13 +73,13 @@ pub(crate) struct Snapshots {
     needs_checkpoint: bool,
     /// The group whose install was last suspended for lack of space, and the time at which the next install may start.
     /// Cleared once all groups are complete.
-    suspended: Option<(usize, u64)>,
+    suspended: Option<(GroupId, u64)>,
 }
 
 /// A snapshot install in progress. A shard installs one group at a time.
 #[derive(Debug)]
 struct SnapshotInstall {
-    group: usize,
+    slot: GroupSlot,
     /// The replica that requests are sent to.
     source: ReplicaId,
     /// The rows that were requested, if any.
@@ -129,13 +130,18 @@ pub(crate) enum InstallPhase {
 
 impl Snapshots {
     /// Returns true if a snapshot of `group` is being installed, so that its local log is ignored.
-    pub(crate) fn is_installing_group(&self, group: usize) -> bool {
-        self.install.as_ref().is_some_and(|install| install.group == group)
+    pub(crate) fn is_installing_group(&self, slot: GroupSlot) -> bool {
+        self.install.as_ref().is_some_and(|install| install.slot == slot)
     }
 
     /// Returns the group whose snapshot is completely transferred, while its install is still in progress.
-    pub(crate) fn completed_group(&self) -> Option<usize> {
-        self.install.as_ref().filter(|install| install.state != InstallPhase::Transferring).map(|install| install.group)
+    pub(crate) fn completed_group(&self) -> Option<GroupSlot> {
+        self.install.as_ref().filter(|install| install.state != InstallPhase::Transferring).map(|install| install.slot)
+    }
+
+    /// Returns the group whose snapshot is being installed.
+    pub(crate) fn installing_group(&self) -> Option<GroupSlot> {
+        self.install.as_ref().map(|install| install.slot)
     }
 
     /// Returns true if any snapshot is being installed.
@@ -151,6 +157,12 @@ impl Snapshots {
     /// Returns true if a group is incomplete for lack of space.
     pub(crate) const fn is_out_of_space(&self) -> bool {
         self.suspended.is_some()
+    }
+
+    /// Abandons the install of a group, and the responses for it.
+    pub(super) fn remove_group(&mut self, slot: GroupSlot, effects: &mut Effects) {
+        self.install.take_if(|install| install.slot == slot);
+        self.source.remove_group(slot, effects);
     }
 
     /// Records the start of a checkpoint, which will include everything installed so far.
@@ -178,7 +190,7 @@ impl Snapshots {
     /// Describes the install for the simulator's diagnostics.
     pub(crate) fn debug_state(&self) -> String {
         let Some(SnapshotInstall {
-            group,
+            slot,
             source,
             requested,
             stalled_count,
@@ -195,7 +207,7 @@ impl Snapshots {
             return "no snapshot is being installed".to_owned();
         };
         format!(
-            "installing a snapshot of group {group} at {snapshot_point:?}, {state:?}, from {log_start:?}; requested {requested:?} \
+            "installing a snapshot of {slot:?} at {snapshot_point:?}, {state:?}, from {log_start:?}; requested {requested:?} \
              from {source:?}, {stalled_count} responses without progress; remaining: {} rows, {} incomplete streams, {} \
              queued frames, {} frames not yet durable",
             rows.len(),
@@ -216,9 +228,9 @@ impl Snapshots {
 }
 
 impl SnapshotInstall {
-    fn new(group: usize, source: ReplicaId) -> Self {
+    fn new(slot: GroupSlot, source: ReplicaId) -> Self {
         Self {
-            group,
+            slot,
             source,
             requested: Some(SnapshotCursor::FIRST_PAGE),
             retry_at_us: 0,
@@ -283,7 +295,7 @@ pub(crate) enum InstallStep {
     /// The install was suspended for lack of log space.
     Suspended,
     /// A row that is current to entry `as_of` is next. `is_fetched` is true if the page's records were requested.
-    Row { group: usize, as_of: u64, row: Box<Stream>, is_fetched: bool },
+    Row { slot: GroupSlot, as_of: u64, row: Box<Stream>, is_fetched: bool },
 }
 
 /// A response of the snapshot's source that lets the install advance.
@@ -292,14 +304,14 @@ pub(crate) enum SnapshotResponse {
     /// Records, which are now queued for the log.
     Records,
     /// The page of rows that starts at `from` and is current to entry `as_of`.
-    Page { group: usize, from: SnapshotCursor, as_of: u64, page: SnapshotPage },
+    Page { slot: GroupSlot, from: SnapshotCursor, as_of: u64, page: SnapshotPage },
 }
 
 impl Replicator {
     /// Starts installing a snapshot of a group whose leader no longer has the entries that this replica needs.
-    pub(super) fn start_snapshot_install(&mut self, at: usize, leader: ReplicaId) {
+    pub(super) fn start_snapshot_install(&mut self, slot: GroupSlot, leader: ReplicaId) {
         if self.snapshots.install.is_none() {
-            self.snapshots.install = Some(SnapshotInstall::new(at, leader));
+            self.snapshots.install = Some(SnapshotInstall::new(slot, leader));
         }
     }
 
@@ -326,11 +338,12 @@ impl Replicator {
     /// Starts the install of the next incomplete group, once any pause has elapsed.
     fn resume_partial_install(&mut self, config: &ShardConfig, groups: &Groups, now: Now) {
         let voters = &config.voters;
-        let (first, from_us) = self.snapshots.suspended.map_or((0, 0), |(last, from_us)| (last + 1, from_us));
-        match (first..groups.len()).chain(0..first).find(|at| groups[*at].is_partial) {
-            Some(at) if now.mono_us >= from_us => {
-                let leader = groups[at].replica.leader().filter(|leader| *leader != voters.local_id);
-                self.start_snapshot_install(at, leader.unwrap_or_else(|| voters.next_voter(voters.local_id)));
+        let (last, from_us) = self.snapshots.suspended.unzip();
+        // Groups take turns, starting after the one that was suspended last.
+        match groups.iter().filter(|group| group.is_partial).min_by_key(|group| (Some(group.id) <= last, group.id)) {
+            Some(group) if Some(now.mono_us) >= from_us => {
+                let leader = group.replica.leader().filter(|leader| *leader != voters.local_id);
+                self.start_snapshot_install(group.slot, leader.unwrap_or_else(|| voters.next_voter(voters.local_id)));
             }
             Some(_) => {}
             None => self.snapshots.suspended = None,
@@ -338,15 +351,15 @@ impl Replicator {
     }
 
     /// Suspends an install that has processed all rows but had no space for some of their records.
-    fn suspend_install(&mut self, log: &Log, groups: &mut Groups, now: Now, at: usize, no_space_since_us: u64) {
-        let (snapshots, group) = (&mut self.snapshots, &groups[at]);
+    fn suspend_install(&mut self, log: &Log, groups: &mut Groups, now: Now, slot: GroupSlot, no_space_since_us: u64) {
+        let (snapshots, group) = (&mut self.snapshots, &groups[slot]);
         let pause_us = (SUSPEND_FACTOR * (now.mono_us - no_space_since_us)).clamp(PAUSE_US, SUSPEND_US_MAX);
-        (snapshots.install, snapshots.suspended) = (None, Some((at, now.mono_us + pause_us)));
+        (snapshots.install, snapshots.suspended) = (None, Some((group.id, now.mono_us + pause_us)));
         snapshots.needs_checkpoint =
             group.revivable.is_some() || !snapshots.pinned.is_empty() || !snapshots.pinned_before.is_empty();
         if let Some(current) = log.segments().current() {
             // No local stream is further along than its row.
-            groups.set_segment_bound(current, at, group.rows_as_of.max(group.applied_index));
+            groups.set_segment_bound(current, slot, group.rows_as_of.max(group.applied_index));
         }
     }
 
@@ -362,10 +375,10 @@ impl Replicator {
 
     fn request_snapshot_rows(&mut self, groups: &Groups, now: Now, requested: SnapshotCursor, effects: &mut Effects) {
         let Some(install) = &mut self.snapshots.install else { return };
-        let (source, group) = (install.source, install.group);
+        let (source, slot) = (install.source, install.slot);
         install.requested = Some(requested.clone());
         install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
-        send_snapshot_message(groups, source, group, SnapshotMessage::FetchRows(requested), Vec::new(), effects);
+        send_snapshot_message(groups, source, slot, SnapshotMessage::FetchRows(requested), Vec::new(), effects);
     }
 
     /// Fills the window of requests for records. Frames that wait for the disk hold it back (backpressure).
@@ -374,8 +387,8 @@ impl Replicator {
             && let Some(ranges) = install.fetcher.next_request(now.mono_us)
         {
             install.retry_at_us = now.mono_us + REQUEST_TIMEOUT_US;
-            let (source, group) = (install.source, install.group);
-            send_snapshot_message(groups, source, group, SnapshotMessage::FetchRanges(ranges), Vec::new(), effects);
+            let (source, slot) = (install.source, install.slot);
+            send_snapshot_message(groups, source, slot, SnapshotMessage::FetchRanges(ranges), Vec::new(), effects);
         }
     }
 
@@ -389,7 +402,7 @@ impl Replicator {
         effects: &mut Effects,
     ) -> InstallStep {
         let Some(install) = &mut self.snapshots.install else { return InstallStep::Wait };
-        let (group, is_fetched) = (install.group, install.is_fetched);
+        let (slot, is_fetched) = (install.slot, install.is_fetched);
         let is_receiving = install.requested.is_some() || install.fetcher.missing_count() > 0;
         match install.state {
             InstallPhase::Transferring if is_receiving || !install.frames.is_empty() || !install.written.is_empty() => {
@@ -398,20 +411,20 @@ impl Replicator {
             InstallPhase::Transferring => {}
             InstallPhase::Complete | InstallPhase::Checkpointing => return InstallStep::Wait,
             InstallPhase::Durable => {
-                self.resume_from_snapshot(cx, log, groups, group);
+                self.resume_from_snapshot(cx, log, groups, slot);
                 return InstallStep::Wait;
             }
         }
         if let Some((as_of, row)) = install.rows.pop_front() {
-            return InstallStep::Row { group, as_of, row, is_fetched };
+            return InstallStep::Row { slot, as_of, row, is_fetched };
         }
         match (install.next.take(), install.no_space_since_us) {
             (Some(next), _) => self.request_snapshot_rows(groups, now, next, effects),
             (None, Some(since_us)) => {
-                self.suspend_install(log, groups, now, group, since_us);
+                self.suspend_install(log, groups, now, slot, since_us);
                 return InstallStep::Suspended;
             }
-            (None, None) => self.finish_snapshot_transfer(log, groups, now, group, effects),
+            (None, None) => self.finish_snapshot_transfer(log, groups, now, slot, effects),
         }
         InstallStep::Wait
     }
@@ -463,10 +476,10 @@ impl Replicator {
         effects: &mut Effects,
     ) -> Option<SnapshotResponse> {
         let install = self.snapshots.install.as_mut()?;
-        let group = install.group;
+        let slot = install.slot;
         match message {
             SnapshotMessage::Rows { from, next, applied_index, pieces } if install.awaits(&from) => {
-                let page = SnapshotPage::decode(&pieces, groups[group].id).ok()?;
+                let page = SnapshotPage::decode(&pieces, groups[slot].id).ok()?;
                 install.page_timeouts = 0;
                 if let Some(next @ SnapshotCursor::Chunks { .. }) = next {
                     install.chunks.extend(page.chunks);
@@ -481,7 +494,7 @@ impl Replicator {
                 let is_stale = match from {
                     SnapshotCursor::Start | SnapshotCursor::Chunks { .. } => checkpointer.is_in_progress(),
                     SnapshotCursor::Basins(Some(_)) | SnapshotCursor::Tokens(_) => {
-                        applied_index < groups[group].basins_as_of
+                        applied_index < groups[slot].basins_as_of
                     }
                     SnapshotCursor::KeyedRows(_) | SnapshotCursor::Basins(None) | SnapshotCursor::Streams(_) => {
                         applied_index < install.snapshot_point.0
@@ -489,7 +502,7 @@ impl Replicator {
                 };
                 // Recovery treats entries up to any row's index as committed. Reject rows from a newer term, so that a
                 // deposed leader cannot supply such entries later.
-                let term = groups[group].replica.term();
+                let term = groups[slot].replica.term();
                 if is_stale || page.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
                     install.retry_at_us = now.mono_us + PAUSE_US;
                     install.stalled_count += 1;
@@ -501,7 +514,7 @@ impl Replicator {
                 }
                 install.requested = None;
                 install.next = next;
-                return Some(SnapshotResponse::Page { group, from, as_of: applied_index, page });
+                return Some(SnapshotResponse::Page { slot, from, as_of: applied_index, page });
             }
             SnapshotMessage::Ranges { first, unavailable } => {
                 self.receive_snapshot_records(groups, now, first, &unavailable, frames)?
@@ -525,7 +538,7 @@ impl Replicator {
         frames: &Bytes,
     ) -> Option<()> {
         let install = self.snapshots.install.as_mut().filter(|install| install.fetcher.missing_count() > 0)?;
-        let frames = install.fetcher.take_frames(groups[install.group].id, frames)?;
+        let frames = install.fetcher.take_frames(groups[install.slot].id, frames)?;
         install.fetcher.complete(now.mono_us, first, unavailable);
         if !frames.is_empty() {
             (install.stalled_count, install.retry_at_us) = (0, now.mono_us + REQUEST_TIMEOUT_US);
@@ -541,12 +554,12 @@ impl Replicator {
         &mut self,
         log: &mut Log,
         groups: &mut Groups,
-        at: usize,
+        slot: GroupSlot,
         from: &SnapshotCursor,
         (as_of, page): (u64, SnapshotPage),
     ) -> Option<Vec<ControlOp>> {
         let mut ops = Vec::new();
-        let applied_index = groups[at].applied_index;
+        let applied_index = groups[slot].applied_index;
         if *from == SnapshotCursor::Start
             && page.group.as_ref().is_some_and(|group| group.applied_index > applied_index)
         {
@@ -554,11 +567,11 @@ impl Replicator {
             // vote for a candidate that lacks them. This cannot happen earlier, because a checkpoint that treats the
             // group as complete needs the entries. Some of them may be committed, but this replica will never learn
             // that.
-            self.truncate_group_log(log, groups, at, applied_index + 1);
+            self.truncate_group_log(log, groups, slot, applied_index + 1);
         }
         let install = self.snapshots.install.as_mut().expect("the rows were requested by the current install");
         let Group { applied, applied_index, rows_as_of: rows_to, basins_as_of: basins_to, is_partial, .. } =
-            &mut groups[at];
+            &mut groups[slot];
         if *from != SnapshotCursor::Start {
             // The next source may be less far along.
             *rows_to = (*rows_to).max(as_of);
@@ -614,15 +627,15 @@ impl Replicator {
                 ops.extend(deleted.into_iter().map(|id| ControlOp::ChangeToken(TokenChange::Removed(id))));
                 ops.extend(page.tokens.into_iter().map(ControlOp::ChangeToken));
             }
-            SnapshotCursor::Streams(slot) => {
-                let slot = usize::try_from(*slot).unwrap_or(usize::MAX);
+            SnapshotCursor::Streams(start) => {
+                let start = usize::try_from(*start).unwrap_or(usize::MAX);
                 let end = match install.next {
                     Some(SnapshotCursor::Streams(next)) => usize::try_from(next).unwrap_or(usize::MAX),
-                    _ => slot.saturating_add(PAGE_SLOTS),
+                    _ => start.saturating_add(PAGE_SLOTS),
                 };
                 let ids: BTreeSet<StreamId> = page.rows.iter().map(|(_, row)| row.id).collect();
                 let deleted: Vec<_> =
-                    applied.catalog.streams_in_slots(slot..end).map(|(_, stream)| stream.id).collect();
+                    applied.catalog.streams_in_slots(start..end).map(|(_, stream)| stream.id).collect();
                 if install.next.is_none() && end < applied.catalog.slots_count() {
                     install.next = Some(SnapshotCursor::Streams(end as u64));
                 }
@@ -674,13 +687,13 @@ impl Replicator {
         lsn: Lsn,
     ) -> Option<(GroupId, ApplyEffects)> {
         let install = self.snapshots.install.as_mut()?;
-        let at = install.group;
+        let slot = install.slot;
         if install.written.front().is_none_or(|(extent, ..)| *extent > lsn) {
             return None;
         }
         let (extent, op, may_share_entry) = install.written.pop_front()?;
         let frame_lsn = extent.plus(op.offset.into());
-        let stream = groups[at].applied.catalog.get_mut(op.stream).expect("a stream with received records exists");
+        let stream = groups[slot].applied.catalog.get_mut(op.stream).expect("a stream with received records exists");
         // The stream is empty if an indivisible frame starts before its tail, which is then the trim point.
         stream.tail.seq_num = stream.tail.seq_num.min(op.first.seq_num);
         // The source merges small plain frames. Others share an index entry, but only if no stale frame lies between.
@@ -690,11 +703,11 @@ impl Replicator {
             window_bytes: if shares_entry { indexer.window_bytes(&cx.config) } else { 0 },
             indexed_through: indexer.tables().indexed_through(),
         };
-        let (group, index) = (groups[at].id, groups[at].applied_index);
-        let change = groups.apply_batch(at, index, &op, frame_lsn, indexing);
+        let (group, index) = (groups[slot].id, groups[slot].applied_index);
+        let change = groups.apply_batch(slot, index, &op, frame_lsn, indexing);
         cx.work.add(APPLY_COST);
         indexer.record_snapshot_write(log.geometry().segment(extent));
-        groups.record_segment_end(log.geometry().segment(extent), at, None);
+        groups.record_segment_end(log.geometry().segment(extent), slot, None);
         Some((group, change))
     }
 
@@ -704,11 +717,11 @@ impl Replicator {
         log: &mut Log,
         groups: &mut Groups,
         now: Now,
-        at: usize,
+        slot: GroupSlot,
         effects: &mut Effects,
     ) {
         let Some(install) = &mut self.snapshots.install else { return };
-        let group = &mut groups[at];
+        let group = &mut groups[slot];
         // A term must be in the hard state before its entries are applied. The leader's next message will advance it.
         if group.replica.term() < install.snapshot_point.1 || install.log_start == UNPLACED {
             return;
@@ -719,17 +732,17 @@ impl Replicator {
         group.is_partial = false;
         group.log = GroupLog::default();
         // The group's existing log entries are obsolete.
-        log.mark_orphaned(at);
-        self.abandon_outcome_queries(now, at, effects);
+        log.mark_orphaned(slot);
+        self.abandon_outcome_queries(now, slot, effects);
     }
 
     /// Resumes Raft from a checkpointed snapshot. Earlier log entries are no longer needed.
-    fn resume_from_snapshot(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, at: usize) {
-        let has_pending_persist = self.has_queued_persist(at) || log.has_pending_persist(at);
+    fn resume_from_snapshot(&mut self, cx: &mut Context, log: &Log, groups: &mut Groups, slot: GroupSlot) {
+        let has_pending_persist = self.has_queued_persist(slot) || log.has_pending_persist(slot);
         if has_pending_persist {
             return;
         }
-        let group = &mut groups[at];
+        let group = &mut groups[slot];
         let (applied_index, applied_term) = (group.applied_index, group.applied_term);
         let hard_state = HardState { commit: applied_index, ..group.replica.hard_state() };
         let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries: Vec::new() };
@@ -743,13 +756,12 @@ impl Replicator {
 fn send_snapshot_message(
     groups: &Groups,
     to: ReplicaId,
-    group: usize,
+    slot: GroupSlot,
     message: SnapshotMessage,
     frames: Vec<Bytes>,
     effects: &mut Effects,
 ) {
-    let group = groups[group].id;
-    effects.push(Effect::SendPeer { to, group, message: PeerMessage::Snapshot(message), frames });
+    effects.push(Effect::SendPeer { to, group: groups[slot].id, message: PeerMessage::Snapshot(message), frames });
 }
 
 /// Returns the local keys up to `last` that are not in the received page, and so have been deleted.

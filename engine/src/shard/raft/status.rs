@@ -8,6 +8,7 @@ use replication::ReplicaId;
 
 use crate::event::{Now, ReplicaState};
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::raft::Replicator;
@@ -91,10 +92,10 @@ impl LatencyHistogram {
 }
 
 impl Replicator {
-    pub(crate) fn led_group_status(&self, config: &ShardConfig, groups: &Groups, at: usize) -> LedGroupStatus {
-        let (Group { id, replica, log, .. }, voters) = (&groups[at], &config.voters);
+    pub(crate) fn led_group_status(&self, config: &ShardConfig, groups: &Groups, slot: GroupSlot) -> LedGroupStatus {
+        let (Group { id, replica, log, .. }, voters) = (&groups[slot], &config.voters);
         let (leader_transfer, now_us) = (&self.leader_transfer, self.step_us);
-        let transferring_to = leader_transfer.transferee_of(at);
+        let transferring_to = leader_transfer.transferee_of(slot);
         let mut led = LedGroupStatus {
             id: *id,
             term: replica.term(),
@@ -127,8 +128,8 @@ impl Replicator {
     }
 
     /// Advances a group's commit index and records the commit latency of the new entries.
-    pub(super) fn on_committed(&mut self, config: &ShardConfig, groups: &mut Groups, at: usize, index: u64) {
-        let Group { log, leader_state, committed, .. } = &mut groups[at];
+    pub(super) fn on_committed(&mut self, config: &ShardConfig, groups: &mut Groups, slot: GroupSlot, index: u64) {
+        let Group { log, leader_state, committed, .. } = &mut groups[slot];
         let before = std::mem::replace(committed, index);
         if leader_state.is_some() && !config.voters.is_single_node() {
             for since_us in (before + 1..=index).filter_map(|index| log.submitted_us(index)) {
@@ -138,8 +139,8 @@ impl Replicator {
     }
 
     /// Records how long the local disk took to sync the oldest pending entry of a group that this node leads.
-    pub(crate) fn record_local_sync(&mut self, config: &ShardConfig, groups: &Groups, now: Now, group: usize) {
-        let group_state = &groups[group];
+    pub(crate) fn record_local_sync(&mut self, config: &ShardConfig, groups: &Groups, now: Now, slot: GroupSlot) {
+        let group_state = &groups[slot];
         if !config.voters.is_single_node()
             && group_state.leader_state.is_some()
             && let Some(entry) = group_state.log.iter().find(|entry| !entry.is_durable)

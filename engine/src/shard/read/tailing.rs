@@ -32,7 +32,7 @@ impl Reader {
         let stream_ref = match groups.find_stream(cx, target) {
             Ok(Some(stream_ref)) => stream_ref,
             Ok(None) => {
-                groups.fail(to, (not_found(target), ApplyPoint::IMMEDIATE), effects);
+                groups.fail(to, (not_found(target), ApplyPoint::Immediate), effects);
                 return None;
             }
             Err(failure) => {
@@ -43,7 +43,7 @@ impl Reader {
         groups.mark_active_reader(now, stream_ref);
         let stream = groups.stream(stream_ref).applied;
         if groups.stream(stream_ref).status() == PendingStatus::Deleting {
-            groups.fail(to, (stream_deleting(target), ApplyPoint::IMMEDIATE), effects);
+            groups.fail(to, (stream_deleting(target), ApplyPoint::Immediate), effects);
             return None;
         }
         if *from_seq_num < stream.tail.seq_num {
@@ -69,7 +69,7 @@ impl Reader {
             effects.reply(to, busy_reply());
             return None;
         }
-        self.waiters.add((target.group, stream_ref.1), Waiter { to, follow });
+        self.waiters.add((target.group, stream_ref.id), Waiter { to, follow });
         None
     }
 
@@ -135,10 +135,10 @@ impl Reader {
         basin: BasinId,
         effects: &mut Effects,
     ) {
-        let at = groups.group_index(group).expect("applied entries belong to a group of this shard");
+        let slot = groups.slot(group).expect("applied entries belong to a group of this shard");
         // Finding the basin's watches would take a lookup per stream. The others just get an early reply.
         self.watches.wake_group(group);
-        let catalog = &groups[at].applied.catalog;
+        let catalog = &groups[slot].applied.catalog;
         let waited_on = self.waiters.streams_of(group);
         let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
         for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
@@ -169,8 +169,7 @@ impl Reader {
         if Mutation::TrimGraceSkipped.is_on() {
             return false;
         }
-        let group = groups.group_index(stream_key.0).expect("applied entries belong to a group of this shard");
-        let last_read_s = groups[group].applied.catalog.get(stream_key.1).map_or(0, |stream| stream.last_tailed_s);
+        let last_read_s = groups.applied_stream(stream_key.0, stream_key.1).map_or(0, |stream| stream.last_tailed_s);
         let recently = last_read_s != 0 && u64::from(last_read_s) * 1_000_000 + GRACE_US > now_us;
         recently || self.waiters.has_waiters(stream_key)
     }

@@ -6,6 +6,7 @@ use model::{Failure, Rejected, Unavailable};
 
 use crate::event::{Effects, Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::lookup::{not_found, stream_deleting};
 use crate::shard::read::Reader;
@@ -66,13 +67,13 @@ fn statuses_of(cx: &mut Context, groups: &Groups, watch: &Watch) -> Vec<Result<S
 }
 
 fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode) -> Result<StreamStatus, Failure> {
-    let may_serve = |at: usize| mode == WatchMode::Replica || groups[at].leader_state.is_some();
-    if !groups.group_index(target.group).is_some_and(may_serve) {
+    let may_serve = |slot: GroupSlot| mode == WatchMode::Replica || groups[slot].leader_state.is_some();
+    if !groups.slot(target.group).is_some_and(may_serve) {
         return Err(Unavailable::NotLeader.into());
     }
     let found = groups.find_stream(cx, target).map_err(|(failure, _)| failure)?;
-    let (at, id) = found.ok_or_else(|| not_found(target))?;
-    let view = groups.stream((at, id));
+    let stream_ref = found.ok_or_else(|| not_found(target))?;
+    let view = groups.stream(stream_ref);
     match view.status() {
         PendingStatus::Active | PendingStatus::DeletePending => {}
         PendingStatus::Creating | PendingStatus::CreateAndDeletePending => return Err(not_found(target)),
@@ -98,7 +99,11 @@ fn status_of(cx: &mut Context, groups: &Groups, target: &Target, mode: WatchMode
         } else {
             0
         },
-        stored_bytes: if mode == WatchMode::Measure { groups[at].applied.catalog.stored_bytes(stream) } else { 0 },
+        stored_bytes: if mode == WatchMode::Measure {
+            groups[stream_ref.slot].applied.catalog.stored_bytes(stream)
+        } else {
+            0
+        },
     })
 }
 

@@ -113,8 +113,8 @@ impl Shard {
     /// record locations and timer deadlines.
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
-        let Some(at) = self.groups.group_index(group) else { return 0 };
-        let AppliedState { catalog, metadata, tokens, tiered, keyed_rows } = &self.groups[at].applied;
+        let Some(slot) = self.groups.slot(group) else { return 0 };
+        let AppliedState { catalog, metadata, tokens, tiered, keyed_rows } = &self.groups[slot].applied;
         let mut sum = 0;
         let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
         for (_, s) in catalog.streams_from_slot(0).filter(|(_, stream)| !catalog.is_purging(stream.basin)) {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use model::GroupId;
 use model::planted_bugs::{Mutation, planted};
 use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
@@ -16,8 +17,7 @@ use crate::shard::checkpoint::{Checkpointer, SkippedCorruption};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::METADATA;
-use crate::shard::groups::tiered::SegmentEnds;
+
 use crate::shard::index::Indexer;
 use crate::shard::index::cleaner::Cleaner;
 use crate::shard::index::tables::Tables;
@@ -109,8 +109,7 @@ impl Shard {
         }
         let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
         if config.has_tier {
-            let applied = replayer.state.iter().map(|group| group.applied_index).collect();
-            replayer.state.track_segment_ends(SegmentEnds::new(applied, ends));
+            replayer.state.track_segment_ends(ends);
         }
         if !config.voters.is_single_node() {
             // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
@@ -162,7 +161,7 @@ impl Shard {
             at = end.log;
             replayer.state.iter_mut().for_each(|group| group.overwritten_to = at.end);
         }
-        let peers = Replicator::new(std::mem::take(&mut replayer.extents), at);
+        let replicator = Replicator::new(&replayer.state, std::mem::take(&mut replayer.extents), at);
         replayer.check_group_layout();
         if let Some(contradiction) = replayer.inconsistency.take() {
             return Err(config.fatal_error(contradiction));
@@ -186,8 +185,8 @@ impl Shard {
             )));
         }
         let mut state = replayer.finish();
-        if let Some(group) = state.get_mut(METADATA) {
-            group.applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
+        if let Some(slot) = state.slot(GroupId::METADATA) {
+            state[slot].applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
         }
         let streams_count = state.streams_count() as u64;
         let replay_from = geometry.segment(from.end).max(SegmentNo(1));
@@ -216,12 +215,13 @@ impl Shard {
         let writer = LogWriter::new(geometry, end.log, extents, config.in_flight_max);
         let shard = Self {
             log: Log::new(&config, writer, space, end.log.end),
+            tier: Tier::new(&state, SegmentNo(through)),
             groups: state,
             indexer: Indexer::new(tables, cleaner, index_bytes),
             checkpointer: Checkpointer::new(at.end, skipped),
             reader: Reader::default(),
-            replicator: peers,
-            tier: Tier::new(SegmentNo(through)),
+            replicator,
+
             deferred: VecDeque::new(),
             paused: VecDeque::new(),
             poisoned: BTreeSet::new(),

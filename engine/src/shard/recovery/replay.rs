@@ -18,13 +18,15 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
 use crate::shard::checkpoint::load::LoadedCheckpoint;
 use crate::shard::config::{RecoveryError, ShardConfig};
-use crate::shard::groups::group::{Group, GroupLog, LogEntry, METADATA};
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::group_slot::PerGroup;
+use crate::shard::groups::group::{GroupLog, LogEntry};
 use crate::shard::groups::{Groups, IndexingParams};
 use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::state::Stream;
 
-/// The replay state of one group. The rest of its state is in [`State`]'s group with the same index.
+/// The replay state of one group. The rest of its state is in its [`Group`].
 #[derive(Default)]
 struct GroupReplay {
     hard_state: HardState,
@@ -37,11 +39,10 @@ struct GroupReplay {
 
 /// Replays the log of a shard.
 pub(crate) struct Replayer {
-    ids: Vec<GroupId>,
     voters: ReplicaConfig,
     /// The positions of the replayed extents. Recorded only in a cluster.
     pub(crate) extents: VecDeque<LogEnd>,
-    groups: Vec<GroupReplay>,
+    groups: PerGroup<GroupReplay>,
     pub(crate) state: Groups,
     indexing: IndexingParams,
     /// The first inconsistency found, if any. It makes recovery fail.
@@ -57,33 +58,32 @@ impl Replayer {
         indexed_through: SegmentNo,
         loaded: Option<LoadedCheckpoint>,
     ) -> Self {
-        let ids: Vec<GroupId> = config.routes.groups_of(config.shard).collect();
-        let groups =
-            ids.iter().map(|id| Group::new(*id, Replica::single_node(RecoveredRaftState::default()))).collect();
+        let mut state = Groups::default();
+        let add_group =
+            |id| (state.insert(id, Replica::single_node(RecoveredRaftState::default())), GroupReplay::default());
         let mut replayer = Self {
-            groups: ids.iter().map(|_| GroupReplay::default()).collect(),
-            ids,
+            groups: config.routes.groups_of(config.shard).map(add_group).collect(),
             voters: ReplicaConfig {
                 has_lost_state: planted!(config.voters.has_lost_state, CorruptReplicaVotes => false),
                 ..config.voters.clone()
             },
             extents: VecDeque::new(),
-            state: Groups::new(groups),
+            state,
             indexing: IndexingParams { geometry, window_bytes: REPLAY_WINDOW_BYTES, indexed_through },
             inconsistency: None,
             is_corrupt: false,
         };
         let Some(loaded) = loaded else { return replayer };
         for row in loaded.groups {
-            match replayer.group_index(row.id) {
-                Some(at) => {
-                    let catalog = &mut replayer.state[at].applied.catalog;
+            match replayer.state.slot(row.id) {
+                Some(slot) => {
+                    let catalog = &mut replayer.state[slot].applied.catalog;
                     catalog.skip_generations(row.generation);
                     for basin in row.dropped.iter() {
                         catalog.drop_basin(*basin);
                     }
-                    replayer.groups[at] = GroupReplay::from_row(&row);
-                    let group = &mut replayer.state[at];
+                    replayer.groups[slot] = GroupReplay::from_row(&row);
+                    let group = &mut replayer.state[slot];
                     (group.applied_index, group.applied_term) = (row.applied_index, row.applied_term);
                     (group.rows_as_of, group.is_partial, group.log_start) =
                         (row.end_index, row.is_partial, row.valid_from);
@@ -99,12 +99,13 @@ impl Replayer {
             stream.as_of = applied_index;
             // A segment's table may be newer than this row.
             stream.index.evict_through(indexed_through, geometry);
-            if let Some(at) = replayer.group_index(group) {
-                replayer.state[at].applied.catalog.load(stream);
+            if let Some(slot) = replayer.state.slot(group) {
+                replayer.state[slot].applied.catalog.load(stream);
             }
         }
         replayer.state.iter_mut().for_each(|group| group.applied.catalog.finish_load());
-        if let Some(Group { applied, .. }) = replayer.state.get_mut(METADATA) {
+        if let Some(slot) = replayer.state.slot(GroupId::METADATA) {
+            let applied = &mut replayer.state[slot].applied;
             for (info, request_key) in loaded.basins {
                 applied.metadata.put(Basin { info: info.into(), request_key });
             }
@@ -114,24 +115,20 @@ impl Replayer {
             applied.metadata.skip_ids(loaded.last_basin_id);
         }
         for (id, tiered) in loaded.tiered {
-            if let Some(at) = replayer.group_index(id) {
-                replayer.state[at].applied.tiered = tiered;
+            if let Some(slot) = replayer.state.slot(id) {
+                replayer.state[slot].applied.tiered = tiered;
             }
         }
         for (id, rows) in loaded.keyed_rows {
-            if let Some(at) = replayer.group_index(id) {
-                replayer.state[at].applied.keyed_rows = rows;
+            if let Some(slot) = replayer.state.slot(id) {
+                replayer.state[slot].applied.keyed_rows = rows;
             }
         }
         replayer.state.consolidate_all_dropped();
-        if let Some(metadata) = replayer.group_index(GroupId::METADATA) {
+        if let Some(metadata) = replayer.state.slot(GroupId::METADATA) {
             replayer.state[metadata].basins_as_of = loaded.basins_index;
         }
         replayer
-    }
-
-    fn group_index(&self, id: GroupId) -> Option<usize> {
-        self.ids.binary_search(&id).ok()
     }
 
     /// Detects a log that was written with a different number of shards.
@@ -143,9 +140,9 @@ impl Replayer {
         if !self.voters.is_single_node() {
             return;
         }
-        let (new, old): (Vec<_>, Vec<_>) = self.ids.iter().zip(&self.groups).partition(|(_, g)| g.hard_state.term == 0);
+        let (new, old): (Vec<_>, Vec<_>) = self.groups.iter().partition(|(_, g)| g.hard_state.term == 0);
         if let (Some((new, _)), Some(_), false) = (new.first(), old.first(), Mutation::ForeignGroupsAccepted.is_on()) {
-            let id = new.0;
+            let id = self.state[*new].id.0;
             self.record_inconsistency(format!(
                 "the log contains nothing for group {id}: it was written with a different number of shards"
             ));
@@ -161,7 +158,7 @@ impl Replayer {
             return;
         }
         for (frame, payload, offset) in &replay_extent.frames {
-            let Some(group) = self.group_index(frame.group) else {
+            let Some(slot) = self.state.slot(frame.group) else {
                 self.record_inconsistency(format!(
                     "the log has a frame of group {}, which is not on this shard",
                     frame.group.0
@@ -169,15 +166,15 @@ impl Replayer {
                 return;
             };
             let lsn = replay_extent.header.lsn.plus(*offset as u64);
-            if self.replay_frame(group, frame, payload, *offset, lsn).is_none() {
+            if self.replay_frame(slot, frame, payload, *offset, lsn).is_none() {
                 self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
             }
         }
         let end = replay_extent.header.end();
-        for (at, replayed) in self.groups.iter_mut().enumerate().filter(|(_, replayed)| !replayed.pending.is_empty()) {
+        for (slot, replayed) in self.groups.iter_mut().filter(|(_, replayed)| !replayed.pending.is_empty()) {
             // The leader was deposed before it wrote an entry for these frames.
             replayed.pending.clear();
-            self.state[at].overwritten_to = end;
+            self.state[slot].overwritten_to = end;
         }
         if !self.voters.is_single_node() {
             let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = replay_extent.header;
@@ -186,7 +183,7 @@ impl Replayer {
         // Apply only after the whole extent, because a commit index may refer to later entries in the extent that
         // overwrite others. In a cluster those entries may come much later, so everything is applied at the end.
         if self.voters.is_single_node() {
-            (0..self.groups.len()).for_each(|group| self.apply_committed(group));
+            self.state.slots().for_each(|slot| self.apply_committed(slot));
         }
     }
 
@@ -202,13 +199,13 @@ impl Replayer {
 
     fn replay_frame(
         &mut self,
-        group: usize,
+        slot: GroupSlot,
         replay_frame: &FrameHeader,
         payload: &[u8],
         offset: usize,
         lsn: Lsn,
     ) -> Option<()> {
-        let replayed = &mut self.groups[group];
+        let replayed = &mut self.groups[slot];
         match replay_frame.kind {
             FrameKind::Batch | FrameKind::Control => {
                 let (op, frame_bytes) =
@@ -233,24 +230,25 @@ impl Replayer {
                     // Any earlier frames belong to a deposed leader that wrote no entry for them.
                     let orphaned = replayed.pending.len().checked_sub(frames_count as usize)?;
                     if orphaned > 0 {
-                        self.state[group].overwritten_to = lsn;
+                        self.state[slot].overwritten_to = lsn;
                     }
-                    for (op, at, bytes) in replayed.pending.drain(..).skip(orphaned) {
-                        spans.add(at, bytes);
+                    for (op, start, bytes) in replayed.pending.drain(..).skip(orphaned) {
+                        spans.add(start, bytes);
                         ops.push(op);
                     }
                 }
                 let (is_durable, submitted_us) = (true, 0);
                 let entry = LogEntry { index, term, descriptor, lsn: extent, spans, is_durable, submitted_us, ops };
-                self.replay_entry(group, entry, lsn);
+                self.replay_entry(slot, entry, lsn);
             }
         }
         Some(())
     }
 
     /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
-    fn replay_entry(&mut self, at: usize, replay_entry: LogEntry, lsn: Lsn) {
-        let (group, id) = (&mut self.state[at], self.ids[at].0);
+    fn replay_entry(&mut self, slot: GroupSlot, replay_entry: LogEntry, lsn: Lsn) {
+        let group = &mut self.state[slot];
+        let id = group.id.0;
         if group.is_partial || replay_entry.lsn < group.log_start {
             // The snapshot's source has this entry.
             group.overwritten_to = lsn;
@@ -278,28 +276,28 @@ impl Replayer {
                 "group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
             ));
         }
-        let hard_state = &mut self.groups[at].hard_state;
+        let hard_state = &mut self.groups[slot].hard_state;
         hard_state.term = hard_state.term.max(replay_entry.term);
         group.log.push(replay_entry);
     }
 
     /// Applies the entries that are known to be committed.
-    fn apply_committed(&mut self, at: usize) {
-        let commit = planted!(self.groups[at].commit, SuffixCommittedByRecovery => u64::MAX);
-        while let Some(entry) = self.state[at].log.pop_committed(commit) {
+    fn apply_committed(&mut self, slot: GroupSlot) {
+        let commit = planted!(self.groups[slot].commit, SuffixCommittedByRecovery => u64::MAX);
+        while let Some(entry) = self.state[slot].log.pop_committed(commit) {
             if !self.voters.is_single_node() {
-                self.state[at].log.retain_applied(&entry, self.voters.retained_entries_max);
+                self.state[slot].log.retain_applied(&entry, self.voters.retained_entries_max);
             }
-            self.state[at].advance(entry.index, entry.term);
+            self.state[slot].advance(entry.index, entry.term);
             // After a snapshot, the rows may be newer than the entries.
-            let is_exact = self.voters.is_single_node() || self.state[at].is_exact();
+            let is_exact = self.voters.is_single_node() || self.state[slot].is_exact();
             self.state.record_segment_end(
                 self.indexing.geometry.segment(entry.lsn),
-                at,
+                slot,
                 Some(entry.index).filter(|_| is_exact),
             );
             for op in &entry.ops {
-                self.apply(at, entry.index, entry.lsn, op);
+                self.apply(slot, entry.index, entry.lsn, op);
             }
         }
     }
@@ -307,16 +305,16 @@ impl Replayer {
     /// Creates each group's Raft replica from the replayed log, and applies the entries that it considers committed.
     /// Nothing is visible externally before the driver has synced the replayed segments (`RecoverySummary::replayed`).
     pub(crate) fn restore_replicas(&mut self, segments: &BTreeSet<SegmentNo>) {
-        for at in 0..self.groups.len() {
+        for slot in self.state.slots() {
             if !self.voters.is_single_node() {
-                self.apply_committed(at);
-                self.infer_commits_from_recycled_segments(at, segments);
+                self.apply_committed(slot);
+                self.infer_commits_from_recycled_segments(slot, segments);
             }
-            let (group, hard_state) = (&mut self.state[at], self.groups[at].hard_state);
+            let (group, hard_state) = (&mut self.state[slot], self.groups[slot].hard_state);
             let (applied_index, applied_term) = (group.applied_index, group.applied_term);
             group.log.reset_retained_unless_at((applied_index, applied_term));
             let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
-            let commit = self.groups[at].commit.max(hard_state.commit);
+            let commit = self.groups[slot].commit.max(hard_state.commit);
             let hard_state = HardState { commit, ..hard_state };
             let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries };
             let mut replica = Replica::new(&self.voters, restored);
@@ -325,12 +323,12 @@ impl Replayer {
                 let Output::Committed(commit) = output else {
                     unreachable!("unexpected {output:?} from a replica that does not lead")
                 };
-                self.groups[at].commit = self.groups[at].commit.max(commit);
+                self.groups[slot].commit = self.groups[slot].commit.max(commit);
             }
-            self.apply_committed(at);
-            let group = &mut self.state[at];
+            self.apply_committed(slot);
+            let group = &mut self.state[slot];
             replica.on_applied(group.applied_index);
-            group.written_hard_state = self.groups[at].hard_state;
+            group.written_hard_state = self.groups[slot].hard_state;
             group.set_replica(replica);
         }
     }
@@ -340,26 +338,26 @@ impl Replayer {
     /// A segment is recycled only when nothing refers to it. If the index still points into a missing segment, the
     /// entry that removed those records was applied before the crash. All entries up to it are therefore committed,
     /// even if no hard state records that.
-    fn infer_commits_from_recycled_segments(&mut self, at: usize, segments: &BTreeSet<SegmentNo>) {
+    fn infer_commits_from_recycled_segments(&mut self, slot: GroupSlot, segments: &BTreeSet<SegmentNo>) {
         let geometry = self.indexing.geometry;
         let has_missing_segment = |stream: &Stream| {
             stream.index.entries().iter().any(|entry| !segments.contains(&geometry.segment(entry.lsn)))
         };
-        let streams = self.state[at].applied.catalog.streams_from_slot(0);
+        let streams = self.state[slot].applied.catalog.streams_from_slot(0);
         let mut affected: Vec<StreamId> =
             streams.filter(|(_, stream)| has_missing_segment(stream)).map(|(_, s)| s.id).collect();
         while !affected.is_empty() {
-            let group = &self.state[at];
+            let group = &self.state[slot];
             let Some(next) = group.log.iter().next().map(|entry| entry.index) else { return };
-            self.groups[at].commit = next;
-            self.apply_committed(at);
-            let catalog = &self.state[at].applied.catalog;
+            self.groups[slot].commit = next;
+            self.apply_committed(slot);
+            let catalog = &self.state[slot].applied.catalog;
             affected.retain(|id| catalog.get(*id).is_some_and(has_missing_segment));
         }
     }
 
-    fn apply(&mut self, group: usize, index: u64, extent: Lsn, op: &StagedOp) {
-        match self.state[group].should_apply(index, op) {
+    fn apply(&mut self, slot: GroupSlot, index: u64, extent: Lsn, op: &StagedOp) {
+        match self.state[slot].should_apply(index, op) {
             Ok(true) => {}
             Ok(false) => return,
             Err(inconsistency) => return self.record_inconsistency(inconsistency),
@@ -367,9 +365,9 @@ impl Replayer {
         match op {
             StagedOp::Batch(op, ..) => {
                 let lsn = extent.plus(u64::from(op.offset));
-                drop(self.state.apply_batch(group, index, op, lsn, self.indexing));
+                drop(self.state.apply_batch(slot, index, op, lsn, self.indexing));
             }
-            StagedOp::Control(op, _) => drop(self.state.apply_control(group, index, op)),
+            StagedOp::Control(op, _) => drop(self.state.apply_control(slot, index, op)),
         }
         while self.state.remove_dropped_streams(usize::MAX).is_some() {
             // Finish a basin drop before later operations reuse the slots of its streams.
@@ -388,7 +386,7 @@ impl Replayer {
         let mut text = corruption.to_string();
         let mut names = Vec::new();
         for (group, id) in &corruption.streams {
-            let name = self.group_index(*group).and_then(|at| self.state[at].name_of(*id));
+            let name = self.state.slot(*group).and_then(|slot| self.state[slot].name_of(*id));
             names.push(name.map_or_else(|| format!("stream id {}", id.0), |name| format!("`{name}`")));
         }
         if names.is_empty() {
@@ -533,8 +531,8 @@ mod tests {
     }
 
     fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
-        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
-        let id = replayer.state[at].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
+        let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
+        let id = replayer.state[slot].applied.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
         Some(id.0 >> 32)
     }
 
@@ -551,34 +549,34 @@ mod tests {
     #[test]
     fn creation_superseded_by_a_later_row_is_skipped_with_its_operations() {
         let mut replayer = replayer(vec![(150, stream(7, 900, "a"))]);
-        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
         let gone = stream(4, 5, "a");
-        replayer.apply(at, 110, Lsn(1), &creation(&gone));
-        replayer.apply(at, 120, Lsn(2), &StagedOp::Control(ControlOp::PurgeStream { id: gone.id }, None));
+        replayer.apply(slot, 110, Lsn(1), &creation(&gone));
+        replayer.apply(slot, 120, Lsn(2), &StagedOp::Control(ControlOp::PurgeStream { id: gone.id }, None));
         assert_eq!((holder(&replayer, "a"), replayer.inconsistency), (Some(7), None));
     }
 
     #[test]
     fn stream_can_take_the_slot_of_one_whose_basin_is_deleted() {
         let mut replayer = replayer(vec![(100, stream(3, 5, "a")), (150, stream(7, 900, "b"))]);
-        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
         // As after a snapshot, where the basin's streams are not removed immediately.
-        replayer.state.apply_control(at, 110, &ControlOp::DropBasin { basin: BasinId(1) });
+        replayer.state.apply_control(slot, 110, &ControlOp::DropBasin { basin: BasinId(1) });
         let mut next = stream(4, 5, "c");
         next.basin = BasinId(2);
-        assert_eq!(replayer.state[at].should_apply(120, &creation(&next)), Ok(true));
+        assert_eq!(replayer.state[slot].should_apply(120, &creation(&next)), Ok(true));
     }
 
     #[test]
     fn entries_from_before_a_snapshot_are_ignored() {
         let mut replayer = replayer(vec![]);
-        let at = replayer.group_index(GroupId(1)).expect("the group is on this shard");
+        let slot = replayer.state.slot(GroupId(1)).expect("the group is on this shard");
         let mut last_index_after = |lsn: u64| {
             let (lsn, spans, ops) = (Lsn(lsn), Spans::default(), Vec::new());
             let entry =
                 LogEntry { index: 101, term: 1, descriptor: None, lsn, spans, is_durable: true, submitted_us: 0, ops };
-            replayer.replay_entry(at, entry, lsn);
-            replayer.state[at].last().0
+            replayer.replay_entry(slot, entry, lsn);
+            replayer.state[slot].last().0
         };
         assert_eq!([4096, 8192].map(&mut last_index_after), [100, 101]);
     }

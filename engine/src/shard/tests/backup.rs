@@ -107,7 +107,7 @@ impl Stored {
 
 pub(super) fn stream<'a>(rig: &'a Rig, name: &str) -> Option<&'a Stream> {
     let target = target(name);
-    let catalog = &rig.shard.groups[rig.shard.groups.group_index(target.group)?].applied.catalog;
+    let catalog = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.catalog;
     catalog.get(catalog.find(target.basin_id, &target.stream)?)
 }
 
@@ -342,9 +342,9 @@ fn a_restore_rejects_every_missing_corrupt_or_uncounted_object() {
         assert_rejected(&|it| drop(it.objects.insert(name.clone(), corrupt.clone().into())));
         assert_rejected(&|it| drop(it.objects.insert(name.clone(), object.slice(..object.len() - 1))));
     }
-    let at = target("s").group.0 as usize;
-    assert_rejected(&|it| it.backup.groups[at].chunks_count -= 1);
-    assert_rejected(&|it| it.backup.groups[at].catalogs_count -= 1);
+    let slot = target("s").group.0 as usize;
+    assert_rejected(&|it| it.backup.groups[slot].chunks_count -= 1);
+    assert_rejected(&|it| it.backup.groups[slot].catalogs_count -= 1);
 }
 
 #[test]

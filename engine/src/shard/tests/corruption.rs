@@ -54,7 +54,7 @@ fn maximum_epoch_on_disk_does_not_prevent_startup() {
 
 #[test]
 fn batch_with_overflowing_sequence_numbers_is_invalid() {
-    let mut frame = FrameHeader { payload_kind: 1, ..FrameHeader::new(FrameKind::Batch, model::GroupId(0)) };
+    let mut frame = FrameHeader { payload_kind: 1, ..FrameHeader::new(FrameKind::Batch, GroupId(0)) };
     (frame.first_seq_num, frame.numbers_count) = (u64::MAX - 1, 1);
     assert!(decode::batch_op(&frame, &[], 0).is_some());
     frame.numbers_count = 2;

@@ -13,6 +13,7 @@ use crate::log::SegmentNo;
 use crate::read::test_frames::{Frame, kafka, plain, sparse, timestamp_of};
 use crate::read::view;
 use crate::shard::ShardConfig;
+use crate::shard::groups::lookup::StreamRef;
 use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, StagedOp};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, config, records_of, spec, target};
@@ -36,14 +37,14 @@ pub(super) fn mixed_frames() -> Vec<Frame> {
 /// Stages a frame on the leader, which must have created the stream.
 pub(super) fn stage_frame(rig: &mut Rig, target: &Target, (header, payload): &Frame) {
     let shard = &mut rig.shard;
-    let (at, stream) = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
+    let StreamRef { slot, id: stream } = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
     let arrived_s = crate::shard::groups::now_s(rig.now);
     let frame = shard.log.put_frame(FrameHeader { group: target.group, stream, arrived_s, ..*header }, payload);
     let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the frame is valid");
-    let index = shard.groups[at].next_index();
-    let (pending, applied) = shard.groups[at].pending_and_applied();
+    let index = shard.groups[slot].next_index();
+    let (pending, applied) = shard.groups[slot].pending_and_applied();
     pending.streams.append(&applied.catalog, &op, index);
-    shard.log.stage_op(at, &frame, StagedOp::Batch(op, BatchReply::NoReply, AppendTimes::default()));
+    shard.log.stage_op(slot, &frame, StagedOp::Batch(op, BatchReply::NoReply, AppendTimes::default()));
 }
 
 /// Returns a read of whole frames.
@@ -120,8 +121,8 @@ fn frames_are_read_whole_from_the_cache_after_replay_and_through_tables() {
     let mut rig = Rig::recover(rig.disk).expect("the log is intact").0;
     assert_readable(&mut rig);
     (0..2).for_each(|_| rig.fill_segment());
-    let (at, id) = rig.shard.groups.require_stream(&rig.shard.cx, &target("s")).expect("the stream exists");
-    assert!(rig.shard.groups.stream((at, id)).applied.index.entries().is_empty(), "the entries are in a table");
+    let stream_ref = rig.shard.groups.require_stream(&rig.shard.cx, &target("s")).expect("the stream exists");
+    assert!(rig.shard.groups.stream(stream_ref).applied.index.entries().is_empty(), "the entries are in a table");
     assert_readable(&mut rig);
 }
 

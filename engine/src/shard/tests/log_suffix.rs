@@ -130,8 +130,8 @@ fn new_term_starts_without_pending_state() {
     let neighbour = (0..).map(|n| format!("new{n}")).find(|name| target(name).group == target("s").group);
     let neighbour = neighbour.expect("there are few groups");
     rig.send(Op::Append(append_op(&neighbour, batch(&[b"z"]))));
-    let at = rig.shard.groups.group_index(target("s").group).expect("the group is on this shard");
-    let group = &mut rig.shard.groups[at];
+    let slot = rig.shard.groups.slot(target("s").group).expect("the group is on this shard");
+    let group = &mut rig.shard.groups[slot];
     let seen = |group: &Group| {
         let id = |name: &str| group.find(BasinId(1), &StreamName::try_from(name).expect("valid"));
         let next = |id: StreamId| group.view(id).expect("the stream exists").next().seq_num;

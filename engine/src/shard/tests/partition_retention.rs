@@ -38,7 +38,7 @@ fn produce(rig: &mut Rig) -> u64 {
 
 fn start_offset(rig: &Rig) -> u64 {
     let target = target("p");
-    let catalog = &rig.shard.groups[rig.shard.groups.group_index(target.group).unwrap()].applied.catalog;
+    let catalog = &rig.shard.groups[rig.shard.groups.slot(target.group).unwrap()].applied.catalog;
     catalog.get(catalog.find(target.basin_id, &target.stream).unwrap()).unwrap().first_seq_num()
 }
 

@@ -323,7 +323,7 @@ fn waiting_readers_do_not_attract_leadership() {
     let at_tail = Read::continuation(target("s"), 1, ReadLimits::default());
     let open = Op::Read(Read { is_continuation: false, ..at_tail.clone() });
     let (leader, home, other) = (&mut pair.0[0], ReplicaId(1), ReplicaId(2));
-    let group = leader.shard.groups.group_index(target("s").group).expect("the shard has all groups");
+    let slot = leader.shard.groups.slot(target("s").group).expect("the shard has all groups");
     let mut now_us = leader.now.mono_us;
     let mut preferred_after = |op: &Op| {
         for _ in 0..30 {
@@ -332,7 +332,7 @@ fn waiting_readers_do_not_attract_leadership() {
             let request = Request { reply_to, arrived_us: 0, forwarded_by: Some(other), op: op.clone() };
             leader.shard.reject_if_not_leader(&request, &mut Effects::default());
         }
-        let locality = &mut leader.shard.groups[group].leader_state.as_mut().expect("it is the leader").client_locality;
+        let locality = &mut leader.shard.groups[slot].leader_state.as_mut().expect("it is the leader").client_locality;
         locality.preferred_leader(now_us, home);
         now_us += 2_000_000;
         locality.preferred_leader(now_us, home)
@@ -358,8 +358,8 @@ fn full_replica_accepts_a_deletion_when_the_replica_with_space_is_lost() {
     let append = || Op::Append(append_op("s", batch(&[&body])));
     while has_space_to_replicate(&pair.0[1].shard.log, 0) {
         assert!(matches!(pair.request(append()), Some(Reply::Appended(_))));
-        for at in 0..pair.0[0].shard.groups.len() {
-            let group = &pair.0[0].shard.groups[at];
+        for slot in pair.0[0].shard.groups.slots() {
+            let group = &pair.0[0].shard.groups[slot];
             let ack = Message {
                 index: group.applied_index,
                 ..Message::new(MessageKind::AppendEntriesResponse, group.applied_term)
@@ -396,21 +396,21 @@ fn full_replica_receives_the_deletion_that_frees_its_space() {
 fn commit_index_in_the_log_excludes_a_snapshot_that_is_not_checkpointed() {
     let mut pair = Pair::unequal(&[2, 3]);
     pair.advance_time(5);
-    let at = pair.0[0].shard.groups.group_index(target("s").group).expect("the shard has all groups");
-    let before = pair.0[1].shard.groups[at].applied_index;
+    let slot = pair.0[0].shard.groups.slot(target("s").group).expect("the shard has all groups");
+    let before = pair.0[1].shard.groups[slot].applied_index;
     pair.0[0].append("s", &[b"never replicated"]);
     pair.0[0].to_peers.clear();
-    let group = &mut pair.0[0].shard.groups[at];
+    let group = &mut pair.0[0].shard.groups[slot];
     group.replica.on_entry_unavailable(group.applied_index, ReplicaId(2));
     pair.0[1].no_checkpoints = true;
     pair.advance_time(20);
     let Pair([_, mut installer]) = pair;
-    assert!(installer.shard.replicator.snapshots().completed_group() == Some(at));
+    assert!(installer.shard.replicator.snapshots().completed_group() == Some(slot));
     // The shard does this before it writes each table list.
     installer.shard.log.request_applied_indexes();
     installer.settle();
     let (restarted, _) = Shard::recover(installer.shard.cx.config.clone(), &installer.disk).expect("intact");
-    assert!(restarted.groups[at].written_hard_state.commit <= before);
+    assert!(restarted.groups[slot].written_hard_state.commit <= before);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally,
 use crate::event::{Append, Effects, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
+use crate::shard::groups::lookup::StreamRef;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config, records_of, spec};
 use crate::shard::tests::keyed_rows::{commit, create_topic_op, group_op};
 use crate::shard::{Shard, ShardConfig};
@@ -84,7 +85,7 @@ impl Pair {
         self.append_unseen(50);
         self.link =
             |message| Some(message).filter(|it| !matches!(it, PeerMessage::Snapshot(SnapshotMessage::Ranges { .. })));
-        while !self.learner.shard.groups[GROUP.0 as usize].is_partial {
+        while !self.learner.shard.groups[self.learner.slot(GROUP.0)].is_partial {
             self.tick();
         }
         for _ in 0..count {
@@ -116,7 +117,7 @@ impl Pair {
 
     /// Returns the number of entries that the leader has applied and the learner has not.
     fn lag(&self) -> u64 {
-        let applied = |rig: &Rig| rig.shard.groups[GROUP.0 as usize].applied_index;
+        let applied = |rig: &Rig| rig.shard.groups[rig.slot(GROUP.0)].applied_index;
         applied(&self.leader) - applied(&self.learner)
     }
 
@@ -297,11 +298,13 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
             tail_bytes: 4096,
             arrived_s: (number, number),
         };
-        let chunks_of = |shard: &Shard| shard.groups[GROUP.0 as usize].applied.tiered.chunks.snapshot();
+        let chunks_of =
+            |shard: &Shard| shard.groups[shard.groups.slot(GROUP).unwrap()].applied.tiered.chunks.snapshot();
         let mut pair = Pair::new(&ShardConfig { has_tier: true, ..config() }, 8);
         pair.latency_ms = 1;
         pair.append_unseen(50);
-        let list = &mut pair.leader.shard.groups[GROUP.0 as usize].applied.tiered.chunks;
+        let slot = pair.leader.slot(GROUP.0);
+        let list = &mut pair.leader.shard.groups[slot].applied.tiered.chunks;
         list.extend((0..1_000_000).map(|number| chunk(0, number)));
         // The list changes at both ends while its pages are sent.
         let mut number = 0;
@@ -313,7 +316,7 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
                 pair.leader.shard.groups.stage_control(
                     &mut pair.leader.shard.cx,
                     &mut pair.leader.shard.log,
-                    GROUP.0 as usize,
+                    slot,
                     change,
                     None,
                 );
@@ -344,8 +347,8 @@ fn pair_with_indivisible_frames() -> (Pair, Target) {
 
 fn trim(pair: &mut Pair, target: &Target, up_to: u64) {
     let shard = &mut pair.leader.shard;
-    let (at, id) = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
-    shard.groups.stage_control(&mut shard.cx, &mut shard.log, at, ControlOp::TrimStream { id, up_to }, None);
+    let StreamRef { slot, id } = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
+    shard.groups.stage_control(&mut shard.cx, &mut shard.log, slot, ControlOp::TrimStream { id, up_to }, None);
     pair.leader.settle();
 }
 

@@ -439,8 +439,8 @@ fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
     let chunks = disk.tier.load_chunks(group).expect("intact");
     let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
     append(&mut rig, &new, b"new");
-    let at = rig.shard.groups.group_index(group).expect("the group is on this shard");
-    let id = rig.shard.groups[at].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
+    let slot = rig.shard.groups.slot(group).expect("the group is on this shard");
+    let id = rig.shard.groups[slot].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
     let id = id.expect("the stream was created");
     assert!(chunks.iter().flat_map(|(_, rows)| rows).all(|row| row.key.stream != id));
     let config = BasinConfig::default();

@@ -76,8 +76,8 @@ fn basin_usage_is_paged_without_duplicates() {
         for group in [1, 2] {
             // Not every group has every basin.
             if basin % 3 != group {
-                let group = &mut rig.shard.groups[usize::try_from(group).expect("small")];
-                group.applied.catalog.usage.add(BasinId(basin), basin);
+                let slot = rig.slot(u32::try_from(group).expect("small"));
+                rig.shard.groups[slot].applied.catalog.usage.add(BasinId(basin), basin);
             }
         }
     }

@@ -3,8 +3,6 @@
 //! A restore rebuilds a lost node or cluster from the catalogs and the chunks. A catalog is written in parts while
 //! appends continue, so like a checkpoint its rows are current to different entries.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use tiering::TierError;
 
@@ -14,24 +12,41 @@ use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::step_budget::ENCODED_BYTES_PER_UNIT;
+use crate::shard::tier::GroupTier;
 use crate::shard::tier::Tier;
 
 /// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
 pub(super) struct CatalogUploads {
     upload: Option<CatalogUpload>,
-    /// By group index: the entry at which the group's last catalog started, and the earliest time for the next.
-    last: BTreeMap<usize, (u64, u64)>,
+
     /// The time of the next check.
     at_us: u64,
 }
 
+/// The result of a group's last catalog upload.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LastCatalog {
+    /// The entry at which the catalog started, or 0 if it was not completed.
+    index: u64,
+    /// The earliest time for the next catalog.
+    next_us: u64,
+}
+
+impl GroupTier {
+    /// Returns the last entry that the group's newest catalog fully reflects, or 0 if this node has written none.
+    pub(super) fn catalog_index(&self) -> u64 {
+        self.last_catalog.map_or(0, |last| last.index)
+    }
+}
+
 #[derive(Debug)]
 struct CatalogUpload {
-    at: usize,
+    slot: GroupSlot,
     term: u64,
     index: u64,
     /// The cursor of the next part, or `None` once the last part has been sent.
@@ -44,11 +59,6 @@ struct CatalogUpload {
 }
 
 impl CatalogUploads {
-    /// Returns the last entry that a group's newest catalog fully reflects, or 0 if this node has written none.
-    pub(super) fn index(&self, group: usize) -> u64 {
-        self.last.get(&group).map_or(0, |(index, _)| *index)
-    }
-
     pub(super) fn next_us(&self) -> Option<u64> {
         (self.upload.is_none() && self.at_us > 0).then_some(self.at_us)
     }
@@ -56,13 +66,13 @@ impl CatalogUploads {
 
 impl Tier {
     /// Returns the last entry that a group's newest catalog fully reflects, or 0 if that is unknown.
-    pub(crate) fn catalog_index(&self, group: usize) -> u64 {
-        self.catalogs.index(group)
+    pub(crate) fn catalog_index(&self, slot: GroupSlot) -> u64 {
+        self.per_group[slot].catalog_index()
     }
 
     /// While a catalog of the group is being written, returns the last entry whose records are in its listed chunks.
-    pub(crate) fn unfinished_catalog_listed_index(&self, group: usize) -> Option<u64> {
-        self.catalogs.upload.as_ref().filter(|upload| upload.at == group).map(|upload| upload.listed_index)
+    pub(crate) fn unfinished_catalog_listed_index(&self, slot: GroupSlot) -> Option<u64> {
+        self.catalogs.upload.as_ref().filter(|upload| upload.slot == slot).map(|upload| upload.listed_index)
     }
 
     /// Starts the next catalog upload if a group has changed.
@@ -79,18 +89,18 @@ impl Tier {
             return;
         }
         catalogs.at_us = now.mono_us + CHECK_INTERVAL_US;
-        let is_due = |(at, group): &(usize, &Group)| {
-            let (index, at_us) = catalogs.last.get(at).copied().unwrap_or((0, 0));
+        let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
+        let is_due = |group: &&Group| {
+            let LastCatalog { index, next_us } = last_of(group).unwrap_or_default();
             let is_ready =
                 group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
-            is_ready && group.applied_index > index && now.mono_us >= at_us
+            is_ready && group.applied_index > index && now.mono_us >= next_us
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
-        let due_us = |(at, _): &(usize, _)| catalogs.last.get(at).map(|(_, at_us)| *at_us);
-        let all_groups = || groups.iter().enumerate();
-        let Some((at, group)) = all_groups().filter(is_due).min_by_key(due_us) else {
+        let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
+        let Some(group) = groups.iter().filter(is_due).min_by_key(due_us) else {
             // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
-            if all_groups().any(|(at, group)| group.leader_state.is_some() && !catalogs.last.contains_key(&at)) {
+            if groups.iter().any(|group| group.leader_state.is_some() && last_of(group).is_none()) {
                 catalogs.at_us = now.mono_us + FIRST_CHECK_INTERVAL_US;
             }
             return;
@@ -99,19 +109,19 @@ impl Tier {
         let mut chunks = ChunkListEncoder::default();
         let (listed_index, next) = (group.applied.tiered.up_to, Some(SnapshotCursor::Start));
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
-        catalogs.upload = Some(CatalogUpload { at, term, index, next, chunks, listed_index, bytes: 0 });
+        catalogs.upload = Some(CatalogUpload { slot: group.slot, term, index, next, chunks, listed_index, bytes: 0 });
         self.write_catalog(cx, groups, checkpointer, effects);
     }
 
     fn write_catalog(&mut self, cx: &mut Context, groups: &Groups, checkpointer: &Checkpointer, effects: &mut Effects) {
         let Some(mut upload) = self.catalogs.upload.take() else { return };
         let Some(from) = upload.next.take() else { return };
-        let group = groups[upload.at].id;
+        let group = groups[upload.slot].id;
         let is_within_chunks = from != SnapshotCursor::Start && !upload.chunks.is_done();
         let rows = if is_within_chunks {
             Some((Bytes::new(), Some(from.clone())))
         } else {
-            checkpointer.encode_rows_from(cx, groups, upload.at, &from)
+            checkpointer.encode_rows_from(cx, groups, upload.slot, &from)
         };
         let Some((pieces, next)) = rows else { return };
         let mut bytes = Vec::new();
@@ -147,14 +157,16 @@ impl Tier {
         result: Result<(), TierError>,
         effects: &mut Effects,
     ) {
-        let Some(CatalogUpload { at, term, index, next, bytes, .. }) = &self.catalogs.upload else { return };
-        if result.is_ok() && next.is_some() && groups.leads_in(cx, *at, *term) {
+        let Some(CatalogUpload { slot, term, index, next, bytes, .. }) = &self.catalogs.upload else { return };
+        if result.is_ok() && next.is_some() && groups.leads_in(cx, *slot, *term) {
             return self.write_catalog(cx, groups, checkpointer, effects);
         }
         // Rate-limit large catalogs.
         let pause_us = cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
-        self.catalogs.last.insert(*at, (index, now.mono_us + pause_us));
+        if let Some(state) = self.per_group.get_mut(*slot) {
+            state.last_catalog = Some(LastCatalog { index, next_us: now.mono_us + pause_us });
+        }
         self.catalogs.upload = None;
         // Another group may have changed too.
         self.catalogs.at_us = now.mono_us + GROUP_PAUSE_US;

@@ -7,7 +7,6 @@
 //! Each record is rewritten once per size class, and large chunks are never merged. If sizes fluctuate, there may never
 //! be eight similar chunks in a row. Once there are many small chunks, the cheapest run of eight is merged instead.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use model::StreamId;
@@ -17,6 +16,7 @@ use tiering::{Chunk, ChunkId};
 use crate::event::{ChunkMergeJob, Effect, Effects, Now, TierJob};
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
 use crate::shard::tier::Tier;
@@ -30,20 +30,25 @@ pub(super) struct Compactor {
     is_due: bool,
     /// A chunk that is waiting to be rewritten without its deleted records.
     pending_rewrite: Option<ChunkRewrite>,
-    /// The groups whose last merge failed, each with the end and the length of its backoff.
-    backoffs: BTreeMap<usize, (u64, u64)>,
+
     /// The time at which the earliest backoff ends.
     retry_at_us: Option<u64>,
 }
 
-/// A group index, a chunk, and the first live sequence number of each stream to keep.
-type ChunkRewrite = (usize, Chunk, Vec<(StreamId, u64)>);
+/// The pause after a group's merge has failed, which lets other groups proceed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MergeBackoff {
+    until_us: u64,
+    length_us: u64,
+}
+
+/// A group, a chunk, and the first live sequence number of each stream to keep.
+type ChunkRewrite = (GroupSlot, Chunk, Vec<(StreamId, u64)>);
 
 /// A merge in progress for a group that this node leads.
 #[derive(Debug)]
 struct MergeInProgress {
-    /// The index of the group.
-    at: usize,
+    slot: GroupSlot,
     merge: ChunkMergeJob,
     /// The index of the entry that records the result, once the merged chunk is uploaded.
     entry_index: Option<u64>,
@@ -56,8 +61,8 @@ impl Compactor {
     }
 
     /// Queues a chunk to be rewritten with only the `kept` records.
-    pub(super) fn queue_rewrite(&mut self, group: usize, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
-        (self.pending_rewrite, self.is_due) = (Some((group, chunk, kept)), true);
+    pub(super) fn queue_rewrite(&mut self, slot: GroupSlot, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
+        (self.pending_rewrite, self.is_due) = (Some((slot, chunk, kept)), true);
     }
 
     /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
@@ -75,15 +80,9 @@ impl Compactor {
         self.retry_at_us.filter(|_| self.current.is_none())
     }
 
-    /// Backs off a group whose merge failed, so that other groups can proceed.
-    fn back_off(&mut self, now: Now, at: usize) {
-        let pause_us = self.backoffs.get(&at).map_or(RETRY_US, |(_, pause_us)| (2 * pause_us).min(RETRY_US_MAX));
-        self.backoffs.insert(at, (now.mono_us + pause_us, pause_us));
-    }
-
     /// Returns the ID of the chunk that is being built for a group.
-    pub(super) fn in_flight_chunk(&self, group: usize) -> Option<ChunkId> {
-        self.current.as_ref().filter(|current| current.at == group).map(|current| current.merge.id)
+    pub(super) fn in_flight_chunk(&self, slot: GroupSlot) -> Option<ChunkId> {
+        self.current.as_ref().filter(|current| current.slot == slot).map(|current| current.merge.id)
     }
 }
 
@@ -97,14 +96,14 @@ impl Tier {
         now: Now,
         effects: &mut Effects,
     ) {
-        if let Some(MergeInProgress { at, merge, entry_index: Some(index) }) = &self.compaction.current
-            && (groups[*at].applied_index >= *index || !groups.leads_in(cx, *at, merge.id.term))
+        if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.compaction.current
+            && (!groups.leads_in(cx, *slot, merge.id.term) || groups[*slot].applied_index >= *index)
         {
             self.compaction.current = None;
         }
         let compactor = &mut self.compaction;
         if compactor.current.is_some()
-            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at| at <= now.mono_us))
+            || !(compactor.is_due || compactor.retry_at_us.is_some_and(|at_us| at_us <= now.mono_us))
         {
             return;
         }
@@ -116,13 +115,14 @@ impl Tier {
         let compactor = &mut self.compaction;
         compactor.is_due = false;
         let mut pending_rewrite = compactor.pending_rewrite.take();
-        for (at, group) in groups.iter_mut().enumerate() {
+        for group in groups.iter_mut() {
+            let slot = group.slot;
             if group.leader_state.is_none() {
                 continue;
             }
             let chunks = &group.applied.tiered.chunks;
-            let of_group =
-                pending_rewrite.take_if(|(rewrite_group, chunk, _)| *rewrite_group == at && chunks.contains(chunk.id));
+            let of_group = pending_rewrite
+                .take_if(|(rewrite_group, chunk, _)| *rewrite_group == slot && chunks.contains(chunk.id));
             let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(CANDIDATES_MAX)).copied().collect();
             let (chunks, kept) = match (of_group, mergeable(&youngest)) {
                 (Some((_, chunk, kept)), _) => (vec![chunk], Some(kept.into())),
@@ -130,10 +130,11 @@ impl Tier {
                 (None, None) => continue,
             };
             // A purge has its own retry schedule, and must not wait for merges that keep failing.
-            if let Some((until_us, _)) = compactor.backoffs.get(&at).filter(|(until_us, _)| now.mono_us < *until_us)
+            if let Some(MergeBackoff { until_us, .. }) = self.per_group[slot].merge_backoff
+                && now.mono_us < until_us
                 && kept.is_none()
             {
-                compactor.retry_at_us = earliest(&[compactor.retry_at_us, Some(*until_us)]);
+                compactor.retry_at_us = earliest(&[compactor.retry_at_us, Some(until_us)]);
                 continue;
             }
             // The term must be durable before it is used in chunk IDs. See `next_upload`.
@@ -148,7 +149,7 @@ impl Tier {
                 job.chunks.truncate(MERGE_CHUNKS_MAX - 1);
             }
             effects.push(Effect::Tier(TierJob::Merge(job)));
-            compactor.current = Some(MergeInProgress { at, merge, entry_index: None });
+            compactor.current = Some(MergeInProgress { slot, merge, entry_index: None });
             compactor.pending_rewrite = pending_rewrite;
             return;
         }
@@ -165,32 +166,35 @@ impl Tier {
         now: Now,
         chunk: Option<Chunk>,
     ) {
-        let MergeInProgress { at, merge, .. } = self.compaction.current.take().expect("a merge is in progress");
+        let MergeInProgress { slot, merge, .. } = self.compaction.current.take().expect("a merge is in progress");
         self.compaction.is_due = true;
+        // A merged object that is not recorded becomes an orphan.
+        let Some(state) = self.per_group.get_mut(slot) else { return };
         let Some(chunk) = chunk else {
-            // A merged object that is not recorded becomes an orphan.
-            return self.compaction.back_off(now, at);
+            let length_us = state.merge_backoff.map_or(RETRY_US, |last| (2 * last.length_us).min(RETRY_US_MAX));
+            state.merge_backoff = Some(MergeBackoff { until_us: now.mono_us + length_us, length_us });
+            return;
         };
+        state.merge_backoff = None;
         cx.stats.tier_merged_total += merge.chunks.len() as u64;
         if merge.live_streams.is_some() {
-            self.garbage.note_rewrite(now, at, merge.chunks[0].id, chunk.id);
+            state.note_rewrite(now, merge.chunks[0].id, chunk.id);
         }
         let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
-        let index = groups[at].next_index();
+        let index = groups[slot].next_index();
         groups.stage_control(
             cx,
             log,
-            at,
+            slot,
             ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced },
             None,
         );
-        self.compaction.current = Some(MergeInProgress { at, merge, entry_index: Some(index) });
-        self.compaction.backoffs.remove(&at);
+        self.compaction.current = Some(MergeInProgress { slot, merge, entry_index: Some(index) });
     }
 
     /// Returns true if this node still leads the group of the merge in progress, in the same term.
     pub(crate) fn leads_merge(&self, cx: &Context, groups: &Groups) -> bool {
-        self.compaction.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.at, current.merge.id.term))
+        self.compaction.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.slot, current.merge.id.term))
     }
 }
 

@@ -15,7 +15,7 @@
 //! An object is old once it has reached `--tier-orphan-age-secs`. By then its uploader has either added it to the chunk
 //! list, or never will because it lost leadership or its process ended.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use model::lineage::{awaits_confirmation, restores_between};
 use model::planted_bugs::planted;
@@ -25,10 +25,12 @@ use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange, TierError};
 use crate::event::{ChunkStreams, Effect, Effects, Listing, Now, TierJob};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
+use crate::shard::tier::GroupTier;
 use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
 use crate::stream::op::ControlOp;
@@ -36,13 +38,11 @@ use crate::stream::op::ControlOp;
 /// The progress of garbage collection.
 #[derive(Debug, Default)]
 pub(super) struct GarbageCollector {
-    /// For each chunk, by group index and ID, a stream known to have live records in it.
-    live_refs: BTreeMap<(usize, ChunkId), LiveRef>,
-    /// The next chunk to check, as group index and position in the chunk list.
-    next: (usize, usize),
+    /// The next chunk to check, as group and position in the chunk list. `None` before the first of a round.
+    next: Option<(GroupId, usize)>,
     check: Option<GcCheck>,
-    /// Unlisted objects that await deletion, each batch with its group index and the last entry that involved it.
-    dropped: Vec<(usize, u64, Vec<ChunkId>)>,
+    /// Unlisted objects that await deletion, each batch with its group and the last entry that involved it.
+    dropped: Vec<(GroupSlot, u64, Vec<ChunkId>)>,
     /// The time of the next step, or 0 before the first poll.
     at_us: u64,
     rounds: u32,
@@ -50,7 +50,7 @@ pub(super) struct GarbageCollector {
 
 /// A stream with live records in a chunk.
 #[derive(Debug, Clone, Copy)]
-struct LiveRef {
+pub(super) struct LiveRef {
     stream: StreamId,
     /// The end sequence number of the stream's records in the chunk.
     end: u64,
@@ -58,10 +58,10 @@ struct LiveRef {
     purge: PurgeSchedule,
 }
 
-/// The check in progress, with the group index and the term in which this node started it as leader.
+/// The check in progress, with the group and the term in which this node started it as leader.
 #[derive(Debug)]
 struct GcCheck {
-    at: usize,
+    slot: GroupSlot,
     term: u64,
     phase: GcPhase,
 }
@@ -80,17 +80,23 @@ enum GcPhase {
     ConfirmOrphans(Vec<ChunkId>, u64),
 }
 
+impl GroupTier {
+    /// Records that chunk `old` was rewritten as `new`, without its deleted records.
+    pub(super) fn note_rewrite(&mut self, now: Now, old: ChunkId, new: ChunkId) {
+        if let Some(live_ref) = self.live_refs.get(&old).copied() {
+            self.live_refs.insert(new, LiveRef { purge: live_ref.purge.after_rewrite(now), ..live_ref });
+        }
+    }
+}
+
 impl GarbageCollector {
     /// Schedules objects for deletion once the group's catalog reflects entry `index`.
-    pub(super) fn drop_objects(&mut self, group: usize, index: u64, objects: Vec<ChunkId>) {
-        self.dropped.push((group, index, objects));
+    pub(super) fn drop_objects(&mut self, slot: GroupSlot, index: u64, objects: Vec<ChunkId>) {
+        self.dropped.push((slot, index, objects));
     }
 
-    /// Records that chunk `old` of a group was rewritten as `new`, without its deleted records.
-    pub(super) fn note_rewrite(&mut self, now: Now, group: usize, old: ChunkId, new: ChunkId) {
-        if let Some(live_ref) = self.live_refs.get(&(group, old)).copied() {
-            self.live_refs.insert((group, new), LiveRef { purge: live_ref.purge.after_rewrite(now), ..live_ref });
-        }
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) {
+        self.dropped.retain(|(other, ..)| *other != slot);
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
@@ -99,10 +105,10 @@ impl GarbageCollector {
     }
 }
 
-/// Objects that are in no chunk list of group `at`, as seen by its leader in `term`.
+/// Objects that are in no chunk list of a group, as seen by its leader in `term`.
 #[derive(Debug)]
 pub(crate) struct Orphans {
-    at: usize,
+    slot: GroupSlot,
     term: u64,
     ids: Vec<ChunkId>,
 }
@@ -126,10 +132,10 @@ impl Tier {
         }
         if let Some(GcCheck { phase: GcPhase::FindOrphans(..), .. }) = self.garbage.check
             && now.mono_us >= self.garbage.at_us
-            && let Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) =
+            && let Some(GcCheck { slot, term, phase: GcPhase::FindOrphans(unchecked, orphans) }) =
                 self.take_gc_check(cx, groups, now)
         {
-            return self.check_listing(groups, (at, term), (unchecked, orphans));
+            return self.check_listing(groups, (slot, term), (unchecked, orphans));
         }
         if self.garbage.at_us == 0 {
             self.garbage.at_us = now.mono_us + FIRST_US;
@@ -138,40 +144,41 @@ impl Tier {
             return None;
         }
         for _ in 0..CHUNKS_PER_STEP {
-            let (at, position) = self.garbage.next;
-            let Some(group) = groups.get(at) else {
+            let (from, position) = self.garbage.next.unwrap_or((GroupId::METADATA, 0));
+            let Some(slot) = groups.first_from(from) else {
                 let garbage = &mut self.garbage;
-                (garbage.next, garbage.rounds) = ((0, 0), garbage.rounds + 1);
+                (garbage.next, garbage.rounds) = (None, garbage.rounds + 1);
                 garbage.at_us = now.mono_us + ROUND_US;
                 return None;
             };
+            let group = &groups[slot];
             let term = group.replica.term();
             let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.leader_state.is_some()).copied();
             let Some(chunk) = chunk else {
-                self.garbage.next = (at + 1, 0);
+                self.garbage.next = Some((group.next_id(), 0));
                 if group.leader_state.is_some() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
                     effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
-                    self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ListObjects });
+                    self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ListObjects });
                     return None;
                 }
                 continue;
             };
-            self.garbage.next = (at, position + 1);
-            let live_ref = self.garbage.live_refs.get(&(at, chunk.id)).copied();
+            self.garbage.next = Some((group.id, position + 1));
+            let live_ref = self.per_group[slot].live_refs.get(&chunk.id).copied();
             let phase = match live_ref
-                .filter(|live_ref| needed_from(groups, indexer, at, live_ref.stream, live_ref.end).is_some())
+                .filter(|live_ref| needed_from(groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
             {
                 Some(live_ref) if !live_ref.purge.is_due(now) => continue,
                 Some(_) if self.compaction.is_rewriting() => {
                     // Chunks are rewritten one at a time. This one is next.
-                    self.garbage.next = (at, position);
+                    self.garbage.next = Some((group.id, position));
                     break;
                 }
                 Some(_) => GcPhase::MeasureUsage(chunk, ChunkUsage::default()),
                 None => GcPhase::FindLiveStream(chunk),
             };
             effects.push(Effect::Tier(TierJob::ListStreams(group.id, chunk, None)));
-            self.garbage.check = Some(GcCheck { at, term, phase });
+            self.garbage.check = Some(GcCheck { slot, term, phase });
             return None;
         }
         self.garbage.at_us = now.mono_us + PAUSE_US;
@@ -182,7 +189,7 @@ impl Tier {
     fn take_gc_check(&mut self, cx: &Context, groups: &Groups, now: Now) -> Option<GcCheck> {
         self.garbage.at_us = now.mono_us + PAUSE_US;
         let check = self.garbage.check.take()?;
-        groups.leads_in(cx, check.at, check.term).then_some(check)
+        groups.leads_in(cx, check.slot, check.term).then_some(check)
     }
 
     /// Handles a page of the streams that have records in the chunk being checked.
@@ -196,38 +203,45 @@ impl Tier {
         now: Now,
         result: Result<ChunkStreams, TierError>,
         effects: &mut Effects,
-    ) -> Option<(usize, ChunkId)> {
-        let GcCheck { at, term, phase } = self.take_gc_check(cx, groups, now)?;
+    ) -> Option<(GroupSlot, ChunkId)> {
+        let GcCheck { slot, term, phase } = self.take_gc_check(cx, groups, now)?;
         let (chunk, needed) = match phase {
             GcPhase::FindLiveStream(chunk) => (chunk, None),
             GcPhase::MeasureUsage(chunk, usage) => (chunk, Some(usage)),
             GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return None,
         };
         let Ok(ChunkStreams { streams, has_more }) = result else { return None };
-        if !groups[at].applied.tiered.chunks.contains(chunk.id) {
+        if !groups[slot].applied.tiered.chunks.contains(chunk.id) {
             return None;
         }
         cx.work.add(streams.len() as u64);
         if let Some(needed) = needed {
-            self.measure_chunk_usage(groups, indexer, now, ((at, term, chunk), needed), (&streams, has_more), effects);
+            self.measure_chunk_usage(
+                groups,
+                indexer,
+                now,
+                ((slot, term, chunk), needed),
+                (&streams, has_more),
+                effects,
+            );
             return None;
         }
         // Remember the newest stream, which is likely to be deleted last.
         let live_ref =
-            streams.iter().rfind(|slice| needed_from(groups, indexer, at, slice.stream, slice.end_seq_num).is_some());
+            streams.iter().rfind(|slice| needed_from(groups, indexer, slot, slice.stream, slice.end_seq_num).is_some());
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
             let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
-            let live_ref = self.garbage.live_refs.entry((at, chunk.id)).or_insert(first);
+            let live_ref = self.per_group[slot].live_refs.entry(chunk.id).or_insert(first);
             (live_ref.stream, live_ref.end) = (*stream, *end);
             return None;
         }
-        let group = groups[at].id;
+        let group = groups[slot].id;
         if let Some(last) = streams.last().filter(|_| has_more) {
             effects.push(Effect::Tier(TierJob::ListStreams(group, chunk, Some(last.stream))));
-            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindLiveStream(chunk) });
+            self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::FindLiveStream(chunk) });
             return None;
         }
-        Some((at, chunk.id))
+        Some((slot, chunk.id))
     }
 
     /// Stages the removal of a chunk without live records. The open extent must have space for it.
@@ -236,13 +250,20 @@ impl Tier {
         cx: &mut Context,
         log: &mut Log,
         groups: &Groups,
-        at: usize,
+        slot: GroupSlot,
         chunk: ChunkId,
     ) {
-        groups.stage_control(cx, log, at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk] }, None);
+        groups.stage_control(
+            cx,
+            log,
+            slot,
+            ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![chunk] },
+            None,
+        );
         // The next chunk moves to this position in the list.
-        let next = &mut self.garbage.next;
-        next.1 = next.1.saturating_sub(1);
+        if let Some((_, position)) = &mut self.garbage.next {
+            *position = position.saturating_sub(1);
+        }
     }
 
     /// Adds a page of a chunk's index to its usage. After the last page, has the chunk rewritten if that is due.
@@ -251,21 +272,21 @@ impl Tier {
         groups: &Groups,
         indexer: &Indexer,
         now: Now,
-        ((at, term, chunk), mut usage): ((usize, u64, Chunk), ChunkUsage),
+        ((slot, term, chunk), mut usage): ((GroupSlot, u64, Chunk), ChunkUsage),
         (streams, has_more): (&[StreamRange], bool),
         effects: &mut Effects,
     ) {
         for slice in streams {
-            usage.add(slice, needed_from(groups, indexer, at, slice.stream, slice.end_seq_num));
+            usage.add(slice, needed_from(groups, indexer, slot, slice.stream, slice.end_seq_num));
         }
         if let Some(last) = streams.last().filter(|_| has_more) {
-            effects.push(Effect::Tier(TierJob::ListStreams(groups[at].id, chunk, Some(last.stream))));
-            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::MeasureUsage(chunk, usage) });
+            effects.push(Effect::Tier(TierJob::ListStreams(groups[slot].id, chunk, Some(last.stream))));
+            self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::MeasureUsage(chunk, usage) });
             return;
         }
-        let live_ref = self.garbage.live_refs.get_mut(&(at, chunk.id));
+        let live_ref = self.per_group[slot].live_refs.get_mut(&chunk.id);
         if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(now, &chunk, &usage)) {
-            self.compaction.queue_rewrite(at, chunk, usage.into_live_starts());
+            self.compaction.queue_rewrite(slot, chunk, usage.into_live_starts());
         }
     }
 
@@ -279,7 +300,7 @@ impl Tier {
         now: Now,
         result: Result<Listing, TierError>,
     ) -> Option<Orphans> {
-        let Some(GcCheck { at, term, phase: GcPhase::ListObjects }) = self.take_gc_check(cx, groups, now) else {
+        let Some(GcCheck { slot, term, phase: GcPhase::ListObjects }) = self.take_gc_check(cx, groups, now) else {
             return None;
         };
         let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return None };
@@ -287,7 +308,7 @@ impl Tier {
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
-        let Group { leader_state, applied, .. } = &groups[at];
+        let Group { leader_state, applied, .. } = &groups[slot];
         let has_all = leader_state
             .as_ref()
             .is_some_and(|leader_state| leader_state.write_through.start_index <= applied.tiered.up_to);
@@ -295,7 +316,7 @@ impl Tier {
         if !has_all && (is_hot || self.uploaded_through < indexer.tables().indexed_through()) {
             return None;
         }
-        self.check_listing(groups, (at, term), (orphans, Vec::new()))
+        self.check_listing(groups, (slot, term), (orphans, Vec::new()))
     }
 
     /// Checks one page of a listing against the chunk list.
@@ -305,18 +326,18 @@ impl Tier {
     fn check_listing(
         &mut self,
         groups: &Groups,
-        (at, term): (usize, u64),
+        (slot, term): (GroupSlot, u64),
         (mut unchecked, mut orphans): (Vec<ChunkId>, Vec<ChunkId>),
     ) -> Option<Orphans> {
         let mut page = unchecked.split_off(unchecked.len().saturating_sub(LISTING_PAGE));
-        self.retain_orphans(groups, at, &mut page);
+        self.retain_orphans(groups, slot, &mut page);
         orphans.append(&mut page);
         if !unchecked.is_empty() && orphans.len() < ORPHANS_MAX {
-            self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
+            self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
             return None;
         }
         // Another node may have become the leader and uploaded some of these objects, so they need confirmation.
-        (!orphans.is_empty()).then_some(Orphans { at, term, ids: orphans })
+        (!orphans.is_empty()).then_some(Orphans { slot, term, ids: orphans })
     }
 
     /// Stages the empty entry that must commit before orphans are deleted. The open extent must have space for it.
@@ -325,21 +346,21 @@ impl Tier {
         cx: &mut Context,
         log: &mut Log,
         groups: &Groups,
-        Orphans { at, term, ids: orphans }: Orphans,
+        Orphans { slot, term, ids: orphans }: Orphans,
     ) {
-        let index = groups[at].next_index();
-        groups.stage_control(cx, log, at, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
-        self.garbage.check = Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
+        let index = groups[slot].next_index();
+        groups.stage_control(cx, log, slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
+        self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ConfirmOrphans(orphans, index) });
     }
 
     /// Retains only the objects that are neither in the chunk list nor otherwise in use.
-    fn retain_orphans(&self, groups: &Groups, at: usize, objects: &mut Vec<ChunkId>) {
-        let chunks = &groups[at].applied.tiered.chunks;
+    fn retain_orphans(&self, groups: &Groups, slot: GroupSlot, objects: &mut Vec<ChunkId>) {
+        let chunks = &groups[slot].applied.tiered.chunks;
         let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
         let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
-        let in_flight = self.in_flight_chunks(at).chain(self.compaction.in_flight_chunk(at));
+        let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.compaction.in_flight_chunk(slot));
         let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
-        let known = in_flight.chain(self.write_through.objects(at)).chain(dropped);
+        let known = in_flight.chain(self.write_through.objects(slot)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
         objects.retain(|id| !is_listed(*id) && !known.contains(id));
     }
@@ -347,30 +368,30 @@ impl Tier {
     /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has
     /// an up-to-date chunk list.
     fn drop_orphans(&mut self, cx: &Context, groups: &Groups, now: Now) {
-        if let Some(GcCheck { at, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.garbage.check
-            && groups.leads_in(cx, *at, *term)
-            && groups[*at].applied_index < *index
+        if let Some(GcCheck { slot, term, phase: GcPhase::ConfirmOrphans(_, index) }) = &self.garbage.check
+            && groups.leads_in(cx, *slot, *term)
+            && groups[*slot].applied_index < *index
         {
             return;
         }
-        let Some(GcCheck { at, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) =
+        let Some(GcCheck { slot, phase: GcPhase::ConfirmOrphans(mut orphans, index), .. }) =
             self.take_gc_check(cx, groups, now)
         else {
             return;
         };
-        self.retain_orphans(groups, at, &mut orphans);
+        self.retain_orphans(groups, slot, &mut orphans);
         orphans.truncate(ORPHANS_MAX);
-        self.garbage.drop_objects(at, index, orphans);
+        self.garbage.drop_objects(slot, index, orphans);
     }
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
     fn delete_dropped(&mut self, cx: &mut Context, groups: &Groups, effects: &mut Effects) {
-        let catalogs = &self.catalogs;
-        for (at, _, chunks) in self.garbage.dropped.extract_if(.., |(at, index, _)| catalogs.index(*at) >= *index) {
+        let is_cataloged = |(slot, index, _): &mut (GroupSlot, u64, _)| self.per_group[*slot].catalog_index() >= *index;
+        for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.
-            if groups[at].leader_state.is_some() && !chunks.is_empty() {
+            if groups[slot].leader_state.is_some() && !chunks.is_empty() {
                 cx.stats.tier_deleted_total += chunks.len() as u64;
-                effects.push(Effect::Tier(TierJob::Delete(groups[at].id, chunks)));
+                effects.push(Effect::Tier(TierJob::Delete(groups[slot].id, chunks)));
             }
         }
     }
@@ -389,23 +410,23 @@ impl Tier {
             return;
         }
         effects.push(Effect::Tier(TierJob::UpdateChunks(group, ChunkListUpdate::Remove(chunks.to_vec()))));
-        let at = groups.group_index(group).expect("applied entries belong to a group of this shard");
+        let slot = groups.slot(group).expect("applied entries belong to a group of this shard");
         for chunk in chunks {
-            self.garbage.live_refs.remove(&(at, *chunk));
+            self.per_group[slot].live_refs.remove(chunk);
         }
-        if groups[at].leader_state.is_some() {
-            let (index, term) = (groups[at].applied_index, groups[at].replica.term());
+        if groups[slot].leader_state.is_some() {
+            let (index, term) = (groups[slot].applied_index, groups[slot].replica.term());
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
-            self.garbage.drop_objects(at, index, written_since.collect());
+            self.garbage.drop_objects(slot, index, written_since.collect());
         }
     }
 }
 
 /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
-fn needed_from(groups: &Groups, indexer: &Indexer, at: usize, stream: StreamId, end: u64) -> Option<u64> {
-    let Group { id, applied, .. } = &groups[at];
+fn needed_from(groups: &Groups, indexer: &Indexer, slot: GroupSlot, stream: StreamId, end: u64) -> Option<u64> {
+    let Group { id, applied, .. } = &groups[slot];
     let live_from = indexer.trim_grace().first_readable_seq_num((*id, stream), applied.catalog.get(stream)?.trim_point);
     (live_from < end).then_some(live_from)
 }
@@ -434,18 +455,18 @@ mod tests {
     fn a_long_listing_is_checked_in_pages_and_only_its_orphans_are_deleted() {
         let config = ShardConfig { has_tier: true, ..config() };
         let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("an empty log").0;
-        let (at, group) = (1, GroupId(1));
+        let (slot, group) = (rig.slot(1), GroupId(1));
         let listing: Vec<_> = (0..20_000).map(|number| ChunkId { term: 0, number }).collect();
         listing.iter().for_each(|id| rig.disk.tier.put(group, *id, Vec::new()));
         let is_orphan = |id: &ChunkId| id.number.is_multiple_of(3000);
         let chunk =
             |id: &ChunkId| Chunk { id: *id, bytes: 0, frames_bytes: u32::MAX, tail_bytes: 0, arrived_s: (0, 0) };
-        rig.shard.groups[at].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
+        rig.shard.groups[slot].applied.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
         // The synthetic chunks cannot be opened, so the round skips them.
-        rig.shard.tier.garbage.next = (usize::MAX, 0);
+        rig.shard.tier.garbage.next = Some((GroupId(u32::MAX), 0));
         rig.shard.tier.garbage.at_us = rig.now.mono_us;
-        let term = rig.shard.groups[at].replica.term();
-        assert!(rig.shard.tier.check_listing(&rig.shard.groups, (at, term), (listing.clone(), Vec::new())).is_none());
+        let term = rig.shard.groups[slot].replica.term();
+        assert!(rig.shard.tier.check_listing(&rig.shard.groups, (slot, term), (listing.clone(), Vec::new())).is_none());
         assert!(matches!(rig.shard.tier.garbage.check, Some(GcCheck { phase: GcPhase::FindOrphans(..), .. })));
         rig.settle();
         rig.advance_time(8_000);

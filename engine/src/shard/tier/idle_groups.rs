@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 
 use crate::event::Now;
 use crate::shard::config::ShardConfig;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::tier::{Tier, UploadState};
+use model::GroupId;
 
 impl Tier {
     /// Records, for each idle group that this node leads, that the tier has all of its records.
@@ -25,15 +27,15 @@ impl Tier {
         groups: &Groups,
         indexer: &Indexer,
         now: Now,
-    ) -> Vec<usize> {
+    ) -> Vec<GroupSlot> {
         let is_indexed_before = |current: u64| indexer.tables().indexed_through().0 + 1 >= current;
         // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
         let is_log_idle =
             self.filling.1.is_none() && log.segments().current().is_some_and(|current| is_indexed_before(current.0));
-        let is_idle = |at: &usize| {
-            is_log_idle && needs_idle_entry(&groups[*at], *at, indexer.tables().indexed_through().0, &self.uploads)
+        let is_idle = |slot: &GroupSlot| {
+            is_log_idle && needs_idle_entry(&groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
         };
-        let mut idle_groups = (0..groups.len()).filter(is_idle).peekable();
+        let mut idle_groups = groups.slots().filter(is_idle).peekable();
         if config.voters.is_single_node() || idle_groups.peek().is_none() {
             self.idle_check_us = None;
             return Vec::new();
@@ -48,9 +50,9 @@ impl Tier {
 
 /// Returns true if all records of a group that this node leads are in the tier, but its tiered index does not show that
 /// yet.
-fn needs_idle_entry(group: &Group, at: usize, indexed_through: u64, uploads: &BTreeMap<usize, UploadState>) -> bool {
+fn needs_idle_entry(group: &Group, indexed_through: u64, uploads: &BTreeMap<GroupId, UploadState>) -> bool {
     let is_ready = group.applied_term == group.replica.term() && group.is_exact();
     let is_stored =
         group.leader_state.as_ref().is_some_and(|leader_state| leader_state.uploaded_through.0 >= indexed_through);
-    is_ready && is_stored && !uploads.contains_key(&at) && group.applied_index > group.applied.tiered.up_to
+    is_ready && is_stored && !uploads.contains_key(&group.id) && group.applied_index > group.applied.tiered.up_to
 }

@@ -33,6 +33,7 @@ use crate::log::Lsn;
 use crate::read::chunk_writer::row_for_encoded_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::lookup::StreamRef;
@@ -42,7 +43,7 @@ use crate::shard::tier::Tier;
 use crate::stream::checkpoint_row::put_row_without_index;
 use crate::stream::op::{BatchOp, ControlOp, basins_payload};
 
-/// The data and replies that wait for write-through, by group index and storage class.
+/// The data and replies that wait for write-through, by group and storage class.
 #[derive(Debug, Default)]
 pub(crate) struct WriteThroughState {
     flows: BTreeMap<FlowKey, WriteThroughFlow>,
@@ -52,7 +53,7 @@ pub(crate) struct WriteThroughState {
     is_tier_down: bool,
 }
 
-pub(crate) type FlowKey = (usize, MeteredClass);
+pub(crate) type FlowKey = (GroupSlot, MeteredClass);
 
 /// The time at which the reply to an applied operation is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +121,11 @@ impl WriteThroughBuffer {
 }
 
 impl WriteThroughFlow {
+    /// Returns the bytes of the frames that are buffered or in flight.
+    fn bytes(&self) -> usize {
+        self.buffered.bytes + self.in_flight.as_ref().map_or(0, |object| object.bytes)
+    }
+
     /// Returns the non-empty sets of waiting replies, oldest first.
     fn replies(&self) -> impl Iterator<Item = &WaitingReplies> {
         let in_flight = self.in_flight.iter().map(|in_flight| &in_flight.replies);
@@ -146,6 +152,16 @@ impl WriteThroughState {
         self.flows.values().all(|flow| flow.replies().next().is_none())
     }
 
+    /// Drops the buffers of a group. Returns the requests that waited for them.
+    pub(super) fn remove_group(&mut self, slot: GroupSlot) -> Vec<ReplyTo> {
+        let mut waiting = Vec::new();
+        for (_, flow) in self.flows.extract_if(.., |(other, _), _| *other == slot) {
+            self.bytes -= flow.bytes();
+            waiting.extend(flow.replies().flat_map(|replies| &replies.list).map(|(to, _)| *to));
+        }
+        waiting
+    }
+
     /// Records a successful upload, which shows that the tier is available.
     pub(super) const fn on_upload_succeeded(&mut self) {
         self.is_tier_down = false;
@@ -153,9 +169,9 @@ impl WriteThroughState {
 
     /// Returns the time at which [`Tier::poll_write_through`] next has work.
     pub(super) fn next_us(&self, groups: &Groups, is_draining: bool) -> Option<u64> {
-        let next = self.flows.iter().flat_map(|((at, _), flow)| {
-            let late_us = flow.replies().next().map(|first| first.since_us + wait_us(&groups[*at], is_draining));
-            [flow.is_ready(groups[*at].applied.tiered.up_to).then_some(flow.next_us), late_us]
+        let next = self.flows.iter().flat_map(|((slot, _), flow)| {
+            let late_us = flow.replies().next().map(|first| first.since_us + wait_us(&groups[*slot], is_draining));
+            [flow.is_ready(groups[*slot].applied.tiered.up_to).then_some(flow.next_us), late_us]
         });
         next.flatten().min()
     }
@@ -169,8 +185,8 @@ impl WriteThroughState {
     }
 
     /// Returns a group's write-through objects, which are in no chunk list.
-    pub(super) fn objects(&self, group: usize) -> impl Iterator<Item = ChunkId> {
-        let flows = self.flows.iter().filter(move |((at, _), _)| *at == group);
+    pub(super) fn objects(&self, slot: GroupSlot) -> impl Iterator<Item = ChunkId> {
+        let flows = self.flows.iter().filter(move |((other, _), _)| *other == slot);
         flows.flat_map(|(_, flow)| {
             flow.uploaded.iter().map(|(_, id)| *id).chain(flow.in_flight.iter().map(|in_flight| in_flight.id))
         })
@@ -178,23 +194,25 @@ impl WriteThroughState {
 
     /// Returns true if a reply is waiting for the current segment to be uploaded.
     pub(super) fn wants_segment(&self, groups: &Groups) -> bool {
-        self.flows.iter().any(|((at, _), flow)| {
-            flow.required_index > groups[*at].applied.tiered.up_to.max(flow.closed_at)
+        self.flows.iter().any(|((slot, _), flow)| {
+            flow.required_index > groups[*slot].applied.tiered.up_to.max(flow.closed_at)
                 && flow.replies().next().is_some()
         })
     }
 
     /// Records that a segment was closed early.
     pub(super) fn on_segment_closed(&mut self, groups: &Groups) {
-        for ((at, _), flow) in &mut self.flows {
-            flow.closed_at = groups[*at].applied_index;
+        for ((slot, _), flow) in &mut self.flows {
+            flow.closed_at = groups[*slot].applied_index;
         }
     }
 
     pub(super) fn check_invariants(&self) {
-        let bytes_of =
-            |flow: &WriteThroughFlow| flow.buffered.bytes + flow.in_flight.as_ref().map_or(0, |object| object.bytes);
-        assert_eq!(self.bytes, self.flows.values().map(bytes_of).sum::<usize>(), "buffered frames must be counted");
+        assert_eq!(
+            self.bytes,
+            self.flows.values().map(WriteThroughFlow::bytes).sum::<usize>(),
+            "buffered frames must be counted"
+        );
         assert!(self.bytes <= BYTES_MAX, "buffered frames must stay within their limit");
     }
 }
@@ -215,7 +233,7 @@ impl Tier {
     ) -> bool {
         let through = &self.write_through;
         let waits =
-            |class| through.flows.get(&(stream_ref.0, class)).is_some_and(|flow| flow.replies().next().is_some());
+            |class| through.flows.get(&(stream_ref.slot, class)).is_some_and(|flow| flow.replies().next().is_some());
         through.is_tier_down && config.writes_through(groups.stream(stream_ref).config()).is_some_and(waits)
     }
 
@@ -226,19 +244,19 @@ impl Tier {
         config: &ShardConfig,
         log: &Log,
         groups: &mut Groups,
-        (at, index): (usize, u64),
+        (slot, index): (GroupSlot, u64),
         op: &BatchOp,
         lsn: Lsn,
     ) -> AckTiming {
         if !config.has_tier {
             return AckTiming::Now;
         }
-        let stream = groups[at].applied.catalog.get(op.stream);
+        let stream = groups[slot].applied.catalog.get(op.stream);
         let Some(class) = stream.and_then(|stream| config.writes_through(&stream.config)) else {
             return AckTiming::Now;
         };
         let is_changed = !op.commands.is_empty();
-        if self.track_write_through_stream(groups, (at, index), class, op.stream, None, is_changed).is_none() {
+        if self.track_write_through_stream(groups, (slot, index), class, op.stream, None, is_changed).is_none() {
             return AckTiming::OutcomeUnknown;
         }
         let frame = log.cache().at(lsn, usize::MAX).and_then(|cached| {
@@ -247,7 +265,7 @@ impl Tier {
             Some((row_for_encoded_frame(&frame)?, frame))
         });
         let WriteThroughState { flows, bytes, .. } = &mut self.write_through;
-        let flow = flows.entry((at, class)).or_default();
+        let flow = flows.entry((slot, class)).or_default();
         match frame.filter(|(_, frame)| *bytes + frame.len() <= BYTES_MAX) {
             Some(frame) => {
                 (flow.buffered.bytes, *bytes) = (flow.buffered.bytes + frame.1.len(), *bytes + frame.1.len());
@@ -256,7 +274,7 @@ impl Tier {
             // The frame is no longer in the tail cache, or the buffer is full.
             None => *bytes -= flow.drop_frames(index),
         }
-        AckTiming::AfterUpload((at, class))
+        AckTiming::AfterUpload((slot, class))
     }
 
     /// Buffers the stream metadata that an applied control operation changed. Returns when to reply.
@@ -264,22 +282,22 @@ impl Tier {
         &mut self,
         config: &ShardConfig,
         groups: &mut Groups,
-        (at, index): (usize, u64),
+        (slot, index): (GroupSlot, u64),
         op: &ControlOp,
     ) -> AckTiming {
         if let ControlOp::TrimStream { id, .. } = op
             && let Some((class, _)) =
-                groups[at].leader_state.as_ref().and_then(|leader_state| leader_state.write_through.streams.get(id))
+                groups[slot].leader_state.as_ref().and_then(|leader_state| leader_state.write_through.streams.get(id))
         {
             // Records that expire before they are uploaded leave a gap. The next note must record the trim, or a
             // restore would end the stream there.
-            self.write_through.flows.entry((at, *class)).or_default().buffered.streams.insert(*id);
+            self.write_through.flows.entry((slot, *class)).or_default().buffered.streams.insert(*id);
         }
         let (creates, configures) =
             (matches!(op, ControlOp::CreateStream { .. }), matches!(op, ControlOp::ConfigureStream { .. }));
         let needs_note = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
         let id = op.stream().filter(|_| config.has_tier && needs_note);
-        let Some(stream) = id.and_then(|id| groups[at].applied.catalog.get(id)) else {
+        let Some(stream) = id.and_then(|id| groups[slot].applied.catalog.get(id)) else {
             return AckTiming::Now;
         };
         if !creates && stream.config.claimed_by().is_some() {
@@ -287,7 +305,7 @@ impl Tier {
             return AckTiming::Now;
         }
         let (id, class) = (stream.id, config.writes_through(&stream.config));
-        let Some(leader_state) = &mut groups[at].leader_state else {
+        let Some(leader_state) = &mut groups[slot].leader_state else {
             return class.map_or(AckTiming::Now, |_| AckTiming::OutcomeUnknown);
         };
         let tracked = &mut leader_state.write_through.streams;
@@ -301,8 +319,8 @@ impl Tier {
             None
         };
         let Some(class) = class else { return AckTiming::Now };
-        self.track_write_through_stream(groups, (at, index), class, id, required_index, true)
-            .map_or(AckTiming::OutcomeUnknown, |()| AckTiming::AfterUpload((at, class)))
+        self.track_write_through_stream(groups, (slot, index), class, id, required_index, true)
+            .map_or(AckTiming::OutcomeUnknown, |()| AckTiming::AfterUpload((slot, class)))
     }
 
     /// Tracks a write-through stream that was written to or changed. Returns `None` if this node does not lead its
@@ -310,13 +328,13 @@ impl Tier {
     fn track_write_through_stream(
         &mut self,
         groups: &mut Groups,
-        (at, index): (usize, u64),
+        (slot, index): (GroupSlot, u64),
         class: MeteredClass,
         stream: StreamId,
         required_index: Option<u64>,
         is_changed: bool,
     ) -> Option<()> {
-        let tracked = &mut groups[at].leader_state.as_mut()?.write_through;
+        let tracked = &mut groups[slot].leader_state.as_mut()?.write_through;
         if tracked.streams.len() >= TRACKED_STREAMS_MAX {
             tracked.streams.clear();
             tracked.start_index = index;
@@ -324,7 +342,7 @@ impl Tier {
         let is_new = !tracked.streams.contains_key(&stream);
         let (_, needed) = tracked.streams.entry(stream).or_insert((class, tracked.start_index));
         *needed = required_index.unwrap_or(*needed);
-        let flow = self.write_through.flows.entry((at, class)).or_default();
+        let flow = self.write_through.flows.entry((slot, class)).or_default();
         flow.required_index = flow.required_index.max(*needed);
         if is_new || is_changed {
             flow.buffered.streams.insert(stream);
@@ -424,8 +442,8 @@ impl Tier {
         key: FlowKey,
         effects: &mut Effects,
     ) {
-        let (at, class) = key;
-        let (flow, up_to) = (&self.write_through.flows[&key], groups[at].applied.tiered.up_to);
+        let (slot, class) = key;
+        let (flow, up_to) = (&self.write_through.flows[&key], groups[slot].applied.tiered.up_to);
         if !flow.is_ready(up_to) || (now.mono_us < flow.next_us && !cx.is_draining) {
             return;
         }
@@ -433,7 +451,7 @@ impl Tier {
         let flow = self.write_through.flows.get_mut(&key).expect("the key was just looked up");
         let WriteThroughBuffer { frames, bytes, streams, replies } = std::mem::take(&mut flow.buffered);
         flow.next_us = now.mono_us + pause_us(class, busy_count);
-        let Some(id) = groups[at].allocate_chunk_id() else {
+        let Some(id) = groups[slot].allocate_chunk_id() else {
             self.write_through.bytes -= bytes;
             // Another node now leads, and it does not know about these requests.
             for (to, _) in replies.list {
@@ -441,9 +459,9 @@ impl Tier {
             }
             return;
         };
-        let index = groups[at].applied_index;
-        let note = (!streams.is_empty()).then(|| encode_note(cx, groups, at, &streams));
-        let group = groups[at].id;
+        let index = groups[slot].applied_index;
+        let note = (!streams.is_empty()).then(|| encode_note(cx, groups, slot, &streams));
+        let group = groups[slot].id;
         cx.stats.tier_write_through_total += 1;
         effects.push(Effect::Tier(TierJob::WriteThrough(WriteThrough {
             group,
@@ -458,9 +476,9 @@ impl Tier {
 
     /// Handles the completion or failure of a write-through upload.
     pub(crate) fn on_write_through_done(&mut self, groups: &Groups, group: GroupId, id: ChunkId, is_uploaded: bool) {
-        let at = groups.group_index(group).expect("the upload belongs to a group of this shard");
+        let Some(slot) = groups.slot(group) else { return };
         let WriteThroughState { flows, is_tier_down, bytes } = &mut self.write_through;
-        for (_, flow) in flows.range_mut((at, MeteredClass::Native)..(at + 1, MeteredClass::Native)) {
+        for (_, flow) in flows.iter_mut().filter(|((other, _), _)| *other == slot) {
             let Some(mut in_flight) = flow.in_flight.take_if(|in_flight| in_flight.id == id) else { continue };
             if is_uploaded {
                 *is_tier_down = false;
@@ -483,8 +501,8 @@ impl Tier {
 }
 
 /// Encodes a note with the current rows of these streams and the names of their basins.
-fn encode_note(cx: &Context, groups: &Groups, at: usize, streams: &BTreeSet<StreamId>) -> CatalogNote {
-    let group = &groups[at];
+fn encode_note(cx: &Context, groups: &Groups, slot: GroupSlot, streams: &BTreeSet<StreamId>) -> CatalogNote {
+    let group = &groups[slot];
     let mut pieces = PieceWriter::default();
     let mut basins = BTreeMap::new();
     for stream in streams.iter().filter_map(|id| group.applied.catalog.get(*id)) {

@@ -181,8 +181,7 @@ impl Indexer {
         let stream_key = (row.key.group, row.key.stream);
         if scan.current.is_none_or(|current| current.stream_key != stream_key) {
             finish_scanned_stream(groups, scan);
-            let group = groups.group_index(stream_key.0);
-            let stream = group.and_then(|at| groups[at].applied.catalog.get(stream_key.1));
+            let stream = groups.applied_stream(stream_key.0, stream_key.1);
             let trim_point = stream.map_or(0, |stream| stream.trim_point);
             let live_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
             let first_hot = stream.map_or(0, |stream| stream.index.first_hot(stream.tail.seq_num));
@@ -299,8 +298,8 @@ impl Indexer {
 /// Finishes the current stream after all of its rows were scanned.
 fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     let Some(ScannedStream { stream_key, metered_bytes, frames_bytes, last, .. }) = scan.current.take() else { return };
-    let Some(group) = groups.group_index(stream_key.0) else { return };
-    let catalog = &mut groups[group].applied.catalog;
+    let Some(slot) = groups.slot(stream_key.0) else { return };
+    let catalog = &mut groups[slot].applied.catalog;
     if let Some(stream) = catalog.get(stream_key.1) {
         scan.compacted_bytes.add(catalog, stream, frames_bytes);
     }

@@ -7,6 +7,7 @@ use crate::event::PeerMessage;
 struct Nodes {
     now_us: u64,
     health: Vec<Health>,
+    groups: Vec<GroupHealth>,
     readings: Vec<Readings>,
     access: Vec<BucketAccess>,
     /// Directions that carry no messages, as sender and receiver.
@@ -25,7 +26,8 @@ impl Nodes {
         let mut nodes = Self {
             now_us: 0,
             health: (0..count).map(|_| Health::default()).collect(),
-            readings: vec![Readings { groups_count: 1, has_tier: true, ..Readings::default() }; count],
+            groups: (0..count).map(|_| GroupHealth::default()).collect(),
+            readings: vec![Readings { has_tier: true, ..Readings::default() }; count],
             access: vec![BucketAccess::FULL; count],
             cuts: Vec::new(),
         };
@@ -46,8 +48,8 @@ impl Nodes {
         let (now_us, count) = (self.now_us, self.health.len());
         for from in 0..count {
             let voters = self.voters(from);
-            self.health[from].poll(now_us, &voters, self.readings[from]);
-            if self.health[from].start_probe(now_us) {
+            self.health[from].poll(now_us, &voters, self.readings[from], [&mut self.groups[from]].into_iter());
+            if self.health[from].start_probe(now_us, [&self.groups[from]].into_iter()) {
                 self.health[from].record_probe(self.access[from]);
             }
             for to in (0..count).filter(|to| *to != from && !self.cuts.contains(&(from, *to))) {
@@ -55,7 +57,7 @@ impl Nodes {
                 let Ok(PeerMessage::Health(report)) = PeerMessage::decode(&sent.into()) else { panic!("malformed") };
                 let voters = self.voters(to);
                 self.health[to].links.record_message(now_us, id(from));
-                self.health[to].record_report(now_us, &voters, (0, id(from)), &report);
+                self.health[to].record_report(now_us, &voters, &mut self.groups[to], id(from), &report);
             }
         }
     }
@@ -68,7 +70,8 @@ impl Nodes {
     fn target(&self, leader: usize, preferred: Option<usize>) -> Option<usize> {
         let others = || (0..self.health.len()).filter(|node| *node != leader);
         let candidates: Vec<_> = others().map(id).collect();
-        let transfer = self.health[leader].choose_transfer(self.now_us, 0, &candidates, preferred.map(id))?;
+        let transfer =
+            self.health[leader].choose_transfer(self.now_us, &self.groups[leader], &candidates, preferred.map(id))?;
         others().find(|node| id(*node) == transfer.to)
     }
 

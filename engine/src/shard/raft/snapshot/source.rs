@@ -17,8 +17,10 @@ use crate::log::SegmentNo;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::rows::{first_rows, put_tiered};
 use crate::shard::context::Context;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
+use crate::shard::groups::group::not_leader_reply;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::raft::snapshot::response::{RecordsResponse, RequestKind};
@@ -31,14 +33,11 @@ use crate::stream::index::IndexEntry;
 /// The requests of other replicas that this shard is serving.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotSource {
-    /// By an ID: the recipient, the position of the group, and the response.
-    responses: BTreeMap<u64, (Recipient, usize, RecordsResponse)>,
+    /// By an ID: the recipient, the group, and the response.
+    responses: BTreeMap<u64, (Recipient, GroupSlot, RecordsResponse)>,
     /// Outstanding reads by their token: the ID of the response, and the position of the part in it.
     reads: BTreeMap<u64, (u64, usize)>,
     last_id: u64,
-    /// The head that a replica is paging through, by replica and position of the group. A node with more shards than
-    /// this one can install several of this shard's groups at once.
-    heads: BTreeMap<(ReplicaId, usize), SnapshotHead>,
 }
 
 /// The sender of a request for records.
@@ -50,7 +49,7 @@ enum Recipient {
 
 /// The part of a snapshot that must be exact at the snapshot's index, because replay does not skip changes to it.
 #[derive(Debug)]
-struct SnapshotHead {
+pub(in crate::shard::raft) struct SnapshotHead {
     row: GroupRow,
     tiered_up_to: u64,
     chunks: ChunkList,
@@ -58,9 +57,18 @@ struct SnapshotHead {
 }
 
 impl SnapshotSource {
-    fn add_response(&mut self, to: Recipient, at: usize, response: RecordsResponse) {
+    fn add_response(&mut self, to: Recipient, slot: GroupSlot, response: RecordsResponse) {
         self.last_id += 1;
-        self.responses.insert(self.last_id, (to, at, response));
+        self.responses.insert(self.last_id, (to, slot, response));
+    }
+
+    /// Drops the responses for a group. A replica repeats its request after a timeout.
+    pub(super) fn remove_group(&mut self, slot: GroupSlot, effects: &mut Effects) {
+        for (_, (to, ..)) in self.responses.extract_if(.., |_, (_, other, _)| *other == slot) {
+            if let Recipient::Backup(to) = to {
+                effects.reply(to, not_leader_reply());
+            }
+        }
     }
 
     /// Returns a response that may start a read. Each may have one read outstanding, whatever the others have.
@@ -84,23 +92,23 @@ impl Replicator {
         log: &mut Log,
         groups: &mut Groups,
         checkpointer: &Checkpointer,
-        (to, at, from): (ReplicaId, usize, SnapshotCursor),
+        (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
         effects: &mut Effects,
     ) {
         if matches!(from, SnapshotCursor::Start | SnapshotCursor::Chunks { .. }) {
-            return self.send_snapshot_head(cx, log, groups, checkpointer, (to, at, from), effects);
+            return self.send_snapshot_head(cx, log, groups, checkpointer, (to, slot, from), effects);
         }
-        self.snapshots.source.heads.remove(&(to, at));
-        let Some((rows, next)) = checkpointer.encode_rows_from(cx, groups, at, &from) else { return };
+        self.per_group[slot].snapshot_heads.remove(&to);
+        let Some((rows, next)) = checkpointer.encode_rows_from(cx, groups, slot, &from) else { return };
         // The group's row carries the term in which the rows were read.
         let mut head = PieceWriter::default();
-        head.push(PieceKind::Group, checkpointer.group_row(groups, &groups[at]).encode());
+        head.push(PieceKind::Group, checkpointer.group_row(groups, &groups[slot]).encode());
         let pieces = [head.finish(), rows].concat().into();
-        let applied_index = groups[at].applied_index;
+        let applied_index = groups[slot].applied_index;
         send_snapshot_message(
             groups,
             to,
-            at,
+            slot,
             SnapshotMessage::Rows { from, next, applied_index, pieces },
             Vec::new(),
             effects,
@@ -114,12 +122,12 @@ impl Replicator {
         log: &mut Log,
         groups: &mut Groups,
         checkpointer: &Checkpointer,
-        (to, at, from): (ReplicaId, usize, SnapshotCursor),
+        (to, slot, from): (ReplicaId, GroupSlot, SnapshotCursor),
         effects: &mut Effects,
     ) {
         // A leader never moves a follower's match index back, so the snapshot must not end before it. Only the leader
         // is certain to have applied more than that, or no snapshot would be needed.
-        let group = &groups[at];
+        let group = &groups[slot];
         if !group.replica.is_leader() {
             return;
         }
@@ -133,11 +141,11 @@ impl Replicator {
                 chunks: tiered.chunks.snapshot(),
                 has_keyed_rows: !group.applied.keyed_rows.is_empty(),
             };
-            self.snapshots.source.heads.insert((to, at), head);
-            self.retain_log_for(&cx.config, log, groups, at, to);
+            self.per_group[slot].snapshot_heads.insert(to, head);
+            self.retain_log_for(&cx.config, log, groups, slot, to);
         }
         let is_requested = |head: &&SnapshotHead| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
-        let Some(head) = self.snapshots.source.heads.get(&(to, at)).filter(is_requested) else { return };
+        let Some(head) = self.per_group[slot].snapshot_heads.get(&to).filter(is_requested) else { return };
         let (applied_index, end) = (head.row.applied_index, position.saturating_add(PAGE_CHUNKS));
         let next = if end < head.chunks.len() {
             SnapshotCursor::Chunks { index: applied_index, position: end as u64 }
@@ -153,7 +161,7 @@ impl Replicator {
         send_snapshot_message(
             groups,
             to,
-            at,
+            slot,
             SnapshotMessage::Rows { from, next: Some(next), applied_index, pieces },
             Vec::new(),
             effects,
@@ -164,14 +172,14 @@ impl Replicator {
         &mut self,
         groups: &Groups,
         now: Now,
-        (to, at): (ReplicaId, usize),
+        (to, slot): (ReplicaId, GroupSlot),
         kind: RequestKind,
         ranges: Vec<RecordRange>,
     ) {
         let source = &mut self.snapshots.source;
         if source.responses.len() < RESPONSES_MAX {
-            let response = RecordsResponse::new(kind, groups[at].id, ranges, now.mono_us);
-            source.add_response(Recipient::Replica(to), at, response);
+            let response = RecordsResponse::new(kind, groups[slot].id, ranges, now.mono_us);
+            source.add_response(Recipient::Replica(to), slot, response);
         }
     }
 
@@ -180,15 +188,15 @@ impl Replicator {
         &mut self,
         groups: &Groups,
         now: Now,
-        (to, at): (ReplyTo, usize),
+        (to, slot): (ReplyTo, GroupSlot),
         ranges: Vec<RecordRange>,
     ) -> bool {
         let source = &mut self.snapshots.source;
         // The other half is reserved for replicas.
         let has_room = source.responses.len() < RESPONSES_MAX / 2;
         if has_room {
-            let response = RecordsResponse::new(RequestKind::Ranges, groups[at].id, ranges, now.mono_us);
-            source.add_response(Recipient::Backup(to), at, response);
+            let response = RecordsResponse::new(RequestKind::Ranges, groups[slot].id, ranges, now.mono_us);
+            source.add_response(Recipient::Backup(to), slot, response);
         }
         has_room
     }
@@ -207,14 +215,14 @@ impl Replicator {
         let is_complete = |response: &RecordsResponse| response.is_idle() && !response.wants_read(now.mono_us);
         let responses = &mut self.snapshots.source.responses;
         let complete: Vec<_> = responses.extract_if(.., |_, (.., response)| is_complete(response)).collect();
-        for (_, (to, at, response)) in complete {
+        for (_, (to, slot, response)) in complete {
             match to {
                 Recipient::Replica(to) => {
                     if let Some((message, frames)) = response.finish() {
-                        send_snapshot_message(groups, to, at, message, frames, effects);
+                        send_snapshot_message(groups, to, slot, message, frames, effects);
                     }
                 }
-                Recipient::Backup(to) => effects.reply(to, backup_reply(&groups[at], response)),
+                Recipient::Backup(to) => effects.reply(to, backup_reply(&groups[slot], response)),
             }
         }
     }
@@ -246,9 +254,9 @@ impl Replicator {
     ) -> Option<(ReplyTo, Read)> {
         cx.work.add(READ_COST);
         let source = &mut self.snapshots.source;
-        let (_, at, response) = source.responses.get_mut(&id)?;
+        let (_, slot, response) = source.responses.get_mut(&id)?;
         let (part, range, mut limits) = response.start_read()?;
-        let group = &groups[*at];
+        let group = &groups[*slot];
         // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
         // later. Otherwise it might never get the first record of a stream that is trimmed continuously.
         let sends_gaps = response.kind == RequestKind::Ranges;

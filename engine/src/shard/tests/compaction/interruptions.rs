@@ -123,7 +123,7 @@ fn a_base_is_read_from_the_tier_and_replaced_chunks_are_deleted() {
     rig.advance_time(10_000);
     compact(&mut rig);
     rig.advance_time(200_000);
-    let group = &rig.shard.groups[rig.shard.groups.group_index(target("s").group).unwrap()];
+    let group = &rig.shard.groups[rig.shard.groups.slot(target("s").group).unwrap()];
     let tiered_bytes: u32 = group.applied.tiered.chunks.iter().map(|chunk| chunk.frames_bytes).sum();
     assert!((1_000_000..1_100_000).contains(&tiered_bytes), "{tiered_bytes}");
 
